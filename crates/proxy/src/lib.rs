@@ -9,6 +9,7 @@ pub mod kernel;
 pub mod meter;
 #[cfg(target_os = "linux")]
 pub mod nft;
+pub mod plane;
 pub mod served;
 pub mod traffic;
 

@@ -1,7 +1,7 @@
 //! Traffic counters of this host's data plane, in one format for all data planes. The numbers only grow, and readers
 //! derive rates from them. Collected only on demand.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, time::SystemTime};
 
 use catalog::Timestamp;
 use serde::Serialize;
@@ -48,6 +48,50 @@ pub struct EndpointTraffic {
     pub sum_ms: Option<f64>,
     /// Whether it is selected last because it does not respond.
     pub avoided: bool,
+}
+
+impl Traffic {
+    /// Returns the counters of a ServicePort. New ones are zero and have the current time.
+    pub fn port(&mut self, number: u16) -> &mut PortTraffic {
+        self.ports.entry(number).or_insert_with(|| PortTraffic {
+            at: SystemTime::now().into(),
+            requests_total: 0,
+            connections_open: None,
+            connections_total: 0,
+            sum_ms: None,
+            endpoints: Vec::new(),
+        })
+    }
+}
+
+impl PortTraffic {
+    /// Adds the traffic of an endpoint, also to the port's total of requests or, in mode tcp, of connections.
+    pub fn add(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
+        if is_tcp {
+            self.connections_total += endpoint.requests_total;
+        } else {
+            self.requests_total += endpoint.requests_total;
+        }
+        self.merge(endpoint);
+    }
+
+    /// Adds the traffic of an endpoint. An address occurs twice if two data planes serve it, or if a proxy counts gRPC
+    /// apart from other requests.
+    pub fn merge(&mut self, endpoint: EndpointTraffic) {
+        if let Some(sum_ms) = endpoint.sum_ms {
+            *self.sum_ms.get_or_insert_default() += sum_ms;
+        }
+        let endpoints = &mut self.endpoints;
+        let same = match endpoints.binary_search_by_key(&endpoint.address, |other| other.address) {
+            Ok(index) => &mut endpoints[index],
+            Err(index) => return endpoints.insert(index, endpoint),
+        };
+        same.requests_total += endpoint.requests_total;
+        same.in_flight = [same.in_flight, endpoint.in_flight].into_iter().sum();
+        same.failed = [same.failed, endpoint.failed].into_iter().sum();
+        same.sum_ms = [same.sum_ms, endpoint.sum_ms].into_iter().sum();
+        same.avoided |= endpoint.avoided;
+    }
 }
 
 fn time<S: serde::Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {

@@ -32,6 +32,15 @@ impl View {
         Self::of(Snapshot::empty(hostname, cluster_name))
     }
 
+    /// Returns a view of routes without their catalog, for a process that receives only routes.
+    pub fn of_routes(routes: Routes) -> Arc<Self> {
+        Arc::new(Self {
+            routes: Arc::new(routes),
+            is_routing: true,
+            ..Self::empty("", "")
+        })
+    }
+
     /// Returns a view of a snapshot without routes.
     pub fn of(snapshot: Snapshot) -> Self {
         Self {

@@ -1,0 +1,168 @@
+//! Contract of all data planes, and the loop that drives each of them.
+//!
+//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. Readiness, confirmations of routes,
+//! the API and the page read its [`Report`] and need no knowledge of its kind.
+//!
+//! Data planes that share the ports of a host run side by side, such as the kernel and the built-in proxy. Each gets
+//! all views and selects its routes. Each has its own task, so a slow reload of HAProxy delays no UDP route. A host
+//! serves the oldest routes that one of them reports.
+
+mod backoff;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::{sync::Arc, time::Duration};
+
+use routes::View;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+pub use self::{
+    backoff::Backoff,
+    report::{Detail, Report, Reports, Served},
+};
+
+/// Time at which a data plane needs a check, if it cannot wait for the regular one.
+pub type NextCheck = Option<Instant>;
+
+/// A data plane. The loop calls one method at a time, lets it complete, and then publishes the report.
+pub trait Plane: Send + 'static {
+    /// Key of its report.
+    const NAME: &'static str;
+    /// Subject of log lines about it.
+    const TITLE: &'static str;
+
+    /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an earlier agent stay in
+    /// force until the first call.
+    fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheck> + Send;
+
+    /// Compares the data plane with the last view, repairs it, and retries failed steps. Checks begin at the start,
+    /// when there may be no view yet.
+    fn check(&mut self) -> impl Future<Output = NextCheck> + Send;
+
+    /// Ends the control of the data plane. Unless this host is `leaving` the cluster, the next agent takes over.
+    fn end(self, leaving: bool) -> impl Future<Output = ()> + Send;
+
+    /// Returns the current state.
+    fn report(&self) -> Report;
+
+    /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be cancel safe.
+    fn event(&mut self) -> impl Future<Output = NextCheck> + Send {
+        std::future::pending()
+    }
+
+    /// Returns the timing of the loop.
+    fn schedule(&self) -> Schedule {
+        Schedule::default()
+    }
+}
+
+/// Timing of the loop for one data plane.
+#[derive(Debug)]
+pub struct Schedule {
+    /// Pause between checks; 1 s.
+    pub interval: Duration,
+    /// Pauses between checks while the report has a problem; from 200 ms to 1 s.
+    pub retries: Backoff,
+    /// Whether views and checks continue while this host announces its departure; true.
+    pub follows_departure: bool,
+}
+
+impl Default for Schedule {
+    fn default() -> Self {
+        let interval = Duration::from_secs(1);
+        Self {
+            interval,
+            retries: Backoff::new(interval / 5, interval),
+            follows_departure: true,
+        }
+    }
+}
+
+/// Inputs and reports of the data planes of one process.
+#[derive(Debug, Clone)]
+pub struct Planes {
+    /// Newest view. The last one stays in force when the sender is dropped.
+    pub views_rx: watch::Receiver<Arc<View>>,
+    /// Newest report of each data plane.
+    pub reports: Reports,
+    /// Cancelled when the data planes of earlier agents have released the ports. No view is applied before.
+    pub vacated: CancellationToken,
+    /// Cancelled before `shutdown` when this host leaves the cluster.
+    pub leaving: CancellationToken,
+    /// Ends the loops.
+    pub shutdown: CancellationToken,
+}
+
+impl Planes {
+    /// Creates the inputs for a process that waits for no predecessor.
+    pub fn new(views_rx: watch::Receiver<Arc<View>>, shutdown: CancellationToken) -> Self {
+        let vacated = CancellationToken::new();
+        vacated.cancel();
+        Self {
+            views_rx,
+            reports: Reports::default(),
+            vacated,
+            leaving: CancellationToken::new(),
+            shutdown,
+        }
+    }
+
+    /// Publishes the first report of `plane`, and returns the task that drives it until the shutdown.
+    pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
+        self.publish(&plane);
+        self.clone().run(plane)
+    }
+
+    async fn run(mut self, mut plane: impl Plane) {
+        let mut schedule = plane.schedule();
+        let mut due = Instant::now();
+        self.views_rx.mark_changed();
+        loop {
+            let next_view = async {
+                self.vacated.cancelled().await;
+                self.views_rx.changed().await.ok()?;
+                Some(self.views_rx.borrow_and_update().clone())
+            };
+            let mut requested = tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => break,
+                () = self.leaving.cancelled(), if !schedule.follows_departure => break,
+                Some(view) = next_view => if view.is_routing { plane.apply(&view).await } else { None },
+                requested = plane.event() => requested,
+                () = tokio::time::sleep_until(due) => None,
+            };
+            // Outside of the selection, so that constant changes cannot delay a check.
+            let is_due = due <= Instant::now();
+            if is_due {
+                requested = plane.check().await.into_iter().chain(requested).min();
+            }
+            if !self.publish(&plane) {
+                schedule.retries.reset();
+                let regular = Instant::now() + schedule.interval;
+                due = if is_due { regular } else { due.min(regular) };
+            } else if is_due {
+                due = schedule.retries.delay();
+            }
+            due = due.min(requested.unwrap_or(due));
+        }
+        self.shutdown.cancelled().await;
+        plane.end(self.leaving.is_cancelled()).await;
+    }
+
+    /// Publishes the report, and logs the beginning and the end of a problem. Returns whether there is one.
+    fn publish<P: Plane>(&self, plane: &P) -> bool {
+        let (report, title) = (plane.report(), P::TITLE);
+        let trouble = report.trouble.clone();
+        let before = self.reports.get(P::NAME).and_then(|report| report.trouble);
+        match &trouble {
+            _ if trouble == before => {}
+            Some(trouble) => warn!(trouble, "{title} does not serve all services as configured"),
+            None => info!("{title} serves all services again"),
+        }
+        self.reports.publish(P::NAME, report);
+        trouble.is_some()
+    }
+}

@@ -1,0 +1,109 @@
+//! Reports of the data planes, in one form for all of them.
+
+use std::{
+    any::Any,
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+    sync::Arc,
+};
+
+use futures_util::future::BoxFuture;
+use routes::{PortKey, Routes};
+use tokio::sync::watch;
+
+use crate::traffic::Traffic;
+
+/// State of one data plane.
+#[derive(Debug, Clone)]
+pub struct Report {
+    /// Routes in force; `None` if no client of this host depends on this data plane.
+    pub served: Option<Served>,
+    /// Current problem. The loop logs it and retries.
+    pub trouble: Option<String>,
+    /// Status that only this kind of data plane has.
+    pub detail: Arc<dyn Detail>,
+}
+
+/// Routes that a data plane serves, for readiness and for confirmations to other hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Served {
+    /// Number of the newest routes that are in force; 0 while there are none.
+    pub routes: u64,
+    /// ServicePorts of these routes that are not served, such as those at which another program listens.
+    pub missing_ports: BTreeSet<PortKey>,
+    /// Instances of these routes that are not served, by host and ID.
+    pub missing_instances: BTreeSet<(String, String)>,
+    /// Whether the proxy is a program of the operator that has not connected. The agent is ready without it.
+    pub is_absent: bool,
+}
+
+/// Status of one kind of data plane: for display only.
+pub trait Detail: Any + Debug + Send + Sync {
+    /// Returns its entry in `/api/v2/local`, if it has one.
+    fn document(&self) -> Option<serde_json::Value>;
+
+    /// Adds its counters to `traffic`, within 2 s. Runs outside of the loop, and only while the counters have a reader.
+    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()>;
+}
+
+/// Newest report of each data plane, by name. Clones share the reports.
+#[derive(Debug, Clone, Default)]
+pub struct Reports(watch::Sender<BTreeMap<&'static str, Report>>);
+
+impl Reports {
+    /// Replaces the report of a data plane.
+    pub fn publish(&self, name: &'static str, report: Report) {
+        self.0.send_if_modified(|reports| {
+            let is_same =
+                |old: &Report| old.served == report.served && old.trouble == report.trouble;
+            let is_same = reports.get(name).is_some_and(is_same);
+            reports.insert(name, report);
+            !is_same
+        });
+    }
+
+    /// Returns a receiver that wakes when served routes or problems change.
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, Report>> {
+        self.0.subscribe()
+    }
+
+    /// Returns all reports.
+    pub fn all(&self) -> BTreeMap<&'static str, Report> {
+        self.0.borrow().clone()
+    }
+
+    /// Returns the report of one data plane, if it runs.
+    pub fn get(&self, name: &str) -> Option<Report> {
+        self.0.borrow().get(name).cloned()
+    }
+
+    /// Returns the status of one kind of data plane, if it runs.
+    pub fn detail<D: Detail>(&self) -> Option<Arc<D>> {
+        let mut reports = self.all().into_values();
+        reports.find_map(|report| Arc::downcast(report.detail).ok())
+    }
+
+    /// Returns the routes that all data planes serve. Without a data plane, all routes count as served.
+    pub fn served(&self) -> Served {
+        let mut all = Served {
+            routes: u64::MAX,
+            ..Served::default()
+        };
+        for served in self.all().into_values().filter_map(|report| report.served) {
+            all.routes = all.routes.min(served.routes);
+            all.missing_ports.extend(served.missing_ports);
+            all.missing_instances.extend(served.missing_instances);
+            all.is_absent |= served.is_absent;
+        }
+        all
+    }
+
+    /// Returns the traffic of all data planes until now.
+    pub async fn traffic(&self, routes: &Routes) -> Traffic {
+        let mut traffic = Traffic::default();
+        for report in self.all().into_values() {
+            report.detail.count(routes, &mut traffic).await;
+        }
+        traffic
+    }
+}
