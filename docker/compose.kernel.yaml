@@ -8,6 +8,12 @@ services:
     cap_add:
       - SYS_ADMIN # loads the programs, and enters the networks of containers
       - SYS_PTRACE # reads which network a process has
+    security_opt:
+      # Docker's profile denies writes to /sys/fs/bpf and hides the sockets of the host's processes.
+      - apparmor=unconfined
+    ulimits:
+      # Linux 5.10 counts BPF maps as locked memory. 8 MiB are the default of later kernels, and hold 2,048 services.
+      memlock: 8388608
     environment:
       SIDECAR_PROXY: kernel
       SIDECAR_CGROUP: /cgroup

@@ -59,7 +59,7 @@ export class OverviewView {
     const it = this.app.store.overview;
     const proxy = it.proxy || {};
     const kernel = this.app.store.local.kernel;
-    const plane = { builtin: "built-in", kernel: "kernel (nf_tables)", haproxy: "HAProxy", envoy: "Envoy", none: "none" }[proxy.plane] || proxy.plane || "–";
+    const plane = { builtin: "built-in", kernel: "kernel (BPF)", haproxy: "HAProxy", envoy: "Envoy", none: "none" }[proxy.plane] || proxy.plane || "–";
     const stamp = JSON.stringify([it.cluster_name, it.hostname, it.agent_version, it.started, it.encrypted, proxy, it.ready, it.awaited, kernel?.state]);
     if (this.clusterStamp === stamp) return;
     this.clusterStamp = stamp;

@@ -197,6 +197,14 @@ impl<'lab> AgentBuilder<'lab> {
         self
     }
 
+    /// Selects the kernel data plane, for the control group of this host.
+    #[must_use]
+    pub fn kernel(self) -> Self {
+        let group = self.host.control_group().display().to_string();
+        self.env("SIDECAR_PROXY", "kernel")
+            .env("SIDECAR_CGROUP", &group)
+    }
+
     /// Appends arguments to the command line.
     #[must_use]
     pub fn args(mut self, words: &[&str]) -> Self {

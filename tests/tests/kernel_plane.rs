@@ -1,10 +1,14 @@
-//! The kernel data plane, tested with clients on a host and behind it, and by the nf_tables rules.
+//! The kernel data plane, tested with clients on a host and behind it.
 
+mod containers;
+mod requirements;
 mod sockets;
+mod upgrades;
 
 use std::{
     io::{self, Read as _, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpStream},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -46,9 +50,7 @@ fn responder(host: &Arc<Host>, port: u16, name: &str) -> Responder {
 
 fn kernel<'a>(lab: &'a Lab, host: usize, services: &[Value]) -> AgentBuilder<'a> {
     require("nft");
-    AgentBuilder::new(lab, host)
-        .env("SIDECAR_PROXY", "kernel")
-        .services(services)
+    AgentBuilder::new(lab, host).kernel().services(services)
 }
 
 /// Replaces the services of a running agent.
@@ -103,6 +105,19 @@ fn share(host: &Host, port: u16, name: &str) -> usize {
     let answers = host.answers(port, REQUESTS);
     let answers = answers.expect("all requests are answered");
     answers.get(name).copied().unwrap_or_default()
+}
+
+/// A network behind the first host. It has a process, by which the agent finds it.
+fn container_network(lab: &Lab) -> Arc<Host> {
+    lab.host(0).control_group();
+    let behind = lab.behind(0);
+    behind.said(&["sh", "-c", "sleep 120 >/dev/null 2>&1 &"]);
+    behind
+}
+
+fn drain(agent: &Agent, service: &str) {
+    let program = sidecar().display().to_string();
+    agent.host.said(&[&program, "drain", service, "--wait"]);
 }
 
 /// A persistent connection.
@@ -160,69 +175,81 @@ impl Held {
     }
 }
 
-#[test]
-fn clients_on_a_host_and_behind_it_are_translated_by_weight() {
-    let lab = Lab::new(&["near", "far"]);
-    let hosts = lab.hosts();
-    let _responders = [
-        responder(lab.host(0), 8300, "near"),
-        responder(lab.host(1), 8300, "far"),
-        responder(lab.host(0), 8301, "page"),
-    ];
-    let agents = [
-        kernel(
-            &lab,
-            0,
-            &[
-                target("web", "tcp", 8300, WEB, 10),
-                target("page", "http", 8301, PAGE, 1),
-            ],
-        )
-        .start(),
-        kernel(&lab, 1, &[target("web", "tcp", 8300, WEB, 30)]).start(),
-    ];
-    let behind = lab.behind(0);
-    let clients = [hosts[0].clone(), hosts[1].clone(), behind];
-    for client in &clients {
-        eventually("both are reached", SETTLED, || {
-            served_by(client, WEB, &["far", "near"])?;
-            served_by(client, PAGE, &["page"])
-        });
-    }
-    for client in &clients {
-        let count = share(client, WEB, "near");
-        assert!((90..=110).contains(&count), "{}: {count}", client.name);
-        let closed = client.expect_route(OTHER, &Route::Closed);
-        closed.expect("nobody offers that");
-    }
+/// Starts the service `web` and an agent on the first host, and waits until the kernel serves it.
+fn serving_web(lab: &Lab) -> (Responder, Agent) {
+    let host = lab.host(0);
+    let responder = responder(host, 8300, "web");
+    let agent = kernel(lab, 0, &[target("web", "tcp", 8300, WEB, 1)]).start();
+    eventually("it is reached", SETTLED, || {
+        serves(&agent, 1)?;
+        served_by(host, WEB, &["web"])
+    });
+    (responder, agent)
+}
 
-    // The kernel routes the first service, the built-in proxy the second.
-    let table = table(&hosts[0]).expect("there is a table");
-    assert!(table.contains(&format!("{WEB} . ")), "{table}");
-    assert!(!table.contains(&format!("{PAGE} ")), "{table}");
-    let listening = agents[0].metrics("sidecar_proxy_listening").unwrap();
-    assert_eq!(listening.len(), 1, "{listening:?}");
-    assert!(
-        listening.keys().all(|it| it.contains("page")),
-        "{listening:?}"
-    );
+/// Checks that the kernel has the routes of so many services, by this mechanism.
+fn serves(agent: &Agent, services: u64) -> Result<(), String> {
+    let status = status(agent)?;
+    let is_served = status["mechanism"] == "sockets"
+        && status["state"] == "applied"
+        && status["services"] == services;
+    is_served.then_some(()).ok_or_else(|| status.to_string())
+}
 
-    eventually("connections are counted", SETTLED, || {
-        let counted = agents[0].metrics("sidecar_kernel_connections_total")?;
-        let far = counted.iter().find(|(it, _)| it.contains("10.88.0.2:8300"));
-        let far = far.map_or(0.0, |(_, count)| *count);
-        let bytes = agents[0].metrics("sidecar_kernel_bytes_total")?;
-        (far >= 580.0 && bytes.values().all(|it| *it > 10_000.0))
-            .then_some(())
-            .ok_or_else(|| format!("{counted:?} {bytes:?}"))
+fn datagram_target(name: &str, port: u16, service_port: u16) -> Value {
+    json!({
+        "Service": {
+            "Name": name,
+            "Ports": [{ "Type": "udp", "Port": port, "ServicePort": service_port }],
+        },
+        "Check": { "Type": "AlwaysSuccessful" },
+    })
+}
+
+/// Connections that the built-in proxy has accepted at a port.
+fn by_proxy(agent: &Agent, port: u16) -> f64 {
+    let counts = agent.metrics("sidecar_proxy_connections_total");
+    let counts = counts.expect("it answers");
+    let label = format!("service_port=\"{port}\"");
+    let mut counts = counts.iter().filter(|(labels, _)| labels.contains(&label));
+    counts.next().map_or(0.0, |(_, count)| *count)
+}
+
+/// Directory of the attached programs.
+fn programs(host: &Host) -> PathBuf {
+    let namespace = host.said(&["readlink", "/proc/self/ns/net"]);
+    let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
+    format!("/sys/fs/bpf/sidecar-{number}-7946").into()
+}
+
+fn attached(host: &Host) -> bool {
+    programs(host).exists()
+}
+
+fn is_detached(host: &Host) {
+    eventually("the programs are detached", SETTLED, || {
+        let gone = !attached(host);
+        gone.then_some(())
+            .ok_or_else(|| "still attached".to_owned())
+    });
+}
+
+/// Waits until the connection is closed by the host's kernel.
+fn is_aborted(held: &mut Held) {
+    eventually("the connection is closed", SETTLED, || match held.ask() {
+        Ok(answer) => Err(format!("{answer} answers")),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
+        // An earlier poll has seen it.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        Err(error) => panic!("{error:?}"),
     });
 }
 
 #[test]
-fn changes_fail_no_request_and_break_no_connection_but_of_the_dead() {
+fn drained_endpoint_keeps_its_connections_until_it_ends() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0).clone();
-    let behind = lab.behind(0);
+    let behind = container_network(&lab);
     let _responders = [
         responder(&host, 8300, "first"),
         responder(&host, 8301, "second"),
@@ -242,15 +269,6 @@ fn changes_fail_no_request_and_break_no_connection_but_of_the_dead() {
 
     let mut drained = String::new();
     let requests = under_load(&host, &[WEB, OTHER], || {
-        for weight in [3, 7, 1] {
-            let heavier = target("web", "tcp", 8300, WEB, weight);
-            change(&lab, &mut agent, &[heavier, second.clone(), other.clone()]);
-            eventually("turns are as the weight says", SETTLED, || {
-                let table = table(&host)?;
-                let turns = format!("numgen inc mod {} ", weight + 1);
-                table.contains(&turns).then_some(()).ok_or(table)
-            });
-        }
         let id = agent.instances("web").expect("it answers")[0].id.clone();
         let path = format!("/api/services/{id}/drain");
         let request = Request {
@@ -288,7 +306,7 @@ fn changes_fail_no_request_and_break_no_connection_but_of_the_dead() {
     // The container is removed: its records are tombstones.
     change(&lab, &mut agent, &[left, other]);
     for held in &mut gone {
-        held.is_cut();
+        is_aborted(held);
     }
     for held in staying.iter_mut().chain(&mut of_other) {
         held.ask().expect("it goes on");
@@ -303,7 +321,7 @@ fn connections_to_the_dead_are_cut_and_those_who_return_are_served() {
     let near = kernel(&lab, 0, &[]).start();
     let web = target("web", "tcp", 8300, WEB, 1);
     let mut far = kernel(&lab, 1, std::slice::from_ref(&web)).start();
-    let clients = [lab.host(0).clone(), lab.behind(0)];
+    let clients = [lab.host(0).clone(), container_network(&lab)];
     eventually("the service is reached", SETTLED, || {
         clients
             .iter()
@@ -312,7 +330,7 @@ fn connections_to_the_dead_are_cut_and_those_who_return_are_served() {
     let mut held = clients.each_ref().map(|it| Held::to(it, WEB, "far"));
     change(&lab, &mut far, &[]);
     for held in &mut held {
-        held.is_cut();
+        is_aborted(held);
     }
     eventually("the port is closed", SETTLED, || {
         clients
@@ -333,192 +351,24 @@ fn connections_to_the_dead_are_cut_and_those_who_return_are_served() {
     lab.cable(1, false);
     counts_dead(&near, 1);
     for held in &mut held {
-        held.is_cut();
+        is_aborted(held);
     }
 }
 
 #[test]
-fn rules_outlive_an_agent_that_does_not_leave() {
+fn service_changes_its_mode_without_a_failed_request() {
     let lab = Lab::new(&["solo"]);
-    let host = lab.host(0).clone();
-    let _responders = [
-        responder(&host, 8300, "web"),
-        responder(&host, 8301, "page"),
-    ];
-    let services = [
-        target("web", "tcp", 8300, WEB, 1),
-        target("page", "http", 8301, PAGE, 1),
-    ];
-    let mut agent = kernel(&lab, 0, &services).start();
-    eventually("both are reached", SETTLED, || {
-        served_by(&host, WEB, &["web"])?;
-        served_by(&host, PAGE, &["page"])
-    });
-    is_ready(&agent);
-    // Handles identify rules and chains with the same text. Ignore the counters.
-    let rules = |text: &str| -> Vec<String> {
-        let lines = text.lines().filter(|it| it.contains("# handle"));
-        lines.map(str::to_owned).collect()
-    };
-    let before = rules(&table(&host).expect("there is a table"));
-    let mut held = Held::to(&host, WEB, "web");
-    let requests = under_load(&host, &[WEB, PAGE], || {
-        for signal in [None, Some(Signal::USR1), None] {
-            match signal {
-                None => agent.kill(),
-                Some(signal) => {
-                    agent.signal(signal);
-                    assert_eq!(agent.ends(STOPPED).0, Exit::Code(0));
-                }
-            }
-            throughout("the service is reached", Duration::from_secs(1), || {
-                served_by(&host, WEB, &["web"])
-            });
-            agent.restart();
-            is_ready(&agent);
-            eventually("the rules are taken over", SETTLED, || {
-                let state = status(&agent)?["state"].clone();
-                (state == "applied")
-                    .then_some(())
-                    .ok_or_else(|| state.to_string())
-            });
-        }
-    });
-    println!("{requests} requests, none failed");
-    held.goes_on("web");
-    assert_eq!(rules(&table(&host).expect("there is a table")), before);
-    assert_eq!(number(&agent, "transactions"), Ok(0));
-
-    // A change of the data plane removes the rules, and so does a graceful leave.
-    agent.kill();
-    agent.set("SIDECAR_PROXY", "builtin");
-    agent.restart();
-    eventually("the built-in proxy serves", SETTLED, || {
-        served_by(&host, WEB, &["web"])?;
-        let listening = agent.metrics("sidecar_proxy_listening")?;
-        (listening.len() == 2)
-            .then_some(())
-            .ok_or_else(|| format!("{listening:?}"))?;
-        let gone = table(&host).is_err();
-        gone.then_some(())
-            .ok_or_else(|| "the rules are still there".to_owned())
-    });
-    agent.kill();
-    agent.set("SIDECAR_PROXY", "kernel");
-    agent.restart();
-    let requests = under_load(&host, &[WEB, PAGE], || {
-        eventually("the kernel serves again", SETTLED, || {
-            let listening = agent.metrics("sidecar_proxy_listening")?;
-            (listening.len() == 1)
-                .then_some(())
-                .ok_or_else(|| format!("{listening:?}"))
-        });
-        // From one data plane to the other and back.
-        for (mode, count) in [("http", 2), ("tcp", 1)] {
-            let web = target("web", mode, 8300, WEB, 1);
-            change(&lab, &mut agent, &[web, services[1].clone()]);
+    let (_responder, mut agent) = serving_web(&lab);
+    let mut held = Held::to(lab.host(0), WEB, "web");
+    under_load(lab.host(0), &[WEB], || {
+        for (mode, services) in [("http", 0), ("tcp", 1)] {
+            change(&lab, &mut agent, &[target("web", mode, 8300, WEB, 1)]);
             eventually("the other data plane serves", SETTLED, || {
-                let listening = agent.metrics("sidecar_proxy_listening")?;
-                let in_kernel = number(&agent, "services")?;
-                (listening.len() == count && in_kernel == 2 - count as u64)
-                    .then_some(())
-                    .ok_or_else(|| format!("{listening:?} {in_kernel}"))
+                serves(&agent, services)
             });
         }
     });
-    println!("{requests} requests from plane to plane, none failed");
-    agent.signal(Signal::TERM);
-    assert_eq!(agent.ends(STOPPED).0, Exit::Code(0));
-    assert!(table(&host).is_err());
-    host.expect_route(WEB, &Route::Closed)
-        .expect("nobody serves");
-}
-
-#[test]
-fn what_is_changed_by_hand_is_set_right() {
-    let lab = Lab::new(&["solo"]);
-    let host = lab.host(0).clone();
-    let _responders = [
-        responder(&host, 8300, "first"),
-        responder(&host, 8301, "second"),
-    ];
-    let services = [8300, 8301].map(|port| target("web", "tcp", port, WEB, 1));
-    let agent = kernel(&lab, 0, &services).start();
-    eventually("both are reached", SETTLED, || {
-        served_by(&host, WEB, &["first", "second"])
-    });
-    is_ready(&agent);
-    let mut held = Held::to(&host, WEB, "second");
-    let own = format!("inet {TABLE}");
-    for command in [
-        format!("flush table {own}"),
-        "flush ruleset".to_owned(),
-        format!("delete table {own}"),
-        format!("flush map {own} first"),
-        format!("flush map {own} turns{}", WEB % 64),
-        format!("flush map {own} services"),
-        format!("flush set {own} live"),
-        format!("flush chain {own} p{WEB}"),
-        format!("add rule {own} p{WEB} drop"),
-        format!("insert rule {own} route drop"),
-        format!("insert rule {own} guard drop"),
-        format!("add chain {own} mine"),
-        format!("add element {own} dead {{ {WEB} . {} . 8301 }}", host.ip),
-        format!("add table {own} {{ flags dormant; }}"),
-    ] {
-        host.said(&["nft", "add", "table", "ip", "others"]);
-        let before = number(&agent, "repairs").expect("it answers");
-        host.said(&["nft", &command]);
-        eventually(&format!("after `{command}`"), REPAIRED, || {
-            let repairs = number(&agent, "repairs")?;
-            (repairs > before)
-                .then_some(())
-                .ok_or_else(|| "no repair".to_owned())
-        });
-        served_by(&host, WEB, &["first", "second"]).expect(&command);
-        held.goes_on("second");
-        let others = host.try_said(&["nft", "list", "table", "ip", "others"]);
-        assert_eq!(others.is_ok(), command != "flush ruleset", "{command}");
-    }
-    // Changes of other programs to their own tables do not trigger a transaction.
-    let before = number(&agent, "transactions");
-    let generation = |_: usize| host.said(&["nft", "add", "table", "ip", "theirs"]);
-    (0..20).map(generation).for_each(drop);
-    throughout("nothing is done", Duration::from_secs(2), || {
-        let now = number(&agent, "transactions");
-        (now == before)
-            .then_some(())
-            .ok_or_else(|| format!("{now:?}"))
-    });
-}
-
-#[test]
-fn without_the_privilege_the_built_in_proxy_serves_everything() {
-    let lab = Lab::new(&["solo"]);
-    let host = lab.host(0).clone();
-    let _responder = responder(&host, 8300, "web");
-    host.said(&["ip", "address", "add", "192.168.168.168/32", "dev", "lo"]);
-    let file = lab.write(
-        "services.json",
-        &json!([target("web", "tcp", 8300, WEB, 1)]).to_string(),
-    );
-    let file = format!("STATIC_CONFIG_FILE={}", file.display());
-    let advertise = format!("SIDECAR_ADVERTISE_IP={}", host.ip);
-    let program = sidecar().display().to_string();
-    let mut command = vec!["setpriv", "--bounding-set", "-net_admin", "--", "env"];
-    command.extend([
-        "SIDECAR_PROXY=kernel",
-        "SIDECAR_DISCOVERY=static",
-        &file,
-        &advertise,
-    ]);
-    command.push(&program);
-    let agent = lab.program(0, "unprivileged", &command);
-    eventually("the service is reached", SETTLED, || {
-        served_by(&host, WEB, &["web"])
-    });
-    assert_eq!(agent.mentions("NET_ADMIN"), 1, "{}", agent.log());
-    assert!(table(&host).is_err());
+    held.goes_on("web");
 }
 
 #[test]
@@ -556,56 +406,4 @@ fn other_address_families_and_bind_addresses_are_served_by_whoever_can() {
         agent.signal(Signal::TERM);
         agent.ends(STOPPED);
     }
-}
-
-fn run_container(engine: &Engine, name: &str, labels: &[&str]) {
-    let mut command = vec![
-        "run",
-        "--name",
-        name,
-        "-P",
-        "-d",
-        "-l",
-        "HealthCheck=AlwaysSuccessful",
-    ];
-    command.extend(labels.iter().flat_map(|it| ["-l", it]));
-    command.push(IMAGE);
-    engine.docker(&command);
-}
-
-/// A container with a published port is reached from the host and from another container.
-fn a_published_port_is_reached(options: &[&str], by_kernel: u64) {
-    let lab = Lab::new(&["dock"]);
-    let host = lab.host(0).clone();
-    let engine = Engine::start_with(&lab, &host, "container\n", options);
-    let agent = AgentBuilder::new(&lab, 0)
-        .env("SIDECAR_PROXY", "kernel")
-        .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
-        .start();
-    let labels = ["ServiceName=web", "ServicePort_80=9800", "ProxyMode=tcp"];
-    run_container(&engine, "web", &labels);
-    run_container(&engine, "client", &["SidecarDiscover=false"]);
-    eventually("the host reaches it", SETTLED, || {
-        served_by(&host, WEB, &["container"])?;
-        let services = number(&agent, "services")?;
-        (services == by_kernel)
-            .then_some(())
-            .ok_or_else(|| services.to_string())
-    });
-    let url = format!("http://{PROXY_IP}:{WEB}/");
-    for client in ["client", "web"] {
-        let answer = engine.docker(&["exec", client, "/bin/busybox", "wget", "-qO-", &url]);
-        assert_eq!(answer, "container", "{client}");
-    }
-}
-
-#[test]
-fn a_port_that_docker_publishes_is_translated() {
-    a_published_port_is_reached(&[], 1);
-}
-
-#[test]
-fn a_port_that_docker_only_translates_is_left_to_the_built_in_proxy() {
-    a_published_port_is_reached(&["--userland-proxy=false"], 0);
 }

@@ -91,8 +91,6 @@ fn ends(mut stream: TcpStream) {
 enum Detection {
     Exact,
     ByTime,
-    /// Exact, but a client notices the end only when it sends.
-    WhenUsed,
 }
 
 /// Connections to a lost host end, idle ones and those with data in flight. Those to a running host without an agent go
@@ -128,7 +126,7 @@ fn connections_end_with_their_host(lab: &Lab, client: AgentBuilder<'_>, detectio
     });
 
     let host = &client.host;
-    let mut idle = open(host, LOST);
+    let idle = open(host, LOST);
     let mut busy = open(host, LOST);
     let mut kept = open(host, RUNS);
     let mut stuck = host
@@ -138,11 +136,7 @@ fn connections_end_with_their_host(lab: &Lab, client: AgentBuilder<'_>, detectio
 
     lab.cable(1, false);
     agents[1].kill();
-    let used = match detection {
-        Detection::WhenUsed => &mut idle[..],
-        _ => &mut [],
-    };
-    for stream in busy.iter_mut().chain(used) {
+    for stream in &mut busy {
         stream.write_all(b"query").expect("the proxy takes it");
     }
     thread::scope(|scope| {
@@ -189,13 +183,6 @@ fn connections_through_the_kernel_end_with_their_host() {
         .env("SIDECAR_PROXY", "kernel")
         .env("SIDECAR_CGROUP", &group);
     connections_end_with_their_host(&lab, client, Detection::Exact);
-}
-
-#[test]
-fn connections_through_nf_tables_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    let client = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "kernel");
-    connections_end_with_their_host(&lab, client, Detection::WhenUsed);
 }
 
 #[test]

@@ -59,7 +59,7 @@ struct Plane {
     unlike: fn() -> Vec<(usize, u16, Meets)>,
 }
 
-const PLANES: [Plane; 6] = [
+const PLANES: [Plane; 5] = [
     Plane {
         name: "builtin",
         by_latency: true,
@@ -73,19 +73,6 @@ const PLANES: [Plane; 6] = [
     Plane {
         name: "kernel",
         // HTTP requests go through the built-in proxy.
-        by_latency: true,
-        configure: |_, agent| (agent.env("SIDECAR_PROXY", "kernel"), Companion::None),
-        carries: |agent| {
-            let answer = agent.api("/api/v2/local").map_err(|it| it.to_string())?;
-            let local: Value = serde_json::from_str(&answer.body).map_err(|it| it.to_string())?;
-            let kernel = &local["kernel"];
-            // All services in mode tcp, except for those with IPv6 addresses.
-            is(kernel["services"].as_u64() >= Some(6), &kernel.to_string())
-        },
-        unlike: Vec::new,
-    },
-    Plane {
-        name: "kernel, by sockets",
         by_latency: true,
         configure: |lab, agent| {
             let group = lab.host(0).control_group().display().to_string();

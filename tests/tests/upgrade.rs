@@ -21,7 +21,7 @@ const SETTLED: Duration = Duration::from_secs(15);
 const STOPPED: Duration = Duration::from_secs(8);
 
 /// The old build: `SIDECAR_BIN_BEFORE`, or the one under test.
-fn before() -> PathBuf {
+pub(crate) fn before() -> PathBuf {
     std::env::var_os("SIDECAR_BIN_BEFORE").map_or_else(sidecar, PathBuf::from)
 }
 
@@ -43,7 +43,7 @@ fn backend(lab: &Lab, host: usize) -> Process {
 }
 
 /// Stops an agent without a graceful leave and starts this build in its place.
-fn replace(agent: &mut Agent, build: &std::path::Path) {
+pub(crate) fn replace(agent: &mut Agent, build: &std::path::Path) {
     replace_after(agent, build, || ());
 }
 
@@ -163,6 +163,7 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
             match *plane {
                 "runtime" => runtime.with_ports(agent, "10000-10019").start(),
                 "classic" => classic.driven_by(agent).start(),
+                "kernel" => agent.kernel().start(),
                 plane => agent.env("SIDECAR_PROXY", plane).start(),
             }
         })

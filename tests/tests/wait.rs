@@ -52,7 +52,8 @@ fn every_data_plane_routes_when_the_command_returns() {
     let (runtime, classic) = (Haproxy::new(&lab, "run"), Haproxy::new(&lab, "classic"));
     let _envoy = Envoy::start(&lab, 4, &Bootstrap::ours());
     let configure = |number: usize, agent: AgentBuilder<'_>| match names[number] {
-        "kernel" | "envoy" | "none" => agent.env("SIDECAR_PROXY", names[number]).start(),
+        "kernel" => agent.kernel().start(),
+        "envoy" | "none" => agent.env("SIDECAR_PROXY", names[number]).start(),
         "runtime" => runtime.with_ports(agent, "10000-10019").start(),
         "classic" => classic.driven_by(agent).start(),
         _ => agent.start(),

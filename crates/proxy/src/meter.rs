@@ -176,6 +176,7 @@ mod tests {
             };
             let port = KernelPort {
                 service: "db".to_owned(),
+                host_only: false,
                 endpoints: vec![endpoint],
             };
             Arc::new(KernelStatus {

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Enumerations with display texts that are log messages, or causes that operators look up.
-const SPOKEN: [(&str, &str); 12] = [
+const SPOKEN: [(&str, &str); 11] = [
     ("discovery/src/docker/client.rs", "EngineError"),
     ("discovery/src/docker/labels.rs", "LabelWarning"),
     ("discovery/src/static_file.rs", "StaticError"),
@@ -19,8 +19,7 @@ const SPOKEN: [(&str, &str); 12] = [
     ("keys/src/key_file.rs", "KeyFileError"),
     ("api/src/api_tokens.rs", "TokenFileError"),
     ("proxy/src/builtin/status.rs", "ListenError"),
-    ("proxy/src/kernel/socket_lb/error.rs", "SocketLbError"),
-    ("proxy/src/kernel/trouble.rs", "KernelError"),
+    ("proxy/src/kernel/error.rs", "KernelError"),
     ("proxy/src/haproxy/runtime/process.rs", "ProcessError"),
     ("proxy/src/haproxy/runtime/trouble.rs", "RuntimeError"),
 ];

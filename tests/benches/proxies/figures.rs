@@ -10,12 +10,10 @@ use crate::{
     wrk,
 };
 
-/// Hosts without and with address translation in the kernel. An nftables NAT table anywhere on a host makes the kernel
-/// track every connection of that host.
+/// Host of the proxies.
 const PLAIN: usize = 0;
-const TRANSLATING: usize = 1;
 /// Host whose kernel replaces addresses when a client connects.
-const REDIRECTING: usize = 2;
+const REDIRECTING: usize = 1;
 const SMALL_CONNECTIONS: u32 = 64;
 const LARGE_CONNECTIONS: u32 = 16;
 const LARGE_MB: f64 = blackbox::backend::LARGE_BYTES as f64 / 1e6;
@@ -59,20 +57,19 @@ pub(crate) fn run() {
         .unwrap_or_else(|_| "small,connections,large,memory".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
     if parts != ["memory"] {
-        let lab = Lab::alone(&["plain", "translating", "redirecting"]);
+        let lab = Lab::alone(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
         for host in lab.hosts() {
             host.control_group();
         }
-        let hosts = [PLAIN, TRANSLATING, REDIRECTING];
+        let hosts = [PLAIN, REDIRECTING];
         let backends = hosts.map(|host| ways::backend(&lab, host));
         let backends = backends.each_ref().map(|it| it.pid());
-        let (_nat, kernel) = ways::kernel(&lab, TRANSLATING);
         let (_agent, builtin) = ways::builtin(&lab, PLAIN);
         let (_haproxy, haproxy) = ways::haproxy(&lab, PLAIN);
         let envoy = ways::envoy(&lab, PLAIN);
         let (_programs, sockets) = ways::sockets(&lab, REDIRECTING);
-        let mut ways = vec![ways::direct(&lab, PLAIN), kernel, sockets];
+        let mut ways = vec![ways::direct(&lab, PLAIN), sockets];
         ways.extend(builtin);
         ways.extend(haproxy);
         ways.extend(envoy.iter().map(|(_, way)| way.clone()));
@@ -125,11 +122,9 @@ fn small(lab: &Lab, backends: &[u32], ways: &[Way]) {
     println!("\nRatios of the medians; in brackets the least and the largest of a round.\n");
     println!("| ratio | requests/s | requests/CPU s of proxy | of all | p99 | wanted |");
     println!("|---|---|---|---|---|---|");
-    let kernel = ways[1].name;
     for (one, other, wanted) in [
         ("kernel sockets", "direct", 0.97),
-        (kernel, "direct", 0.75),
-        (kernel, "haproxy tcp", 1.5),
+        ("kernel sockets", "haproxy tcp", 1.5),
         ("builtin tcp", "haproxy tcp", 1.0),
         ("builtin http", "haproxy http", 1.0),
         ("builtin http", "envoy http", 2.5),

@@ -142,53 +142,6 @@ pub(crate) fn builtin(lab: &Lab, host: usize) -> (Agent, [Way; 3]) {
     (agent, [0, 1, 2].map(way))
 }
 
-/// Address translation by the kernel: by the agent if its build supports that, otherwise by a table that the bench
-/// installs.
-pub(crate) fn kernel(lab: &Lab, host: usize) -> (Option<Agent>, Way) {
-    let at = SocketAddr::from((PROXY_IP, TCP));
-    let can = Command::new(blackbox::sidecar())
-        .arg("config")
-        .env_clear()
-        .env("SIDECAR_PROXY", "kernel")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
-    let (agent, name) = if can.is_ok_and(|it| it.success()) {
-        (Some(agent(lab, host, "kernel")), "kernel nf_tables")
-    } else {
-        println!("this agent has no SIDECAR_PROXY=kernel: a table of one rule stands for it");
-        translate(lab, host);
-        (None, "kernel (by hand)")
-    };
-    serves(lab.host(host), at);
-    let proxy = None;
-    let way = Way {
-        name,
-        host,
-        at,
-        proxy,
-    };
-    (agent, way)
-}
-
-fn translate(lab: &Lab, number: usize) {
-    let host = lab.host(number);
-    let rule = format!(
-        "table ip hand {{\n chain output {{\n  type nat hook output priority -100\n  \
-         ip daddr {PROXY_IP} tcp dport {TCP} dnat to {}:{BACKEND_PORT}\n }}\n}}\n",
-        host.ip
-    );
-    let file = lab.write("hand.nft", &rule).display().to_string();
-    let address = format!("{PROXY_IP}/32");
-    for command in [
-        &["ip", "addr", "add", &address, "dev", "lo"][..],
-        &["nft", "-f", &file],
-    ] {
-        let output = host.run(command);
-        assert!(output.status.success(), "{command:?}: {output:?}");
-    }
-}
-
 /// HAProxy in modes tcp, http, and tcp with splicing, which is off by default.
 pub(crate) fn haproxy(lab: &Lab, host: usize) -> (Process, [Way; 3]) {
     let ways = [

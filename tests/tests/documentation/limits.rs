@@ -71,11 +71,11 @@ datagrams that wait in a socket, about 10,000 small ones; without `CAP_NET_ADMIN
 a UDP session without a datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT
 a UDP session with a single datagram of the client | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT_SINGLE
 kernel: turns of a service | proxy/src/kernel/round_robin.rs TURNS_MAX
-kernel, by sockets: services | proxy/src/kernel/socket_lb/tables.rs SERVICES_MAX
-kernel, by sockets: endpoints of all services | proxy/src/kernel/socket_lb/tables.rs ENDPOINTS_MAX
-kernel, by sockets: turns of all services | proxy/src/kernel/socket_lb/tables.rs TURNS_MAX
-kernel, by nf_tables: dead endpoints whose connections are reset | proxy/src/kernel/desired.rs DEAD_ENDPOINTS_MAX
-kernel, by nf_tables: connections to a dead endpoint are reset for | proxy/src/kernel/desired.rs DEAD_ENDPOINT_TTL
+kernel: services | proxy/src/kernel/tables.rs SERVICES_MAX
+kernel: endpoints of all services | proxy/src/kernel/tables.rs ENDPOINTS_MAX
+kernel: turns of all services | proxy/src/kernel/tables.rs TURNS_MAX
+kernel: dead endpoints that are counted | proxy/src/kernel/departures.rs DEAD_ENDPOINTS_MAX
+kernel: a dead endpoint is counted for | proxy/src/kernel/departures.rs DEAD_ENDPOINT_TTL
 Envoys that are fed | proxy/src/envoy/server.rs STREAMS_MAX
 connections at a time, or an eighth of the agent's open files | api/src/http/limits.rs CONNECTIONS_MAX
 watchers (`/api/v2/events`, `/api/watch`), or a quarter of the agent's open files | api/src/http/limits.rs WATCHERS_MAX

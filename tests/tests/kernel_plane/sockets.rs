@@ -1,81 +1,11 @@
 //! Socket load balancing: clients whose connections the kernel redirects when they are opened.
 
-use std::{
-    fs,
-    net::UdpSocket,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{fs, net::UdpSocket, os::unix::fs::MetadataExt as _, path::Path};
 
 use super::*;
 
 const DNS: u16 = 9853;
 const SYSLOG: u16 = 9814;
-
-/// Agent on a host with a control group of its own.
-fn sockets<'a>(lab: &'a Lab, host: usize, services: &[Value]) -> AgentBuilder<'a> {
-    let group = lab.host(host).control_group().display().to_string();
-    kernel(lab, host, services).env("SIDECAR_CGROUP", &group)
-}
-
-/// Starts the service `web` and an agent on the first host, and waits until the kernel serves it.
-fn serving_web(lab: &Lab) -> (Responder, Agent) {
-    let host = lab.host(0);
-    let responder = responder(host, 8300, "web");
-    let agent = sockets(lab, 0, &[target("web", "tcp", 8300, WEB, 1)]).start();
-    eventually("it is reached", SETTLED, || {
-        serves(&agent, 1)?;
-        served_by(host, WEB, &["web"])
-    });
-    (responder, agent)
-}
-
-/// Checks that the kernel has the routes of so many services, by this mechanism.
-fn serves(agent: &Agent, services: u64) -> Result<(), String> {
-    let status = status(agent)?;
-    let is_served = status["mechanism"] == "sockets"
-        && status["state"] == "applied"
-        && status["services"] == services;
-    is_served.then_some(()).ok_or_else(|| status.to_string())
-}
-
-fn datagram_target(name: &str, port: u16, service_port: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": name,
-            "Ports": [{ "Type": "udp", "Port": port, "ServicePort": service_port }],
-        },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
-}
-
-/// Connections that the built-in proxy has accepted at a port.
-fn by_proxy(agent: &Agent, port: u16) -> f64 {
-    let counts = agent.metrics("sidecar_proxy_connections_total");
-    let counts = counts.expect("it answers");
-    let label = format!("service_port=\"{port}\"");
-    let mut counts = counts.iter().filter(|(labels, _)| labels.contains(&label));
-    counts.next().map_or(0.0, |(_, count)| *count)
-}
-
-/// Directory of the attached programs.
-fn programs(host: &Host) -> PathBuf {
-    let namespace = host.said(&["readlink", "/proc/self/ns/net"]);
-    let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
-    format!("/sys/fs/bpf/sidecar-{number}-7946").into()
-}
-
-fn attached(host: &Host) -> bool {
-    programs(host).exists()
-}
-
-fn is_detached(host: &Host) {
-    eventually("the programs are detached", SETTLED, || {
-        let gone = !attached(host);
-        gone.then_some(())
-            .ok_or_else(|| "still attached".to_owned())
-    });
-}
 
 #[test]
 fn programs_of_the_host_connect_directly_and_others_through_the_proxy() {
@@ -88,8 +18,8 @@ fn programs_of_the_host_connect_directly_and_others_through_the_proxy() {
     ];
     let web = |weight| target("web", "tcp", 8300, WEB, weight);
     let page = target("page", "http", 8301, PAGE, 1);
-    let near = sockets(&lab, 0, &[web(10), page]).start();
-    let _far = sockets(&lab, 1, &[web(30)]).start();
+    let near = kernel(&lab, 0, &[web(10), page]).start();
+    let _far = kernel(&lab, 1, &[web(30)]).start();
     let behind = lab.behind(0);
     for client in [&hosts[0], &behind] {
         eventually("both are reached", SETTLED, || {
@@ -147,17 +77,6 @@ fn programs_of_the_host_connect_directly_and_others_through_the_proxy() {
     });
 }
 
-/// Waits until the connection is closed by the host's kernel.
-fn is_aborted(held: &mut Held) {
-    eventually("the connection is closed", SETTLED, || match held.ask() {
-        Ok(answer) => Err(format!("{answer} answers")),
-        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
-        // An earlier poll has seen it.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        Err(error) => panic!("{error:?}"),
-    });
-}
-
 #[test]
 fn changes_of_redirected_services_fail_no_request_and_close_connections_to_the_dead() {
     let lab = Lab::new(&["solo"]);
@@ -168,14 +87,12 @@ fn changes_of_redirected_services_fail_no_request_and_close_connections_to_the_d
     ];
     let first = target("web", "tcp", 8300, WEB, 1);
     let second = target("web", "tcp", 8301, WEB, 1);
-    let mut agent = sockets(&lab, 0, &[first.clone(), second.clone()]).start();
-    let behind = lab.behind(0);
+    let mut agent = kernel(&lab, 0, &[first.clone(), second.clone()]).start();
+    let behind = container_network(&lab);
     eventually("both are there", SETTLED, || {
         serves(&agent, 1)?;
         served_by(&host, WEB, &["first", "second"])
     });
-    // The agent finds a network by its programs.
-    behind.said(&["sh", "-c", "sleep 60 >/dev/null 2>&1 &"]);
     let mut of_first = [&host, &behind].map(|it| Held::to(it, WEB, "first"));
     let mut of_second = [&host, &behind].map(|it| Held::to(it, WEB, "second"));
     // A connection of the same host to the same instance that was not redirected.
@@ -315,8 +232,8 @@ fn the_next_agent_closes_connections_to_an_endpoint_that_was_drained_before() {
         responder(&hosts[1], 8300, "far"),
     ];
     let web = target("web", "tcp", 8300, WEB, 1);
-    let mut near = sockets(&lab, 0, std::slice::from_ref(&web)).start();
-    let mut far = sockets(&lab, 1, &[web]).start();
+    let mut near = kernel(&lab, 0, std::slice::from_ref(&web)).start();
+    let mut far = kernel(&lab, 1, &[web]).start();
     eventually("both are reached", SETTLED, || {
         serves(&near, 1)?;
         served_by(&hosts[0], WEB, &["far", "near"])
@@ -346,10 +263,10 @@ fn the_next_agent_closes_connections_to_an_endpoint_that_was_drained_before() {
 fn only_connections_from_networks_of_this_machine_get_its_address() {
     let lab = Lab::new(&["near", "far", "guest"]);
     let hosts = lab.hosts();
-    let near = sockets(&lab, 0, &[]);
+    let near = kernel(&lab, 0, &[]);
     let behind = lab.behind(0);
     let near = near.start();
-    let _far = sockets(&lab, 1, &[target("web", "tcp", 8300, WEB, 1)]).start();
+    let _far = kernel(&lab, 1, &[target("web", "tcp", 8300, WEB, 1)]).start();
     let instance = hosts[1].listen((Ipv4Addr::UNSPECIFIED, 8300).into());
     eventually("the kernel has it", SETTLED, || serves(&near, 1));
     let source = |client: &Host, at: SocketAddr| {
@@ -395,40 +312,13 @@ fn only_connections_from_networks_of_this_machine_get_its_address() {
     }
 }
 
-#[test]
-fn an_agent_that_used_nf_tables_is_replaced_without_a_failed_request() {
-    let lab = Lab::new(&["solo"]);
-    let host = lab.host(0).clone();
-    let _responder = responder(&host, 8300, "web");
-    let mut agent = kernel(&lab, 0, &[target("web", "tcp", 8300, WEB, 1)]).start();
-    eventually("nf_tables serves", SETTLED, || {
-        table(&host).map(drop)?;
-        served_by(&host, WEB, &["web"])
-    });
-    let mut held = Held::to(&host, WEB, "web");
-    let group = host.control_group().display().to_string();
-    under_load(&host, &[WEB], || {
-        agent.kill();
-        agent.set("SIDECAR_CGROUP", &group);
-        agent.restart();
-        eventually("the programs serve", SETTLED, || serves(&agent, 1));
-        eventually("the rules have no service", SETTLED, || {
-            let table = table(&host)?;
-            (!table.contains(&format!("chain p{WEB} ")))
-                .then_some(())
-                .ok_or(table)
-        });
-    });
-    held.goes_on("web");
-}
-
 /// A program that binds its connections to 127.0.0.1, as Redis does with `bind 127.0.0.1`, cannot reach another host.
 #[test]
 fn clients_bound_to_a_loopback_address_are_served_by_the_built_in_proxy() {
     let lab = Lab::new(&["near", "far"]);
     let _responder = responder(lab.host(1), 8300, "far");
-    let near = sockets(&lab, 0, &[]).start();
-    let _far = sockets(&lab, 1, &[target("web", "tcp", 8300, WEB, 1)]).start();
+    let near = kernel(&lab, 0, &[]).start();
+    let _far = kernel(&lab, 1, &[target("web", "tcp", 8300, WEB, 1)]).start();
     eventually("it is reached", SETTLED, || {
         serves(&near, 1)?;
         served_by(&near.host, WEB, &["far"])
@@ -474,8 +364,9 @@ fn datagrams_are_answered_from_the_address_of_their_service() {
         });
     }
     let services = [8353, 8354].map(|port| datagram_target("names", port, DNS));
-    let mut agent = sockets(&lab, 0, &services).start();
+    let mut agent = kernel(&lab, 0, &services).start();
     eventually("the kernel has it", SETTLED, || serves(&agent, 1));
+    is_ready(&agent);
     let at: SocketAddr = (PROXY_IP, DNS).into();
     let clients = [0; 4].map(|_| host.datagrams((Ipv4Addr::UNSPECIFIED, 0).into()));
     let answers = clients.each_ref().map(|it| ask_by_datagram(it, at));
@@ -541,7 +432,7 @@ fn real_udp_clients_reach_their_services() {
     ];
     let haproxy = Haproxy::new(&lab, "run");
     for plane in ["kernel", "builtin", "haproxy", "envoy"] {
-        let mut agent = sockets(&lab, 0, &services)
+        let mut agent = kernel(&lab, 0, &services)
             .env("SIDECAR_PROXY", plane)
             .env("SIDECAR_HAPROXY_PORTS", "10000-10009")
             .env("SIDECAR_HAPROXY_DIR", &haproxy.dir().display().to_string())
@@ -577,65 +468,12 @@ fn real_udp_clients_reach_their_services() {
     }
 }
 
-/// Containers reach a container through the kernel's programs, from wherever they are.
-fn containers_are_reached(options: &[&str], by_kernel: u64) {
-    let lab = Lab::new(&["dock"]);
-    let host = lab.host(0).clone();
-    host.control_group();
-    let engine = Engine::start_with(&lab, &host, "container\n", options);
-    engine.docker(&["network", "create", "other"]);
-    let labels = ["ServiceName=web", "ServicePort_80=9800", "ProxyMode=tcp"];
-    run_container(&engine, "web", &labels);
-    run_container(&engine, "early", &["SidecarDiscover=false"]);
-    let agent = sockets(&lab, 0, &[])
-        .env("SIDECAR_DISCOVERY", "docker")
-        .env("DOCKER_URL", &engine.url())
-        .start();
-    for network in ["bridge", "other", "host"] {
-        let name = format!("in-{network}");
-        let network = format!("--network={network}");
-        let command = ["/bin/busybox", "sleep", "600"];
-        let run = [
-            "run",
-            "-d",
-            "--name",
-            &name,
-            &network,
-            "-l",
-            "SidecarDiscover=false",
-            IMAGE,
-        ];
-        engine.docker(&[&run[..], &command].concat());
-    }
-    eventually("the host reaches it", SETTLED, || {
-        serves(&agent, by_kernel)?;
-        served_by(&host, WEB, &["container"])
-    });
-    let url = format!("http://{PROXY_IP}:{WEB}/");
-    for client in ["early", "in-bridge", "in-other", "in-host", "web"] {
-        let busybox = "/bin/busybox";
-        let wget = [busybox, "timeout", "5", busybox, "wget", "-qO-", &url];
-        let answer = engine.docker(&[&["exec", client][..], &wget].concat());
-        assert_eq!(answer, "container", "{client}");
-    }
-}
-
-#[test]
-fn containers_in_all_networks_connect_directly() {
-    containers_are_reached(&[], 1);
-}
-
-#[test]
-fn containers_behind_pure_translation_are_reached_through_the_proxy() {
-    containers_are_reached(&["--userland-proxy=false"], 0);
-}
-
 #[test]
 fn the_checked_in_programs_are_built_from_their_source() {
     for program in ["clang-14", "llvm-objcopy-14"] {
         require(program);
     }
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/proxy/src/kernel/socket_lb");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/proxy/src/kernel");
     let dir = tempfile::tempdir().expect("a directory");
     let built = dir.path().join("program.o");
     let output = std::process::Command::new(source.join("build"))

@@ -8,7 +8,7 @@ impl Metrics {
         let Some(kernel) = self.status.planes.kernel() else {
             return;
         };
-        text.help("Whether the kernel has the current rules.")
+        text.help("Whether the kernel has the current routes.")
             .gauge("sidecar_kernel_applied")
             .value(u8::from(kernel.state == KernelState::Applied));
         text.help("Services that the kernel serves.")
@@ -26,7 +26,7 @@ impl Metrics {
         text.help("Batches of changes that the kernel rejected.")
             .counter("sidecar_kernel_failures_total")
             .value(kernel.failures);
-        text.help("Differences found in the kernel's rules and repaired.")
+        text.help("Times that the BPF programs were found detached.")
             .counter("sidecar_kernel_repairs_total")
             .value(kernel.repairs);
         text.help("Total duration of changes, from the routes to the kernel's answer.")
@@ -48,15 +48,10 @@ impl Metrics {
         text.help("Connections to an endpoint.")
             .counter("sidecar_kernel_connections_total")
             .each(&endpoints, |it| it.connections);
-        // Connections that the kernel does not translate have no such counts.
-        let counted = endpoints.into_iter();
-        let counted = counted.filter_map(|(labels, it)| Some((labels, (it.packets?, it.bytes?))));
-        let counted: Vec<_> = counted.collect();
-        text.help("Packets of an endpoint's connections, both ways.")
-            .counter("sidecar_kernel_packets_total")
-            .each(&counted, |(packets, _)| *packets);
-        text.help("Bytes of an endpoint's connections, both ways, including headers.")
-            .counter("sidecar_kernel_bytes_total")
-            .each(&counted, |(_, bytes)| *bytes);
+        // Released names stay.
+        for name in ["sidecar_kernel_packets_total", "sidecar_kernel_bytes_total"] {
+            text.help("Has no samples: direct connections are not counted by packet.")
+                .counter(name);
+        }
     }
 }

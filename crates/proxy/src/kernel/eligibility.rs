@@ -6,14 +6,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use catalog::ProxyMode;
-
 use routes::Route;
 
 /// Reason why the kernel does not serve a route in tcp mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum IneligibleReason {
-    /// NAT cannot translate between address families.
+    /// A socket has one address family.
     #[error("an endpoint has another address family than the bind address")]
     Family,
     /// Packets to such an address do not cross the host's boundary.
@@ -25,8 +23,7 @@ pub(super) enum IneligibleReason {
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
-    /// Usually a port that Docker publishes without its userland proxy. Docker's NAT does not apply to
-    /// connections that are already translated.
+    /// Usually a port that Docker publishes without its userland proxy. Other containers cannot reach it.
     #[error(
         "no process accepts connections at an endpoint on this host, so another program may \
          translate its address"
@@ -95,14 +92,10 @@ fn is_scoped(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether a route is a candidate for the kernel.
-pub(super) fn is_tcp(route: &Route) -> bool {
-    route.mode == ProxyMode::Tcp
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use catalog::ProxyMode;
     use routes::Endpoint;
 
     fn route(addresses: &[(&str, u8)]) -> Route {

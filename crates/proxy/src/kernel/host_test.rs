@@ -3,50 +3,18 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use tokio::{
-    sync::oneshot::{self, error::TryRecvError},
-    task::JoinSet,
-};
+use futures_util::future::join_all;
 
 use crate::builtin::is_host_silent;
 
 /// Time for a host to answer. Two lost packets cost 3 s.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The current test, if there is one.
-#[derive(Debug, Default)]
-pub(super) struct HostTest {
-    lost_rx: Option<oneshot::Receiver<BTreeSet<IpAddr>>>,
-}
-
-impl HostTest {
-    /// Starts a test of these hosts, unless one is going on.
-    pub(super) fn start(&mut self, hosts: BTreeSet<IpAddr>, gossip_port: u16) {
-        if hosts.is_empty() || self.lost_rx.is_some() {
-            return;
-        }
-        let mut tests = JoinSet::new();
-        for host in hosts {
-            tests.spawn(async move {
-                let is_silent = is_host_silent((host, gossip_port).into(), ANSWER_TIMEOUT).await;
-                is_silent.then_some(host)
-            });
-        }
-        let (lost_tx, lost_rx) = oneshot::channel();
-        self.lost_rx = Some(lost_rx);
-        tokio::spawn(async move {
-            // Fails only if the driver has ended.
-            let _ = lost_tx.send(tests.join_all().await.into_iter().flatten().collect());
-        });
-    }
-
-    /// Returns the lost hosts once a test has ended, and none before.
-    pub(super) fn lost(&mut self) -> BTreeSet<IpAddr> {
-        let lost = match self.lost_rx.as_mut().map(oneshot::Receiver::try_recv) {
-            None | Some(Err(TryRecvError::Empty)) => return BTreeSet::new(),
-            Some(ended) => ended.unwrap_or_default(),
-        };
-        self.lost_rx = None;
-        lost
-    }
+/// Returns those of the hosts that do not answer.
+pub(super) async fn lost_hosts(hosts: BTreeSet<IpAddr>, gossip_port: u16) -> BTreeSet<IpAddr> {
+    let tests = hosts.into_iter().map(|host| async move {
+        let is_silent = is_host_silent((host, gossip_port).into(), ANSWER_TIMEOUT).await;
+        is_silent.then_some(host)
+    });
+    join_all(tests).await.into_iter().flatten().collect()
 }

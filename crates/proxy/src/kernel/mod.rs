@@ -1,83 +1,69 @@
 //! Kernel data plane: the kernel leads connections to services in tcp mode, and datagrams, to their endpoints, so that
 //! no process copies a byte of them.
 //!
-//! There are two mechanisms. `socket_lb` replaces the address when a program connects. Where that is not possible,
-//! `driver` and the modules around it translate packets by nf_tables. Both share
+//! When a program on this host connects to a service, the BPF programs of `program.c` replace the address by that of an
+//! instance. From then on the connection is a direct one, without any cost per packet.
 //!
-//! - `eligibility`: selects the routes that the kernel can serve; `local_endpoints`: finds endpoints on this host that
-//!   another program translates, with `sock_diag`;
-//! - `round_robin`: weighted round robin over the endpoints of a service;
-//! - `desired`: desired state; `assignment`: keeps it up to date with the routes; all pure.
+//! - `driver`: the data plane; `attachment`: loads the programs, and pins them so that they outlive the agent;
+//! - `balancer`: from routes to `tables`, the maps; with `eligibility` and `round_robin`, which are pure;
+//! - `departures`, `host_test` and `closing`: find dead endpoints and close their connections;
+//! - `masquerade`: source address of connections from networks behind this host;
+//! - `old_rules` and `conntrack`: removal of the rules of versions that used nf_tables.
 //!
-//! Those of nf_tables are
+//! The built-in proxy has every route as well. It answers clients that the programs do not see or leave alone, and all
+//! clients where the programs cannot be attached. The next agent reads the maps and changes only the differences.
 //!
-//! - `plan`: changes from the current to the desired state, pure;
-//! - `ruleset`: the agent's table, and changes as netlink messages; `observed`: reads the table back;
-//!   `crate::nft`: message encoding and what tables share;
-//! - `reconciler`: combines these; `driver`: the task around it.
-//!
-//! Programs and rules outlive the agent. The kernel's state is the source of truth: the next agent reads it and
-//! changes only the differences, and a running agent does the same after another program has changed it.
-//!
-//! Sources: `linux/netfilter/nf_tables.h`; the wiki of nftables; measurements with Linux 6.18. The
-//! agent needs no external program. `nft list table inet sidecar_7946` shows the rules.
+//! Sources: `linux/bpf.h`, `linux/inet_diag.h`; Cilium's `bpf_sock.c`.
 
 #[cfg(target_os = "linux")]
-mod assignment;
+mod attachment;
 #[cfg(target_os = "linux")]
-mod desired;
+mod balancer;
+#[cfg(target_os = "linux")]
+mod closing;
+#[cfg(target_os = "linux")]
+mod conntrack;
+#[cfg(target_os = "linux")]
+mod departures;
 #[cfg(target_os = "linux")]
 mod driver;
 #[cfg(target_os = "linux")]
 mod eligibility;
 #[cfg(target_os = "linux")]
+mod error;
+#[cfg(target_os = "linux")]
 mod host_test;
 #[cfg(target_os = "linux")]
-mod local_endpoints;
+mod masquerade;
 #[cfg(target_os = "linux")]
-mod observed;
-#[cfg(target_os = "linux")]
-mod plan;
-#[cfg(target_os = "linux")]
-mod reconciler;
+mod old_rules;
 #[cfg(target_os = "linux")]
 mod round_robin;
 #[cfg(target_os = "linux")]
-mod ruleset;
-#[cfg(target_os = "linux")]
 mod sock_diag;
-#[cfg(target_os = "linux")]
-mod socket_lb;
 mod status;
 #[cfg(target_os = "linux")]
-mod trouble;
+mod tables;
+
+use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
-use std::{net::IpAddr, path::PathBuf, sync::Arc};
-
-#[cfg(target_os = "linux")]
-use crate::{
-    builtin::PlaneStatus,
-    nft::{
-        socket::{Nft, NftError},
-        table::table_name,
-    },
+use {
+    crate::builtin::PlaneStatus,
+    routes::{Routes, View},
+    std::{sync::Arc, time::Duration},
+    tokio::sync::watch,
+    tokio_util::sync::CancellationToken,
 };
-#[cfg(target_os = "linux")]
-use routes::{Routes, View};
-#[cfg(target_os = "linux")]
-use tokio::sync::watch;
-#[cfg(target_os = "linux")]
-use tokio_util::sync::CancellationToken;
-#[cfg(target_os = "linux")]
-use tracing::{debug, info, warn};
 
-#[cfg(target_os = "linux")]
-pub use self::socket_lb::{SocketLbError, SocketOptions, SocketPlane};
 pub use self::status::{KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism};
 #[cfg(target_os = "linux")]
 pub use self::{
-    reconciler::{KernelPlane, PlaneCounts},
+    attachment::{can_detach, check_requirements, detach, detach as retire},
+    balancer::Balancer,
+    driver::KernelPlane,
+    error::KernelError,
+    old_rules::OldRules,
     sock_diag::close_listener,
 };
 
@@ -98,7 +84,6 @@ pub struct Inputs {
     pub shutdown: CancellationToken,
 }
 
-#[cfg(target_os = "linux")]
 /// Static settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -114,83 +99,31 @@ pub struct Settings {
 
 /// Applies the newest routes to the kernel until `shutdown`.
 #[cfg(target_os = "linux")]
-pub async fn run(settings: Settings, inputs: Inputs, status_tx: watch::Sender<Arc<KernelStatus>>) {
-    let usable = eligibility::unusable(settings.bind).is_none();
-    if usable && let Some(plane) = attach(&settings).await {
-        let (bind, port) = (settings.bind, settings.gossip_port);
-        let mut former = KernelPlane::new(bind, port, Vec::new());
-        let former = former.exists().then_some(former);
-        return socket_lb::run(plane, former, inputs, status_tx).await;
-    }
-    driver::run(settings, inputs, status_tx).await;
-}
-
-/// Attaches the programs of socket load balancing, if that is possible here.
-#[cfg(target_os = "linux")]
-async fn attach(settings: &Settings) -> Option<SocketPlane> {
-    let options = SocketOptions {
-        bind: settings.bind,
-        gossip_port: settings.gossip_port,
-        reserved_ports: settings.reserved_ports.clone(),
-        group: settings.control_group.clone(),
-    };
-    let attached = tokio::task::spawn_blocking(|| SocketPlane::new(options)).await;
-    match attached.ok()? {
-        Ok(plane) => {
-            info!("the kernel connects the programs of this host directly to instances");
-            Some(plane)
+pub async fn run(
+    settings: Settings,
+    mut inputs: Inputs,
+    status_tx: watch::Sender<Arc<KernelStatus>>,
+) {
+    let mut plane = KernelPlane::new(settings);
+    let mut checks = tokio::time::interval(Duration::from_secs(1));
+    inputs.views_rx.mark_changed();
+    loop {
+        tokio::select! {
+            biased;
+            () = inputs.shutdown.cancelled() => break,
+            // Further changes announce the departure of this host and are no reason to close connections.
+            () = inputs.leaving.cancelled() => break,
+            _ = checks.tick() => { plane.check().await; }
+            Ok(()) = inputs.views_rx.changed() => {
+                let view = inputs.views_rx.borrow_and_update().clone();
+                if view.is_routing {
+                    plane.apply(&view).await;
+                    inputs.builtin_routes_tx.send_replace(view.routes.clone());
+                }
+            }
         }
-        Err(error) => {
-            info!(reason = %error, remedy = error.remedy(), "the kernel translates connections by nf_tables, which is \
-                slower than socket load balancing");
-            detach(settings.gossip_port);
-            None
-        }
+        crate::send_if_changed(&status_tx, plane.status());
     }
-}
-
-/// Detaches the programs of socket load balancing that an agent left behind.
-#[cfg(target_os = "linux")]
-pub fn detach(gossip_port: u16) {
-    match socket_lb::remove(gossip_port) {
-        Ok(true) => info!("detached the BPF programs of an earlier agent"),
-        Ok(false) => {}
-        Err(error) => warn!(
-            %error,
-            remedy = "rm -r /sys/fs/bpf/sidecar-* as root, if they are still there",
-            "cannot detach the BPF programs of an earlier agent"
-        ),
-    }
-}
-
-/// Whether this process could detach BPF programs. The BPF file system is read-only for many services.
-#[cfg(target_os = "linux")]
-pub fn can_detach() -> bool {
-    !socket_lb::is_read_only()
-}
-
-/// Removes the rules and programs that an agent with another data plane left behind. Errors of nf_tables are logged at
-/// debug level only: without the privilege there are no such rules, or they cannot be removed.
-#[cfg(target_os = "linux")]
-pub fn retire(gossip_port: u16) {
-    detach(gossip_port);
-    let table = table_name(gossip_port);
-    let removed = Nft::open().and_then(|mut nft| reconciler::remove(&mut nft, &table));
-    match removed {
-        Ok(true) => info!(
-            table,
-            "removed the rules of an agent with another data plane"
-        ),
-        Ok(false) => {}
-        Err(error) => debug!(%error, "no rules removed"),
-    }
-}
-
-/// Checks that this process may use nf_tables by reading the current generation.
-///
-/// # Errors
-/// The kernel's error: no privilege, or no nf_tables.
-#[cfg(target_os = "linux")]
-pub fn is_usable() -> Result<(), NftError> {
-    Nft::open()?.generation().map(drop)
+    inputs.shutdown.cancelled().await;
+    plane.end(inputs.leaving.is_cancelled());
 }

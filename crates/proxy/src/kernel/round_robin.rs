@@ -10,9 +10,6 @@ use std::{collections::BTreeMap, net::SocketAddr};
 /// Maximum number of turns per cycle, unless there are more endpoints. Weights that need more are
 /// rounded.
 const TURNS_MAX: u64 = 1024;
-/// Key of the entry without a counter: the endpoint for connections that miss their turn, and for all
-/// connections of a service with a single turn.
-pub(super) const FIRST: u32 = u32::MAX;
 
 /// Endpoints of a service by turn.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,57 +54,6 @@ impl Turns {
     /// Number of turns of an endpoint in `order`.
     pub(super) fn weight(&self, address: SocketAddr) -> u64 {
         self.weights.get(&address).copied().unwrap_or_default()
-    }
-
-    /// Number of turns in a cycle.
-    pub(super) fn count(&self) -> u32 {
-        u32::try_from(self.order.len()).unwrap_or(u32::MAX)
-    }
-
-    /// Assigns endpoints to turns and keeps as many assignments of `before` as possible. If the number
-    /// of turns changes, the counter restarts, and `first` selects the starting endpoint: otherwise
-    /// rules that are replaced often would always begin with the same one.
-    pub(super) fn assign_turns(
-        &self,
-        before: &BTreeMap<u32, SocketAddr>,
-        is_recounted: bool,
-        first: usize,
-    ) -> BTreeMap<u32, SocketAddr> {
-        let mut shared = if is_recounted {
-            let turned = self.order.iter().cycle().skip(first % self.order.len());
-            (0..self.count()).zip(turned.copied()).collect()
-        } else {
-            self.reassign_turns(before)
-        };
-        let first = shared.get(&0).copied();
-        if self.count() == 1 {
-            shared.clear();
-        }
-        shared.extend(first.map(|it| (FIRST, it)));
-        shared
-    }
-
-    fn reassign_turns(&self, before: &BTreeMap<u32, SocketAddr>) -> BTreeMap<u32, SocketAddr> {
-        let mut missing = self.weights.clone();
-        let mut shared = BTreeMap::new();
-        for turn in 0..self.count() {
-            if let Some(address) = before.get(&turn)
-                && let Some(count @ 1..) = missing.get_mut(address)
-            {
-                *count -= 1;
-                shared.insert(turn, *address);
-            }
-        }
-        let mut missing = self.order.iter().filter(|address| {
-            let count = missing.get_mut(address);
-            count.is_some_and(|it| std::mem::replace(it, it.saturating_sub(1)) > 0)
-        });
-        for turn in 0..self.count() {
-            if !shared.contains_key(&turn) {
-                shared.extend(missing.next().map(|it| (turn, *it)));
-            }
-        }
-        shared
     }
 }
 
@@ -171,39 +117,5 @@ mod tests {
         assert!(turns.order.len() <= 1100, "{}", turns.order.len());
         let last = SocketAddr::from(([10, 0, 0, 40], 80));
         assert_eq!(turns.order.iter().filter(|it| **it == last).count(), 1);
-    }
-
-    #[test]
-    fn changed_endpoints_keep_as_many_turns_as_possible() {
-        let shared = |before: &BTreeMap<u32, SocketAddr>, after: &Turns| {
-            let mut shared = after.assign_turns(before, false, 0);
-            assert_eq!(shared.remove(&FIRST), shared.get(&0).copied());
-            let mut counts = BTreeMap::<_, u64>::new();
-            for address in shared.values() {
-                *counts.entry(*address).or_default() += 1;
-            }
-            assert_eq!(counts, after.weights);
-            let differs = |(turn, address): &(&u32, &SocketAddr)| before.get(turn) != Some(address);
-            shared.iter().filter(differs).count()
-        };
-        let before = turns(&[1, 2, 3]).assign_turns(&BTreeMap::new(), true, 4);
-        assert_eq!(shared(&before, &turns(&[1, 2, 3])), 0);
-        assert_eq!(shared(&before, &turns(&[3, 2, 1])), 2);
-        let weights = [(80, 1), (81, 2), (82, 3)];
-        let others = weights.map(|(port, weight)| (([10, 0, 0, 2], port).into(), weight));
-        // The third endpoint, on port 80, is kept.
-        let others = Turns::new(&others.into_iter().collect());
-        assert_eq!(shared(&before, &others), 5);
-        // A turn was removed by hand.
-        let mut damaged = before.clone();
-        damaged.remove(&1);
-        assert_eq!(shared(&damaged, &turns(&[1, 2, 3])), 1);
-    }
-
-    #[test]
-    fn restarted_counter_begins_with_another_endpoint() {
-        let begins = |first| turns(&[1, 1, 1]).assign_turns(&BTreeMap::new(), true, first)[&0];
-        assert_ne!(begins(0), begins(1));
-        assert_eq!(begins(0), begins(3));
     }
 }

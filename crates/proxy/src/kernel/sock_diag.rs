@@ -1,9 +1,8 @@
-//! Finds the endpoints on this host where a process accepts connections, with sock_diag(7) and `/proc`.
+//! Requests of sock_diag(7), and the search for endpoints on this host where a process accepts connections.
 //!
 //! An endpoint on this host without an accepting process is usually a port that Docker publishes by NAT
 //! alone (`userland-proxy: false`). Newer engines listen there nevertheless, to reserve the port, but
-//! accept nothing. The kernel does not apply Docker's translation after the agent's, so only
-//! connections that this host itself opens reach such an endpoint: those of the built-in proxy. Where
+//! accept nothing. Containers of the same network do not reach such an endpoint, but the built-in proxy does. Where
 //! processes are not visible, as in a container without `--pid host`, no endpoint counts as accepting:
 //! this is slower, but correct.
 
@@ -24,15 +23,16 @@ use tracing::debug;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// Protocol number, and the state of sockets that accept connections or datagrams from anyone.
-const TCP_LISTEN: (u8, u32) = (6, 1 << 10);
-const UDP_UNCONNECTED: (u8, u32) = (17, 1 << 7);
-/// `struct inet_diag_req_v2`.
-const REQUEST_BYTES: usize = 56;
-/// Its members for the port and address of the socket, and for any cookie.
-const SOURCE_PORT: usize = 8;
-const SOURCE: usize = 12;
-const COOKIE: usize = 48;
+/// Protocol number, and states of sockets as bits.
+pub(super) type Selection = (u8, u32);
+/// Sockets that accept connections or datagrams from anyone.
+const TCP_LISTEN: Selection = (6, 1 << 10);
+const UDP_UNCONNECTED: Selection = (17, 1 << 7);
+/// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
+pub(super) type Identity = [u8; 48];
+/// Its members for the address of the socket, and for the cookie.
+const SOURCE: usize = 4;
+const COOKIE: usize = 40;
 /// Maximum number of sockets with one address: one for each thread group of HAProxy.
 const LISTENERS_MAX: usize = 64;
 
@@ -47,6 +47,9 @@ pub(super) fn unaccepted(
     protocol: Protocol,
     mut addresses: BTreeSet<SocketAddr>,
 ) -> Result<BTreeSet<SocketAddr>, NetlinkError> {
+    if addresses.is_empty() {
+        return Ok(addresses);
+    }
     let listening = listening_sockets(protocol)?;
     // Inode of the socket that accepts connections to this address of the host.
     let inode = |address: &SocketAddr| {
@@ -74,16 +77,15 @@ fn accepted(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
 /// Closes the sockets of any process that listen at exactly this address, so that another process can listen there. The
 /// owner's descriptors stay, without a use.
 pub fn close_listener(address: SocketAddr) {
-    let mut request = [0; REQUEST_BYTES];
-    (request[0], request[1]) = (if address.is_ipv4() { IPV4 } else { IPV6 }, TCP_LISTEN.0);
-    request[4..8].copy_from_slice(&TCP_LISTEN.1.to_ne_bytes());
-    request[SOURCE_PORT..SOURCE_PORT + 2].copy_from_slice(&address.port().to_be_bytes());
+    let family = if address.is_ipv4() { IPV4 } else { IPV6 };
+    let mut identity: Identity = [0; 48];
+    identity[..2].copy_from_slice(&address.port().to_be_bytes());
     let ip = ip_bytes(address.ip());
-    request[SOURCE..SOURCE + ip.len()].copy_from_slice(&ip);
-    request[COOKIE..].fill(0xff);
+    identity[SOURCE..SOURCE + ip.len()].copy_from_slice(&ip);
+    // Any cookie.
+    identity[COOKIE..].fill(0xff);
     for _ in 0..LISTENERS_MAX {
-        let closed = exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {});
-        if let Err(error) = closed {
+        if let Err(error) = destroy(family, &identity) {
             // The usual end: no socket is left.
             return debug!(%address, %error, "closed the listeners of a port");
         }
@@ -92,21 +94,39 @@ pub fn close_listener(address: SocketAddr) {
 
 /// Returns the inodes of all listening sockets by their addresses.
 fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>, NetlinkError> {
-    let (number, states) = match protocol {
+    let selection = match protocol {
         Protocol::Tcp => TCP_LISTEN,
         Protocol::Udp => UDP_UNCONNECTED,
     };
     let mut found = BTreeMap::new();
-    for family in [IPV4, IPV6] {
-        let mut request = [0; REQUEST_BYTES];
-        (request[0], request[1]) = (family, number);
-        request[4..8].copy_from_slice(&states.to_ne_bytes());
-        let kind = (SOCK_DIAG_BY_FAMILY, DUMP);
-        exchange(NETLINK_SOCK_DIAG, kind, &request, |socket| {
-            found.extend(listener(socket));
-        })?;
-    }
+    list(selection, &[], |socket| found.extend(listener(socket)))?;
     Ok(found)
+}
+
+/// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
+pub(super) fn list(
+    selection: Selection,
+    attributes: &[u8],
+    mut take: impl FnMut(&[u8]),
+) -> Result<(), NetlinkError> {
+    let kind = (SOCK_DIAG_BY_FAMILY, DUMP);
+    for family in [IPV4, IPV6] {
+        let request = [&request(family, selection, &[0; 48]), attributes].concat();
+        exchange(NETLINK_SOCK_DIAG, kind, &request, &mut take)?;
+    }
+    Ok(())
+}
+
+/// Closes a TCP socket of any process, in any state.
+pub(super) fn destroy(family: u8, identity: &Identity) -> Result<(), NetlinkError> {
+    let request = request(family, (TCP_LISTEN.0, u32::MAX), identity);
+    exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {})
+}
+
+/// Encodes a `struct inet_diag_req_v2`.
+fn request(family: u8, (protocol, states): Selection, identity: &Identity) -> Vec<u8> {
+    let head = [family, protocol, 0, 0];
+    [&head[..], &states.to_ne_bytes(), identity].concat()
 }
 
 /// Parses an `inet_diag_msg`: family, three bytes, the two ports, the two addresses, interface, cookie,

@@ -9,21 +9,25 @@ use serde::{Serialize, Serializer};
 pub struct KernelStatus {
     /// Part of the kernel that carries the connections.
     pub mechanism: Mechanism,
-    /// Name of the nf_tables table, of family `inet`; empty without one.
+    /// Always empty. The key is part of the API.
     pub table: String,
-    /// Whether the kernel's rules match the routes.
+    /// Whether the kernel's maps match the routes.
     pub state: KernelState,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
+    /// Remedy for the current problem, if one is known.
+    pub remedy: Option<&'static str>,
+    /// Whether connections to dead endpoints stay open, because the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+    pub cannot_close: bool,
     /// Most recent problem; `None` if there was none.
     pub last_error: Option<String>,
     /// Number of services that the kernel serves.
     pub services: usize,
-    /// Batches of changes that the kernel applied.
+    /// Changes of services that the kernel applied.
     pub transactions: u64,
     /// Batches of changes that the kernel rejected.
     pub failures: u64,
-    /// Differences from the expected rules that were found and repaired, such as manual changes.
+    /// Number of times that the programs were found detached.
     pub repairs: u64,
     /// Duration of the last change, from the route to the kernel's acknowledgement, in microseconds.
     #[serde(rename = "last_apply_us", serialize_with = "micros")]
@@ -31,7 +35,7 @@ pub struct KernelStatus {
     /// Total duration of all changes, in microseconds.
     #[serde(rename = "apply_us_total", serialize_with = "micros")]
     pub apply_total: Duration,
-    /// Number of dead endpoints: their connections are reset.
+    /// Number of dead endpoints: their connections are closed.
     pub dead_endpoints: usize,
     /// Services in tcp mode that the built-in proxy serves instead, by ServicePort, with the reason.
     pub left_to_builtin: Arc<BTreeMap<u16, String>>,
@@ -45,9 +49,9 @@ pub struct KernelStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mechanism {
-    /// Address translation by nf_tables.
+    /// No programs are attached.
     #[default]
-    NfTables,
+    None,
     /// BPF programs that replace the address when a program connects.
     Sockets,
 }
@@ -61,38 +65,37 @@ fn micros<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S:
 pub struct KernelPort {
     /// The service that owns the port.
     pub service: String,
-    /// Current and former destinations of its connections, ordered by address.
+    /// Whether the built-in proxy serves containers, which may not reach an endpoint directly.
+    pub host_only: bool,
+    /// Destinations of its connections, ordered by address.
     pub endpoints: Vec<KernelEndpoint>,
 }
 
-/// An endpoint of a ServicePort. Its counters start when the kernel begins to track it, and restart
-/// when a damaged table is rebuilt.
+/// An endpoint of a ServicePort. Its counter starts when it enters the route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KernelEndpoint {
     /// Address of the endpoint.
     pub address: SocketAddr,
-    /// Share of new connections, relative to the other endpoints; 0 for a draining endpoint, which
-    /// keeps its connections but receives no new ones.
+    /// Share of new connections, relative to the other endpoints.
     pub turns: u64,
     /// Connections translated to this endpoint.
     pub connections: u64,
-    /// Packets in both directions; `None` if they are not counted.
+    /// Always `None`: packets are not counted. The key is part of the API.
     pub packets: Option<u64>,
-    /// Bytes of these packets, including IP and TCP headers; `None` if they are not counted.
+    /// The same for bytes.
     pub bytes: Option<u64>,
 }
 
-/// Whether the kernel's rules match the routes.
+/// Whether the kernel's maps match the routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KernelState {
-    /// There are no routes yet. Existing rules stay unchanged.
+    /// There are no routes yet. Existing maps stay unchanged.
     #[default]
     Waiting,
-    /// The rules match the routes.
+    /// The maps match the routes.
     Applied,
-    /// The kernel rejected a change. The last applied rules stay in force, and `trouble` gives the
-    /// reason.
+    /// The kernel rejected a change. The built-in proxy serves the services concerned.
     Failed,
     /// The kernel cannot be used, and `trouble` gives the reason. The built-in proxy serves everything.
     Unusable,

@@ -1,18 +1,13 @@
 //! A small table with fixed rules and one set or map. It has the elements that its owner wants, also after changes by
 //! other programs.
 
-use std::collections::BTreeMap;
-
-use net::netlink::CREATE;
+use net::netlink::{CREATE, attributes::AttributeWriter};
 
 use super::{
     batch::{Batch, kind},
     socket::{Nft, NftError},
-    table::{Ruleset, elements, rules},
+    table::{Elements, Rules, Ruleset, elements, rules},
 };
-
-/// Keys with their values, as they are in the kernel's registers. Elements of sets have no value.
-pub(crate) type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The table.
 #[derive(Debug)]
@@ -25,8 +20,7 @@ pub(crate) struct KeptTable {
     nft: Option<Nft>,
     /// Generation of nf_tables that the changes of this table have reached; `None` if its state is unknown.
     generation: Option<u32>,
-    /// Comments and handles of the rules, by chain.
-    rules: BTreeMap<String, Vec<(String, u64)>>,
+    rules: Rules,
     elements: Elements,
 }
 
@@ -38,7 +32,7 @@ impl KeptTable {
             fill,
             nft: None,
             generation: None,
-            rules: BTreeMap::new(),
+            rules: Rules::new(),
             elements: Elements::new(),
         }
     }
@@ -95,14 +89,7 @@ impl KeptTable {
         if rules(nft, &table)? != self.rules {
             return Ok(false);
         }
-        let found = elements(self.nft()?, &table, set, |found: &mut Elements, element| {
-            let part = |number| {
-                element
-                    .within(number)
-                    .and_then(|part| part.value(1).map(<[u8]>::to_vec))
-            };
-            found.extend(part(1).map(|key| (key, part(2).unwrap_or_default())));
-        })?;
+        let found = elements(self.nft()?, &table, set)?;
         self.generation = Some(generation);
         Ok(found == self.elements)
     }
@@ -120,21 +107,18 @@ impl KeptTable {
         let generation = self.nft()?.generation()?;
         let mut batch = self.nft()?.batch();
         let table = &ruleset.table;
+        let name = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
         // Ensures that there is a table to delete.
-        batch.add(kind::NEW_TABLE, CREATE, |attributes| {
-            attributes.text(1, table);
-        });
-        Ruleset::delete(table, &mut batch);
+        batch.add(kind::NEW_TABLE, CREATE, name);
+        batch.add(kind::DELETE_TABLE, 0, name);
         if !wanted.is_empty() {
-            batch.add(kind::NEW_TABLE, CREATE, |attributes| {
-                attributes.text(1, table);
-            });
+            batch.add(kind::NEW_TABLE, CREATE, name);
             (self.fill)(&ruleset, &mut batch);
         }
         let added = wanted.iter().map(|element| (kind::NEW_ELEMENTS, element));
         let commits = self.commit(batch, added)?;
         self.rules = if wanted.is_empty() {
-            BTreeMap::new()
+            Rules::new()
         } else {
             rules(self.nft()?, table)?
         };
@@ -177,11 +161,7 @@ impl KeptTable {
                 batch = nft.batch();
                 commits += 1;
             }
-            ruleset.element(&mut batch, kind, set, key, |attributes| {
-                if !value.is_empty() && kind == kind::NEW_ELEMENTS {
-                    attributes.nested(2, |attributes| attributes.bytes(1, value));
-                }
-            });
+            ruleset.element(&mut batch, kind, set, key, value);
         }
         nft.commit(batch)?;
         Ok(commits)

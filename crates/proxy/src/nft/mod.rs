@@ -13,4 +13,4 @@ pub(crate) mod redirects;
 pub(crate) mod socket;
 pub(crate) mod table;
 
-pub use self::{redirects::can_redirect, socket::NftError};
+pub use self::redirects::can_redirect;

@@ -1,7 +1,7 @@
 //! Redirection of ServicePorts to other ports of the proxy, so that containers and programs can have their numbers.
 //!
 //! Docker redirects connections to a port that it publishes, those to the bind address included. The chains here come
-//! before Docker's, and after those of the kernel data plane.
+//! before Docker's.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,10 +11,10 @@ use tracing::debug;
 
 use super::{
     batch::Batch,
-    expressions::{EQUAL, META_FAMILY, META_PROTOCOL, NETWORK_HEADER, REGISTER, TRANSPORT_HEADER},
+    expressions::{META_FAMILY, META_PROTOCOL, NETWORK_HEADER, REGISTER, TRANSPORT_HEADER},
     kept_table::KeptTable,
     socket::NftError,
-    table::{Ruleset, add_redirect_map, location, port_key, table_name},
+    table::{PROTOCOL_AND_PORT, Ruleset, location, port_key, table_name},
 };
 use net::netlink::ip_bytes;
 
@@ -108,14 +108,14 @@ fn key((protocol, port): PortKey) -> Vec<u8> {
 }
 
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {
-    add_redirect_map(ruleset, batch, MAP);
+    ruleset.add_set(batch, MAP, PROTOCOL_AND_PORT, Some(ruleset.location_type()));
     let (offset, length) = ruleset.destination_field();
     for (chain, hook) in CHAINS {
-        ruleset.add_chain(batch, chain, Some(("nat", hook, PRIORITY)));
-        ruleset.add_rule(batch, (chain, None, false), COMMENT, &|rule| {
-            rule.meta(META_FAMILY).compare(EQUAL, &[ruleset.family()]);
+        ruleset.add_chain(batch, chain, hook, PRIORITY);
+        ruleset.add_rule(batch, chain, COMMENT, &|rule| {
+            rule.meta(META_FAMILY).equals(&[ruleset.family()]);
             rule.payload(NETWORK_HEADER, offset, length)
-                .compare(EQUAL, &ip_bytes(ruleset.bind));
+                .equals(&ip_bytes(ruleset.bind));
             rule.meta(META_PROTOCOL)
                 .payload_into(REGISTER + 1, TRANSPORT_HEADER, 2, 2)
                 .value_of(MAP)

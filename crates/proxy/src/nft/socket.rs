@@ -3,8 +3,6 @@
 
 use std::io;
 
-use rustix::io::Errno;
-
 use super::batch::{self, Batch, SUBHEAD_BYTES, kind};
 use net::netlink::{
     self, ACK, DUMP, HEAD_BYTES, Message, Messages, Socket,
@@ -12,7 +10,7 @@ use net::netlink::{
     protocols::NETLINK_NETFILTER,
 };
 
-/// Requested send buffer: room for the rules of all 65,535 ports. Requires the privilege in the initial
+/// Requested send buffer: room for the elements of all 65,535 ports. Requires the privilege in the initial
 /// user namespace; without it batches are limited to [`BATCH_BYTES_MIN`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// Batch size that always fits: the default buffer has 212,992 bytes, some of them for the kernel's own
@@ -23,14 +21,13 @@ const RECEIVE_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
 
-const NEW_RULE: u16 = batch::SUBSYSTEM << 8 | kind::NEW_RULE as u16;
 /// `NLM_F_DUMP_INTR`, `_CAPPED` and `_ACK_TLVS`.
 const INTERRUPTED: u16 = 0x10;
 const HAS_WORDS: u16 = 0x200;
 
 /// Error of an nf_tables request.
 #[derive(Debug, thiserror::Error)]
-pub enum NftError {
+pub(crate) enum NftError {
     /// The socket to netfilter cannot be opened. Nothing was changed.
     #[error("no netlink socket to netfilter: {0}")]
     Socket(io::Error),
@@ -48,18 +45,6 @@ pub enum NftError {
     /// Other programs change nf_tables constantly. Nothing was changed.
     #[error("nf_tables was changed by other programs during each of {DUMP_ATTEMPTS_MAX} reads")]
     Unsteady,
-}
-
-impl NftError {
-    /// The kernel's error number, if there is one.
-    pub(crate) fn number(&self) -> Option<Errno> {
-        match self {
-            Self::Refused { error, .. } | Self::Socket(error) | Self::Answer(error) => {
-                Errno::from_io_error(error)
-            }
-            Self::Unsteady => None,
-        }
-    }
 }
 
 /// A connection to nf_tables.
@@ -111,15 +96,6 @@ impl Nft {
 
     /// Applies a batch atomically.
     pub(crate) fn commit(&mut self, batch: Batch) -> Result<(), NftError> {
-        self.commit_with_echo(batch, |_| {})
-    }
-
-    /// Same as `commit`, and passes all rules that the kernel echoes to `hear`.
-    pub(crate) fn commit_with_echo(
-        &mut self,
-        batch: Batch,
-        mut hear: impl FnMut(AttributeReader<'_>),
-    ) -> Result<(), NftError> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -132,11 +108,6 @@ impl Nft {
             for message in Messages(&self.buffer) {
                 let is_ours = message.sequence == first
                     || last.wrapping_sub(message.sequence) < last.wrapping_sub(first);
-                if is_ours && message.kind == NEW_RULE {
-                    hear(AttributeReader::new(
-                        message.content.get(SUBHEAD_BYTES..).unwrap_or(&[]),
-                    ));
-                }
                 if message.kind != netlink::ERROR || !is_ours {
                     continue;
                 }
@@ -157,9 +128,7 @@ impl Nft {
             kind::GET_GENERATION,
             0,
             |_| {},
-            |_, answer| {
-                generation = answer.number(1);
-            },
+            |answer| generation = answer.number(1),
         )?;
         generation.ok_or_else(|| NftError::Answer(io::ErrorKind::InvalidData.into()))
     }
@@ -174,7 +143,7 @@ impl Nft {
     ) -> Result<T, NftError> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
             let mut found = T::default();
-            let steady = self.ask(kind, DUMP, &fill, |_, it| take(&mut found, it))?;
+            let steady = self.ask(kind, DUMP, &fill, |object| take(&mut found, object))?;
             if steady {
                 return Ok(found);
             }
@@ -188,7 +157,7 @@ impl Nft {
         kind: u8,
         flags: u16,
         fill: impl FnOnce(&mut AttributeWriter<'_>),
-        mut take: impl FnMut(u16, AttributeReader<'_>),
+        mut take: impl FnMut(AttributeReader<'_>),
     ) -> Result<bool, NftError> {
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
@@ -208,9 +177,9 @@ impl Nft {
                 match message.kind {
                     netlink::DONE => return Ok(steady),
                     netlink::ERROR => return kernel_error(&message).map_or(Ok(steady), Err),
-                    kind => {
+                    _ => {
                         let body = message.content.get(SUBHEAD_BYTES..).unwrap_or(&[]);
-                        take(kind, AttributeReader::new(body));
+                        take(AttributeReader::new(body));
                     }
                 }
             }

@@ -7,11 +7,11 @@ use std::{
 
 use super::{
     batch::{Batch, kind},
-    expressions::{ACCEPT, Expressions, REGISTER},
+    expressions::{Expressions, REGISTER},
     socket::{Nft, NftError},
 };
 use net::netlink::{
-    APPEND, CREATE, ECHO, IPV4, IPV6, REPLACE,
+    APPEND, CREATE, IPV4, IPV6,
     attributes::{AttributeReader, AttributeWriter},
     ip_bytes, read_ip,
 };
@@ -20,12 +20,20 @@ use net::netlink::{
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_PROTOCOL: u32 = 12;
-pub(crate) const TYPE_PORT: u32 = 13;
-pub(crate) const TYPE_BITS: u32 = 6;
-pub(crate) const MAP: u32 = 0x8;
+const TYPE_PORT: u32 = 13;
+const TYPE_BITS: u32 = 6;
+/// `NFT_SET_MAP`.
+const MAP: u32 = 0x8;
 
-/// Hook of a base chain: type, hook and priority.
-pub(crate) type Hook = (&'static str, u32, i32);
+/// Data type and length of the keys or values of a set.
+type DataType = (u32, u32);
+pub(crate) const PROTOCOL_AND_PORT: DataType = (TYPE_PROTOCOL << TYPE_BITS | TYPE_PORT, 8);
+
+/// Keys with their values, as they are in the kernel's registers. Elements of sets have no value.
+pub(crate) type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Chain, handle and comment of each rule, as the kernel encodes them.
+pub(crate) type Rules = Vec<[Option<Vec<u8>>; 3]>;
 
 /// Writes the expressions of a rule.
 pub(crate) type Fill<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
@@ -60,52 +68,53 @@ impl Ruleset {
         }
     }
 
-    /// Deletes the table.
-    pub(crate) fn delete(table: &str, batch: &mut Batch) {
-        batch.add(kind::DELETE_TABLE, 0, |attributes| {
-            attributes.text(1, table);
-        });
-    }
-
-    pub(crate) fn add_chain(&self, batch: &mut Batch, name: &str, hook: Option<Hook>) {
-        batch.add(kind::NEW_CHAIN, CREATE, |attributes| {
-            attributes.text(1, &self.table);
-            attributes.text(3, name);
-            if let Some((kind, hook, priority)) = hook {
-                attributes.nested(4, |attributes| {
-                    attributes.number(1, hook);
-                    attributes.bytes(2, &priority.to_be_bytes());
-                });
-                attributes.number(5, u32::try_from(ACCEPT).unwrap_or_default());
-                attributes.text(7, kind);
-            }
-        });
-    }
-
-    /// Data type and length of addresses.
-    pub(crate) fn address_type(&self) -> (u32, u32) {
-        if self.bind.is_ipv4() {
-            (TYPE_IPV4, 4)
-        } else {
-            (TYPE_IPV6, 16)
+    /// Data type of an address with its port.
+    pub(crate) fn location_type(&self) -> DataType {
+        match self.bind {
+            IpAddr::V4(_) => (TYPE_IPV4 << TYPE_BITS | TYPE_PORT, 8),
+            IpAddr::V6(_) => (TYPE_IPV6 << TYPE_BITS | TYPE_PORT, 20),
         }
     }
 
-    pub(crate) fn add_rule(
+    /// Adds a base chain for address translation.
+    pub(crate) fn add_chain(&self, batch: &mut Batch, name: &str, hook: u32, priority: i32) {
+        batch.add(kind::NEW_CHAIN, CREATE, |attributes| {
+            attributes.text(1, &self.table);
+            attributes.text(3, name);
+            attributes.nested(4, |attributes| {
+                attributes.number(1, hook);
+                attributes.bytes(2, &priority.to_be_bytes());
+            });
+            attributes.text(7, "nat");
+        });
+    }
+
+    /// Adds a set, or with a `value` a map.
+    pub(crate) fn add_set(
         &self,
         batch: &mut Batch,
-        (chain, old, echo): (&str, Option<u64>, bool),
-        comment: &str,
-        fill: &Fill<'_>,
+        name: &str,
+        key: DataType,
+        value: Option<DataType>,
     ) {
-        let flags = old.map_or(CREATE | APPEND, |_| REPLACE);
-        let flags = if echo { flags | ECHO } else { flags };
-        batch.add(kind::NEW_RULE, flags, |attributes| {
+        batch.add(kind::NEW_SET, CREATE, |attributes| {
+            attributes.text(1, &self.table);
+            attributes.text(2, name);
+            attributes.number(4, key.0);
+            attributes.number(5, key.1);
+            attributes.number(10, 1);
+            if let Some(value) = value {
+                attributes.number(3, MAP);
+                attributes.number(6, value.0);
+                attributes.number(7, value.1);
+            }
+        });
+    }
+
+    pub(crate) fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &Fill<'_>) {
+        batch.add(kind::NEW_RULE, CREATE | APPEND, |attributes| {
             attributes.text(1, &self.table);
             attributes.text(2, chain);
-            if let Some(old) = old {
-                attributes.long(3, old);
-            }
             attributes.nested(4, |attributes| fill(&mut Expressions(attributes)));
             let length = u8::try_from(comment.len() + 1).unwrap_or_default();
             let mut userdata = vec![0, length];
@@ -116,58 +125,30 @@ impl Ruleset {
     }
 
     /// Adds or deletes the element of a set or map with this key.
-    pub(crate) fn element(
-        &self,
-        batch: &mut Batch,
-        kind: u8,
-        set: &str,
-        key: &[u8],
-        write_value: impl FnOnce(&mut AttributeWriter<'_>),
-    ) {
-        let flags = if kind == kind::NEW_ELEMENTS {
-            CREATE
-        } else {
-            0
-        };
+    pub(crate) fn element(&self, batch: &mut Batch, kind: u8, set: &str, key: &[u8], value: &[u8]) {
+        let is_new = kind == kind::NEW_ELEMENTS;
+        let flags = if is_new { CREATE } else { 0 };
         batch.add(kind, flags, |attributes| {
             attributes.text(1, &self.table);
             attributes.text(2, set);
             attributes.nested(3, |attributes| {
                 attributes.nested(1, |attributes| {
                     attributes.nested(1, |attributes| attributes.bytes(1, key));
-                    write_value(attributes);
+                    if is_new && !value.is_empty() {
+                        attributes.nested(2, |attributes| attributes.bytes(1, value));
+                    }
                 });
             });
         });
     }
 }
 
-/// Adds a set of endpoints, each an address with its port.
-pub(crate) fn add_endpoint_set(ruleset: &Ruleset, batch: &mut Batch, name: &str) {
-    let (address_type, address_bytes) = ruleset.address_type();
-    batch.add(kind::NEW_SET, CREATE, |attributes| {
-        attributes.text(1, &ruleset.table);
-        attributes.text(2, name);
-        attributes.number(3, 0);
-        attributes.number(4, address_type << TYPE_BITS | TYPE_PORT);
-        attributes.number(5, address_bytes + 4);
-        attributes.number(10, 1);
-    });
-}
-
-/// Adds a map from protocol and port to an address with its port.
-pub(crate) fn add_redirect_map(ruleset: &Ruleset, batch: &mut Batch, name: &str) {
-    let (address_type, address_bytes) = ruleset.address_type();
-    batch.add(kind::NEW_SET, CREATE, |attributes| {
-        attributes.text(1, &ruleset.table);
-        attributes.text(2, name);
-        attributes.number(3, MAP);
-        attributes.number(4, TYPE_PROTOCOL << TYPE_BITS | TYPE_PORT);
-        attributes.number(5, 8);
-        attributes.number(6, address_type << TYPE_BITS | TYPE_PORT);
-        attributes.number(7, address_bytes + 4);
-        attributes.number(10, 1);
-    });
+/// Removes a table. Fails if there is none.
+pub(crate) fn remove_table(name: &str) -> Result<(), NftError> {
+    let mut nft = Nft::open()?;
+    let mut batch = nft.batch();
+    batch.add(kind::DELETE_TABLE, 0, |table| table.text(1, name));
+    nft.commit(batch)
 }
 
 /// Port in register layout.
@@ -190,49 +171,25 @@ pub(crate) fn read_location(bytes: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(read_ip(ip)?, port))
 }
 
-/// Returns the comments and handles of a table's rules by chain.
-pub(crate) fn rules(
-    nft: &mut Nft,
-    table: &str,
-) -> Result<BTreeMap<String, Vec<(String, u64)>>, NftError> {
-    nft.dump(
-        kind::GET_RULE,
-        |attributes| attributes.text(1, table),
-        |found: &mut BTreeMap<String, Vec<(String, u64)>>, rule| {
-            let Some(chain) = rule.text(2) else {
-                return;
-            };
-            let comment = rule.value(7).and_then(comment).unwrap_or_default();
-            let rules = found.entry(chain.to_owned()).or_default();
-            rules.push((comment, rule.long(3).unwrap_or_default()));
-        },
-    )
-}
-
-/// Extracts the comment from a rule's userdata: type, length, text.
-fn comment(userdata: &[u8]) -> Option<String> {
-    let (&[0, length], text) = userdata.split_first_chunk::<2>()? else {
-        return None;
-    };
-    let text = text.get(..usize::from(length))?;
-    let text = text.strip_suffix(&[0]).unwrap_or(text);
-    Some(String::from_utf8_lossy(text).into_owned())
+/// Reads the rules of a table.
+pub(crate) fn rules(nft: &mut Nft, table: &str) -> Result<Rules, NftError> {
+    let question = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
+    nft.dump(kind::GET_RULE, question, |rules: &mut Rules, rule| {
+        rules.push([2, 3, 7].map(|number| rule.value(number).map(<[u8]>::to_vec)));
+    })
 }
 
 /// Reads the elements of a set or map.
-pub(crate) fn elements<T: Default>(
-    nft: &mut Nft,
-    table: &str,
-    set: &str,
-    mut take: impl FnMut(&mut T, AttributeReader<'_>),
-) -> Result<T, NftError> {
+pub(crate) fn elements(nft: &mut Nft, table: &str, set: &str) -> Result<Elements, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| {
         attributes.text(1, table);
         attributes.text(2, set);
     };
-    nft.dump(kind::GET_ELEMENTS, question, |found, answer| {
-        for (_, element) in answer.within(3).into_iter().flatten() {
-            take(found, AttributeReader::new(element));
+    nft.dump(kind::GET_ELEMENTS, question, |all: &mut Elements, list| {
+        for (_, element) in list.within(3).into_iter().flatten() {
+            let element = AttributeReader::new(element);
+            let part = |number| Some(element.within(number)?.value(1)?.to_vec());
+            all.extend(part(1).map(|key| (key, part(2).unwrap_or_default())));
         }
     })
 }

@@ -199,6 +199,10 @@ impl Agent {
         #[cfg(target_os = "linux")]
         {
             let port = self.config.gossip_bind.port();
+            if let Some(rules) = kernel::OldRules::find(port) {
+                let (ready, leaving) = (self.proxy_ready.clone(), self.leaving.clone());
+                self.spawn(rules.retire(views_rx.clone(), ready, leaving));
+            }
             if matches!(self.config.proxy, ProxyKind::Envoy | ProxyKind::None) {
                 worker::stop_previous(port, self.config.proxy == ProxyKind::Envoy).await;
                 kernel::retire(port);
@@ -591,7 +595,7 @@ impl Agent {
         views_rx: &watch::Receiver<Arc<View>>,
         status_tx: watch::Sender<Arc<PlaneStatus>>,
     ) -> Option<watch::Receiver<Arc<KernelStatus>>> {
-        tracing::warn!("only Linux has nf_tables; the built-in proxy serves all services");
+        tracing::warn!("only Linux has BPF; the built-in proxy serves all services");
         self.start_builtin(bind, self.watch_routes(views_rx), status_tx);
         None
     }

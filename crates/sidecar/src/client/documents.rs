@@ -342,6 +342,8 @@ pub(super) struct Rejected {
 pub(super) struct Driven {
     pub(super) state: String,
     pub(super) trouble: Option<String>,
+    pub(super) remedy: Option<String>,
+    pub(super) cannot_close: bool,
     /// Services that the kernel serves, by ServicePort.
     pub(super) ports: BTreeMap<String, DrivenPort>,
     pub(super) udp_ports: BTreeMap<String, DrivenPort>,
@@ -350,6 +352,7 @@ pub(super) struct Driven {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct DrivenPort {
+    pub(super) host_only: bool,
     pub(super) endpoints: Vec<DrivenEndpoint>,
 }
 

@@ -15,6 +15,7 @@ mod explain;
 mod finding;
 mod history;
 mod join_token;
+mod kernel;
 mod members;
 mod output;
 #[cfg(test)]

@@ -61,6 +61,7 @@ fn status() -> LocalStatus {
     };
     let port = KernelPort {
         service: "db".into(),
+        host_only: false,
         endpoints: vec![endpoint],
     };
     let kernel = KernelStatus {

@@ -54,8 +54,10 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
     // The kernel leads connections to these from the containers to the instances.
-    let is_direct =
-        |port: u16| kernel.is_some_and(|kernel| kernel.ports.contains_key(&port.to_string()));
+    let is_direct = |port: u16| {
+        let port = kernel.and_then(|kernel| kernel.ports.get(&port.to_string()));
+        port.is_some_and(|port| !port.host_only)
+    };
     let routes = running.routes.routes.iter();
     let ports = routes.map(|route| route.service_port);
     let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);

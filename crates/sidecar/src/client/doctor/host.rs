@@ -11,7 +11,7 @@ use std::{
 use super::Running;
 use crate::{
     agent::advertise_address,
-    client::{documents::Driven, finding::Finding},
+    client::{documents::Driven, finding::Finding, kernel},
     config::{Config, ProxyKind},
 };
 use keys::key_file::GossipKeys;
@@ -35,10 +35,11 @@ pub(super) async fn look(config: &Config, running: Option<&Running>) -> Vec<Find
         findings.push(advertised(config));
     }
     findings.push(bind_ip(config, running));
-    #[cfg(target_os = "linux")]
-    if config.proxy == ProxyKind::Kernel {
-        let driven = running.and_then(|it| it.local.kernel.as_ref());
-        findings.push(in_use("kernel", "nf_tables", driven).unwrap_or_else(nf_tables));
+    if let Some(driven) = running.and_then(|running| running.local.kernel.as_ref()) {
+        findings.extend(kernel::problem(driven).or_else(|| in_use("kernel", "BPF", Some(driven))));
+    } else if config.proxy == ProxyKind::Kernel {
+        #[cfg(target_os = "linux")]
+        findings.push(bpf(config));
     }
     if config.proxy == ProxyKind::Haproxy {
         let driven = running.and_then(|it| it.local.haproxy.as_ref());
@@ -142,12 +143,16 @@ fn bind_ip(config: &Config, running: Option<&Running>) -> Finding {
 }
 
 #[cfg(target_os = "linux")]
-fn nf_tables() -> Finding {
-    match proxy::kernel::is_usable() {
-        Ok(()) => Finding::ok("kernel", "nf_tables is available"),
-        Err(error) => Finding::failed("kernel", "cannot use nf_tables")
-            .because(error.to_string())
-            .fix("run the agent as root or with CAP_NET_ADMIN, and load the module: sudo modprobe nf_tables"),
+fn bpf(config: &Config) -> Finding {
+    let settings = proxy::kernel::Settings {
+        bind: config.bind_ip,
+        gossip_port: config.gossip_bind.port(),
+        reserved_ports: Vec::new(),
+        control_group: config.control_group.clone(),
+    };
+    match proxy::kernel::check_requirements(&settings) {
+        Ok(()) => Finding::ok("kernel", "the kernel loads the BPF programs"),
+        Err(error) => kernel::unusable(&error.to_string(), error.remedy()),
     }
 }
 

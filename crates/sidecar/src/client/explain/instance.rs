@@ -376,6 +376,7 @@ fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
                     ),
                 ));
                 findings.push(super::port::plane(service_port, mode, world));
+                findings.extend(super::port::kernel_problem(mode, world));
                 findings.extend(super::port::avoided(service_port, address, world));
             }
             (None, _)

@@ -54,6 +54,7 @@ pub(super) fn explain(port: u16, world: &World) -> Vec<Part> {
         Some(route) => {
             steps.push(plane(port, &route.mode, world));
             steps.extend(by_kernel(port, &route.mode, world));
+            steps.extend(kernel_problem(&route.mode, world));
             steps.extend(haproxy_conflict(port, world));
         }
         None => steps.extend(nobody(port, claims.is_empty(), world)),
@@ -190,6 +191,12 @@ fn haproxy_conflict(port: u16, world: &World) -> Option<Finding> {
     )
 }
 
+/// Reports a problem of the kernel data plane for the modes that it serves. The port works nevertheless.
+pub(super) fn kernel_problem(mode: &str, world: &World) -> Option<Finding> {
+    let finding = crate::client::kernel::problem(world.local.kernel.as_ref()?)?;
+    matches!(mode, "tcp" | "udp").then(|| finding.demoted())
+}
+
 /// Reports the connections that the kernel leads to each endpoint.
 fn by_kernel(port: u16, mode: &str, world: &World) -> Option<Finding> {
     let kernel = world.local.kernel.as_ref()?;
@@ -197,10 +204,14 @@ fn by_kernel(port: u16, mode: &str, world: &World) -> Option<Finding> {
         "udp" => &kernel.udp_ports,
         _ => &kernel.ports,
     };
-    let endpoints = ports.get(&port.to_string())?.endpoints.iter();
+    let port = ports.get(&port.to_string())?;
+    let endpoints = port.endpoints.iter();
     let counts = endpoints.map(|it| format!("{} to {}", it.connections, it.address));
     let counts: Vec<String> = counts.collect();
-    let what = format!("connections by the kernel: {}", counts.join(", "));
+    let mut what = format!("connections by the kernel: {}", counts.join(", "));
+    if port.host_only {
+        what.push_str("; the built-in proxy serves containers");
+    }
     (!counts.is_empty()).then(|| Finding::ok("kernel", what))
 }
 

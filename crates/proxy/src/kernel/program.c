@@ -5,6 +5,9 @@
 // `endpoints`; the programs write only counters in them, and the map `sockets`.
 //
 // An address that cannot be replaced stays as it is, and the built-in proxy answers. So all programs return 1.
+//
+// Containers do not reach every endpoint that their host reaches. The agent marks the services where it knows that
+// (`is_host_only`), and `is_shadowed` finds containers that have the address of an endpoint themselves.
 
 typedef unsigned short u16;
 typedef unsigned int u32;
@@ -35,8 +38,27 @@ struct bpf_sock_addr {
   u32 msg_src_ip6[4];
   struct bpf_sock *sk __attribute__((aligned(8)));
 };
+struct sockaddr_in {
+  u16 family;
+  u16 port;
+  u32 ip;
+  u32 padding[2];
+};
+struct sockaddr_in6 {
+  u16 family;
+  u16 port;
+  u32 flow;
+  u32 ip[4];
+  u32 scope;
+};
+enum { AF_INET = 2, AF_INET6 = 10, EADDRNOTAVAIL = 99, BPF_F_CURRENT_NETNS = -1 };
 static void *(*const map_lookup)(void *map, const void *key) = (void *)1;
 static void *(*const socket_storage)(void *map, void *socket, void *initial, u64 flags) = (void *)107;
+static int (*const bind)(void *context, void *address, int size) = (void *)64;
+static struct bpf_sock *(*const lookup_tcp)(void *context, void *tuple, u32 size, u64 netns, u64 flags) = (void *)84;
+static struct bpf_sock *(*const lookup_udp)(void *context, void *tuple, u32 size, u64 netns, u64 flags) = (void *)85;
+static long (*const release_socket)(void *socket) = (void *)86;
+static u64 (*const netns_cookie)(void *context) = (void *)122;
 
 #define SECTION(name) __attribute__((section(name), used))
 #define INLINE static inline __attribute__((always_inline))
@@ -44,6 +66,7 @@ static void *(*const socket_storage)(void *map, void *socket, void *initial, u64
 #define MAP_NUMBER(name, value) int(*name)[value]
 #define MAP_TYPE(name, type) type *name
 #define UDP 17
+#define MAPPED __builtin_bswap32(0xffff)
 
 // Services that one unconnected UDP socket can use at a time.
 #define FLOWS 4
@@ -58,6 +81,8 @@ struct service {
   u64 generation;
   u32 turns;
   u32 next;
+  // Not 0 if the built-in proxy serves containers.
+  u64 is_host_only;
 };
 
 struct turn {
@@ -108,7 +133,8 @@ struct {
   MAP_TYPE(value, u64);
 } endpoints SECTION(".maps");
 
-// Replaced addresses by socket. The kernel removes them with the socket.
+// Replaced addresses by socket. The kernel removes them with the socket. All versions of the programs share this map, so
+// another layout needs another name.
 struct {
   MAP_NUMBER(type, BPF_MAP_TYPE_SK_STORAGE);
   MAP_NUMBER(map_flags, BPF_F_NO_PREALLOC);
@@ -118,6 +144,8 @@ struct {
 
 // Address of all services.
 volatile const u32 bind_ip[4] = {0};
+// Cookie of the network namespace in which the built-in proxy was last found.
+u64 proxy_netns = 0;
 
 INLINE int is_same_ip(const u32 *one, const volatile u32 *other) {
   return one[3] == other[3] && one[2] == other[2] && one[1] == other[1] && one[0] == other[0];
@@ -125,6 +153,60 @@ INLINE int is_same_ip(const u32 *one, const volatile u32 *other) {
 
 INLINE int is_same_service(const struct service_key *one, const struct service_key *other) {
   return one->port == other->port && one->protocol == other->protocol;
+}
+
+// Whether the built-in proxy listens for the requested port in the network namespace of the socket.
+INLINE int has_proxy(struct bpf_sock_addr *context, int is_udp) {
+  // `struct bpf_sock_tuple`: two addresses and two ports, of which the sources are 0.
+  u32 ports = context->user_port << 16;
+  u32 tuple4[] = {0, bind_ip[3], ports};
+  u32 tuple6[] = {0, 0, 0, 0, bind_ip[0], bind_ip[1], bind_ip[2], bind_ip[3], ports};
+  int is_ipv4 = !bind_ip[0] && bind_ip[2] == MAPPED;
+  void *tuple = is_ipv4 ? tuple4 : tuple6;
+  u32 size = is_ipv4 ? sizeof tuple4 : sizeof tuple6;
+  struct bpf_sock *listener = is_udp ? lookup_udp(context, tuple, size, BPF_F_CURRENT_NETNS, 0)
+                                     : lookup_tcp(context, tuple, size, BPF_F_CURRENT_NETNS, 0);
+  if (!listener)
+    return 0;
+  // A program that listens at all addresses is found as well.
+  u32 ip4 = ((volatile struct bpf_sock *)listener)->src_ip4, ip6 = ((volatile struct bpf_sock *)listener)->src_ip6[0];
+  release_socket(listener);
+  return (is_ipv4 ? ip4 : ip6) != 0;
+}
+
+// Whether the socket belongs to the network of the host: the first namespace of the machine, or that of the built-in proxy.
+// The agent cannot pass its own cookie, because programs can read that only since Linux 5.14.
+INLINE int is_host(struct bpf_sock_addr *context, int is_udp) {
+  u64 netns = netns_cookie(context);
+  if (netns == proxy_netns || netns == netns_cookie(0))
+    return 1;
+  if (!has_proxy(context, is_udp))
+    return 0;
+  proxy_netns = netns;
+  return 1;
+}
+
+// Whether the socket's own network namespace has this address, as a container with pasta has that of its host. A socket
+// can be bound only to such an address. Binding takes no port here, so it can be undone.
+INLINE int is_shadowed(struct bpf_sock_addr *context, int family, const u32 *ip) {
+  volatile struct bpf_sock *socket = context->sk;
+  if (family == AF_INET) {
+    if (socket->src_ip4)
+      return socket->src_ip4 == ip[3];
+    struct sockaddr_in tested = {.family = AF_INET, .ip = ip[3]}, any = {.family = AF_INET};
+    if (bind(context, &tested, sizeof tested) == -EADDRNOTAVAIL)
+      return 0;
+    bind(context, &any, sizeof any);
+    return 1;
+  }
+  u32 source[] = {socket->src_ip6[0], socket->src_ip6[1], socket->src_ip6[2], socket->src_ip6[3]};
+  if (source[0] || source[3])
+    return is_same_ip(source, ip);
+  struct sockaddr_in6 tested = {.family = AF_INET6, .ip = {ip[0], ip[1], ip[2], ip[3]}}, any = {.family = AF_INET6};
+  if (bind(context, &tested, sizeof tested) == -EADDRNOTAVAIL)
+    return 0;
+  bind(context, &any, sizeof any);
+  return 1;
 }
 
 // Writes the address of the endpoint whose turn it is. Returns 0 if there is none.
@@ -158,9 +240,18 @@ INLINE void count_connection(struct endpoint *endpoint) {
 
 // Selects an endpoint for a connection. A UDP socket would keep its endpoint after that has died, and many programs ignore
 // errors and never open another one. So the built-in proxy serves connected ones.
-INLINE int select_for_connection(struct bpf_sock_addr *context, struct endpoint *selected) {
-  if (selected->service.protocol == UDP || !select_endpoint(selected))
+INLINE int select_for_connection(struct bpf_sock_addr *context, int family, struct endpoint *selected) {
+  struct service *service = map_lookup(&services, &selected->service);
+  if (!service || selected->service.protocol == UDP)
     return 0;
+  int is_container = !is_host(context, 0);
+  if ((is_container && service->is_host_only) || !select_endpoint(selected))
+    return 0;
+  if (is_container && is_shadowed(context, family, selected->address.ip)) {
+    // pasta repeats the connection on the host, and gets this turn there.
+    __sync_fetch_and_add(&service->next, -1);
+    return 0;
+  }
   struct flows *flows = socket_storage(&sockets, context->sk, 0, BPF_SK_STORAGE_GET_F_CREATE);
   if (!flows)
     return 0;
@@ -172,7 +263,8 @@ INLINE int select_for_connection(struct bpf_sock_addr *context, struct endpoint 
 
 // Selects an endpoint for a datagram of an unconnected socket: the same as for the last one while that is healthy.
 INLINE int select_for_datagram(struct bpf_sock_addr *context, struct endpoint *selected) {
-  if (!map_lookup(&services, &selected->service))
+  struct service *service = map_lookup(&services, &selected->service);
+  if (!service || (service->is_host_only && !is_host(context, 1)))
     return 0;
   struct flows *flows = socket_storage(&sockets, context->sk, 0, BPF_SK_STORAGE_GET_F_CREATE);
   if (!flows)
@@ -220,8 +312,6 @@ INLINE int find_service(struct bpf_sock_addr *context, struct address *peer) {
   }
   return 0;
 }
-
-#define MAPPED __builtin_bswap32(0xffff)
 
 // Whether the socket is bound to a loopback address. It cannot reach other hosts, but the built-in proxy.
 INLINE int is_loopback4(u32 ip) { return (ip & 0xff) == 127; }
@@ -282,7 +372,7 @@ INLINE int restore6(struct bpf_sock_addr *context) {
 SECTION("cgroup/connect4") int connect4(struct bpf_sock_addr *context) {
   if (is_service4(context)) {
     struct endpoint selected = requested(context);
-    if (select_for_connection(context, &selected))
+    if (select_for_connection(context, AF_INET, &selected))
       replace4(context, &selected.address);
   }
   return 1;
@@ -291,7 +381,7 @@ SECTION("cgroup/connect4") int connect4(struct bpf_sock_addr *context) {
 SECTION("cgroup/connect6") int connect6(struct bpf_sock_addr *context) {
   if (is_service6(context)) {
     struct endpoint selected = requested(context);
-    if (select_for_connection(context, &selected))
+    if (select_for_connection(context, AF_INET6, &selected))
       replace6(context, &selected.address);
   }
   return 1;

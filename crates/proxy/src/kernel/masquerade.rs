@@ -6,7 +6,6 @@
 //! made where the host forwards no packets.
 
 use std::{
-    collections::BTreeSet,
     fs,
     net::{IpAddr, SocketAddr},
 };
@@ -15,10 +14,9 @@ use tracing::debug;
 
 use crate::nft::{
     batch::Batch,
-    expressions::{EQUAL, META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
+    expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
     kept_table::KeptTable,
-    socket::{Nft, NftError},
-    table::{Ruleset, add_endpoint_set, location, table_name},
+    table::{Ruleset, location, remove_table, table_name},
 };
 
 const CHAIN: &str = "postrouting";
@@ -35,8 +33,6 @@ const KINDS: [&[u8; 16]; 2] = [
 pub(super) struct Masquerade {
     table: KeptTable,
     bind: IpAddr,
-    /// Whether the host forwards packets.
-    is_router: bool,
 }
 
 impl Masquerade {
@@ -45,52 +41,33 @@ impl Masquerade {
         Self {
             table: KeptTable::new(Ruleset { table, bind }, SET, fill),
             bind,
-            is_router: forwards(bind),
         }
     }
 
-    /// Adds endpoints on other hosts. Errors are only logged: most networks do not need this.
-    pub(super) fn add(&mut self, endpoints: impl Iterator<Item = SocketAddr>) {
-        if !self.is_router {
+    /// Brings the table to these endpoints on other hosts, after a change by another program as well. Errors are only
+    /// logged: most networks do not need this.
+    pub(super) fn update(&mut self, endpoints: impl Iterator<Item = SocketAddr>) {
+        if !forwards(self.bind) {
             return;
         }
-        let mut wanted = self.table.elements().clone();
-        wanted.extend(endpoints.map(element));
-        record(self.table.update(wanted));
-    }
-
-    /// Brings the table up to date with the `current` endpoints, after a change by another program as well.
-    pub(super) fn tidy(&mut self, current: &BTreeSet<SocketAddr>) {
-        self.is_router = forwards(self.bind);
-        if !self.is_router {
-            return;
+        let elements = endpoints.map(|endpoint| (location(endpoint), Vec::new()));
+        let updated = self.table.update(elements.collect());
+        if let Err(error) = updated.and_then(|()| self.table.restore()) {
+            debug!(%error, "cannot translate the source of connections from other networks");
         }
-        record(self.table.restore());
-        let current = current.iter().copied();
-        record(self.table.update(current.map(element).collect()));
-    }
-}
-
-fn element(endpoint: SocketAddr) -> (Vec<u8>, Vec<u8>) {
-    (location(endpoint), Vec::new())
-}
-
-fn record(outcome: Result<(), NftError>) {
-    if let Err(error) = outcome {
-        debug!(%error, "cannot translate the source of connections from other networks");
     }
 }
 
 /// Writes the rules of the table.
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {
-    ruleset.add_chain(batch, CHAIN, Some(("nat", 4, 90)));
-    add_endpoint_set(ruleset, batch, SET);
+    ruleset.add_chain(batch, CHAIN, 4, 90);
+    ruleset.add_set(batch, SET, ruleset.location_type(), None);
     let (offset, length) = ruleset.destination_field();
     for kind in KINDS {
-        ruleset.add_rule(batch, (CHAIN, None, false), COMMENT, &|rule| {
+        ruleset.add_rule(batch, CHAIN, COMMENT, &|rule| {
             // Packets of this host have no input interface, and do not match.
-            rule.meta(META_INPUT_KIND).compare(EQUAL, kind);
-            rule.meta(META_FAMILY).compare(EQUAL, &[ruleset.family()]);
+            rule.meta(META_INPUT_KIND).equals(kind);
+            rule.meta(META_FAMILY).equals(&[ruleset.family()]);
             rule.payload(NETWORK_HEADER, offset, length)
                 .payload_into(ruleset.behind_address(), TRANSPORT_HEADER, 2, 2)
                 .is_in(SET)
@@ -105,12 +82,7 @@ fn name(gossip_port: u16) -> String {
 
 /// Removes the table.
 pub(super) fn remove(gossip_port: u16) {
-    let removed = Nft::open().and_then(|mut nft| {
-        let mut batch = nft.batch();
-        Ruleset::delete(&name(gossip_port), &mut batch);
-        nft.commit(batch)
-    });
-    if let Err(error) = removed {
+    if let Err(error) = remove_table(&name(gossip_port)) {
         // Usually there is none.
         debug!(%error, "no source translation removed");
     }

@@ -24,7 +24,7 @@ use routes::PortKey;
 const SERVICES: &str = "services";
 const TURNS: &str = "turns";
 const ENDPOINTS: &str = "endpoints";
-const SOCKETS: &str = "sockets";
+pub(super) const SOCKETS: &str = "sockets";
 
 /// Maximum numbers of entries. The kernel takes 16 bytes for each of them at once, and the rest when it is used.
 const SERVICES_MAX: u32 = 16_384;
@@ -47,7 +47,9 @@ const NO_EXIST: u64 = 1;
 /// `struct service_key`.
 type ServiceKey = [u8; 4];
 /// `struct service`.
-type ServiceValue = [u8; 16];
+type ServiceValue = [u8; 24];
+/// Offset of its member `is_host_only`.
+const HOST_ONLY: usize = 16;
 /// `struct turn`.
 type TurnKey = [u8; 16];
 /// `struct endpoint`.
@@ -90,7 +92,7 @@ fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, V>, MapErro
 
 /// Tables of one attachment.
 #[derive(Debug)]
-pub(in crate::kernel) struct Tables {
+pub(super) struct Tables {
     services: Box<dyn Table<ServiceKey, ServiceValue>>,
     turns: Box<dyn Table<TurnKey, EndpointKey>>,
     endpoints: Box<dyn Table<EndpointKey, u64>>,
@@ -101,26 +103,11 @@ pub(in crate::kernel) struct Tables {
     former: VecDeque<(Instant, u64, usize)>,
 }
 
-/// Maps with the replaced addresses of the sockets of one attachment.
-#[derive(Debug)]
-pub(super) struct RedirectedSockets {
-    /// Socket storage.
-    pub(super) storage: MapData,
-}
-
-impl RedirectedSockets {
-    /// Opens the maps that are pinned in `directory`. They stay usable after the programs have been detached.
-    pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
-        Ok(Self {
-            storage: MapData::from_pin(directory.join(SOCKETS))?,
-        })
-    }
-}
-
 #[derive(Debug)]
 struct WrittenService {
     generation: u64,
     order: Vec<SocketAddr>,
+    is_host_only: bool,
 }
 
 impl Tables {
@@ -141,13 +128,17 @@ impl Tables {
     fn read(&mut self) -> Result<(), MapError> {
         let mut current = BTreeSet::new();
         for key in self.services.keys()? {
-            let (generation, count) = decode_service(&self.services.get(&key)?);
+            let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
             let turns = (0..count).map_while(|number| {
                 let endpoint = self.turns.get(&turn_key(generation, number)).ok()?;
                 Some(decode_endpoint(&endpoint).1)
             });
             let order = turns.collect();
-            let service = WrittenService { generation, order };
+            let service = WrittenService {
+                generation,
+                order,
+                is_host_only,
+            };
             self.written.insert(decode_service_key(key), service);
             self.generation = self.generation.max(generation);
             current.insert(generation);
@@ -177,9 +168,16 @@ impl Tables {
     ///
     /// # Errors
     /// If the kernel refuses, for example because a map is full. The service is then not in the tables.
-    pub(super) fn set(&mut self, port: PortKey, order: &[SocketAddr]) -> Result<bool, MapError> {
+    pub(super) fn set(
+        &mut self,
+        port: PortKey,
+        order: &[SocketAddr],
+        is_host_only: bool,
+    ) -> Result<bool, MapError> {
         let known = self.written.get(&port);
-        if known.map_or(&[][..], |it| &it.order) == order {
+        let is_same =
+            |known: &WrittenService| known.order == order && known.is_host_only == is_host_only;
+        if known.map_or(order.is_empty(), is_same) {
             return Ok(false);
         }
         if order.is_empty() {
@@ -187,7 +185,7 @@ impl Tables {
         }
         self.generation += 1;
         let generation = self.generation;
-        if let Err(error) = self.write(port, generation, order) {
+        if let Err(error) = self.write(port, generation, order, is_host_only) {
             // The previous endpoints are out of date.
             self.remove(port)?;
             // No program has seen these turns.
@@ -196,7 +194,11 @@ impl Tables {
             return Err(error);
         }
         let order = order.to_vec();
-        let service = WrittenService { generation, order };
+        let service = WrittenService {
+            generation,
+            order,
+            is_host_only,
+        };
         if let Some(before) = self.written.insert(port, service) {
             self.retire(port, before)?;
         }
@@ -209,6 +211,7 @@ impl Tables {
         port: PortKey,
         generation: u64,
         order: &[SocketAddr],
+        is_host_only: bool,
     ) -> Result<(), MapError> {
         let known = self.written.get(&port);
         let known = known.map_or(&[][..], |it| &it.order);
@@ -225,7 +228,7 @@ impl Tables {
             self.turns
                 .insert(turn_key(generation, number), endpoint, ANY)?;
         }
-        let service = encode_service(generation, order.len());
+        let service = encode_service(generation, order.len(), is_host_only);
         self.services.insert(service_key(port), service, ANY)
     }
 
@@ -324,24 +327,25 @@ fn decode_service_key(key: ServiceKey) -> PortKey {
     (protocol, u16::from_ne_bytes([key[0], key[1]]))
 }
 
-fn encode_service(generation: u64, turns: usize) -> ServiceValue {
+fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceValue {
     let turns = u32::try_from(turns).unwrap_or(u32::MAX);
     // Otherwise a service that changes often would always begin with the same endpoint.
     let next = generation as u32 % turns.max(1);
-    let mut value = [0; 16];
+    let mut value = [0; 24];
     value[..8].copy_from_slice(&generation.to_ne_bytes());
     value[8..12].copy_from_slice(&turns.to_ne_bytes());
-    value[12..].copy_from_slice(&next.to_ne_bytes());
+    value[12..16].copy_from_slice(&next.to_ne_bytes());
+    value[HOST_ONLY] = is_host_only.into();
     value
 }
 
-/// Generation and number of turns.
-fn decode_service(value: &ServiceValue) -> (u64, usize) {
+/// Inverse of [`encode_service`].
+fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
     let (mut generation, mut turns) = ([0; 8], [0; 4]);
     generation.copy_from_slice(&value[..8]);
     turns.copy_from_slice(&value[8..12]);
     let turns = usize::try_from(u32::from_ne_bytes(turns)).unwrap_or_default();
-    (u64::from_ne_bytes(generation), turns)
+    (u64::from_ne_bytes(generation), turns, value[HOST_ONLY] != 0)
 }
 
 fn turn_key(generation: u64, number: usize) -> TurnKey {
@@ -434,19 +438,19 @@ mod tests {
         };
         let [web, other] = [80, 81].map(|port| (Protocol::Tcp, port));
         let at = |number| SocketAddr::from(([10, 0, 0, number], 8080));
-        assert!(tables.set(web, &[at(1)]).unwrap());
-        assert!(tables.set(other, &[at(1), at(2)]).unwrap());
+        assert!(tables.set(web, &[at(1)], false).unwrap());
+        assert!(tables.set(other, &[at(1), at(2)], false).unwrap());
         for _ in 0..2 {
-            tables.set(web, &[at(2), at(3)]).unwrap_err();
+            tables.set(web, &[at(2), at(3)], false).unwrap_err();
             assert_eq!(tables.services.keys().unwrap(), [service_key(other)]);
             let endpoints = tables.endpoints.keys().unwrap();
             assert_eq!(endpoints, [1, 2].map(|it| endpoint_key(other, at(it))));
             assert_eq!(tables.turns.keys().unwrap().len(), 3);
         }
-        assert!(!tables.set(web, &[]).unwrap());
+        assert!(!tables.set(web, &[], false).unwrap());
         // The turn of the previous state is still there for a moment.
         tables.expire(Instant::now() + FORMER_TTL).unwrap();
-        assert!(tables.set(web, &[at(2), at(3)]).unwrap());
+        assert!(tables.set(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);
     }
 
@@ -462,9 +466,13 @@ mod tests {
         );
         assert_eq!(key[20..], [1, 2, 0, 0]);
         assert_eq!(decode_endpoint(&key), (port, address));
-        let value = encode_service(7, 3);
-        assert_eq!(value, [7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0]);
-        assert_eq!(decode_service(&value), (7, 3));
+        let value = encode_service(7, 3, true);
+        assert_eq!(value[16..], [1, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            value[..16],
+            [7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0]
+        );
+        assert_eq!(decode_service(&value), (7, 3, true));
         assert_eq!(turn_generation(&turn_key(7, 3)), 7);
     }
 }

@@ -1,0 +1,261 @@
+//! Routes in the maps of one attachment.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use aya::maps::{MapData, MapError};
+use catalog::{Protocol, ProxyMode, Snapshot};
+use tracing::debug;
+
+use super::{
+    Settings,
+    attachment::Attachment,
+    closing,
+    departures::Departures,
+    eligibility::{self, IneligibleReason},
+    error::KernelError,
+    masquerade::Masquerade,
+    round_robin::Turns,
+    sock_diag,
+    status::{KernelEndpoint, KernelPort},
+    tables::Tables,
+};
+use net::interfaces::{interfaces, rtnetlink, source_towards};
+use routes::{PortKey, Route, Routes};
+
+/// Attached programs with their routes.
+#[derive(Debug)]
+pub struct Balancer {
+    settings: Settings,
+    pub(super) attachment: Attachment,
+    pub(super) tables: Tables,
+    pub(super) departures: Departures,
+    masquerade: Masquerade,
+    /// Addresses of this host.
+    own: BTreeSet<IpAddr>,
+    /// All routes of the last update.
+    routes: Arc<Routes>,
+    services: BTreeMap<PortKey, Service>,
+    /// Routes in tcp mode that the kernel does not serve, with the reasons.
+    ineligible: BTreeMap<PortKey, IneligibleReason>,
+    /// Ports that the next update decides and writes, even if their routes are unchanged.
+    pending: BTreeSet<PortKey>,
+}
+
+/// A route that the kernel serves.
+#[derive(Debug)]
+struct Service {
+    route: Arc<Route>,
+    turns: Turns,
+    is_host_only: bool,
+}
+
+impl Balancer {
+    /// Attaches the programs, and takes over the endpoints and connections of an earlier agent, or those in the `sockets`
+    /// of a lost attachment. Blocks for some milliseconds.
+    ///
+    /// # Errors
+    /// The first missing requirement.
+    pub fn new(
+        settings: Settings,
+        sockets: Option<&MapData>,
+        snapshot: &Snapshot,
+    ) -> Result<Self, KernelError> {
+        let attachment = Attachment::new(&settings, sockets)?;
+        let tables = Tables::open(&attachment.directory)?;
+        let mut endpoints = closing::connected(&attachment.sockets);
+        endpoints.extend(tables.endpoints());
+        // The first update removes those that still have a route.
+        let mut departures = Departures::default();
+        departures.adopt(endpoints, snapshot, Instant::now());
+        Ok(Self {
+            masquerade: Masquerade::new(settings.bind, settings.gossip_port),
+            pending: tables.endpoints().map(|(port, _)| port).collect(),
+            settings,
+            attachment,
+            tables,
+            departures,
+            own: own_addresses().unwrap_or_default(),
+            routes: Arc::default(),
+            services: BTreeMap::new(),
+            ineligible: BTreeMap::new(),
+        })
+    }
+
+    /// Writes the routes that have changed. Returns their number, and the last error of the kernel. Rejected services are
+    /// not in the maps, and the next call tries again.
+    pub fn update(
+        &mut self,
+        routes: &Arc<Routes>,
+        snapshot: &Snapshot,
+    ) -> (u64, Result<(), MapError>) {
+        let before = std::mem::replace(&mut self.routes, routes.clone());
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let current = routes.of_protocol(protocol);
+            for (port, _) in current.changes_since(before.of_protocol(protocol)) {
+                self.pending.insert((protocol, port));
+            }
+            let ports = self.pending.iter().filter(|port| port.0 == protocol);
+            let ports: Vec<PortKey> = ports.copied().collect();
+            let unlistened = self.unlistened(protocol, &ports);
+            for port in ports {
+                let service = self.decide(port, &unlistened, &snapshot.hostname);
+                self.replace(port, service);
+            }
+        }
+        if !self.pending.is_empty() {
+            self.update_masquerade();
+        }
+        let (mut changes, mut outcome) = (0, self.tables.expire(Instant::now()));
+        for port in std::mem::take(&mut self.pending) {
+            let service = self.services.get(&port);
+            let order = service.map_or(&[][..], |service| service.turns.order());
+            let is_host_only = service.is_some_and(|service| service.is_host_only);
+            match self.tables.set(port, order, is_host_only) {
+                Ok(changed) => changes += u64::from(changed),
+                Err(error) => {
+                    self.pending.insert(port);
+                    outcome = Err(error);
+                }
+            }
+        }
+        (changes, outcome)
+    }
+
+    /// Follows the changes of the host: its addresses, its listening processes and nf_tables.
+    pub(super) fn check(&mut self) {
+        if let Some(own) = own_addresses() {
+            self.own = own;
+        }
+        let ineligible = self.ineligible.iter();
+        let unlistened = ineligible.filter(|(_, reason)| **reason == IneligibleReason::Unlistened);
+        self.pending.extend(unlistened.map(|(port, _)| *port));
+        self.departures.expire(Instant::now());
+        self.update_masquerade();
+    }
+
+    /// TCP services that the built-in proxy serves, with the reason.
+    pub(super) fn ineligible(&self) -> BTreeMap<u16, String> {
+        let ineligible = self.ineligible.iter();
+        let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
+        tcp.map(|((_, port), reason)| (*port, reason.to_string()))
+            .collect()
+    }
+
+    /// Connections by ServicePort.
+    pub(super) fn ports(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
+        let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
+        let ports = services.map(|(port, service)| {
+            let endpoints = service.turns.addresses().map(|address| KernelEndpoint {
+                address,
+                turns: service.turns.weight(address),
+                connections: self.tables.connections(*port, address),
+                packets: None,
+                bytes: None,
+            });
+            let status = KernelPort {
+                service: service.route.service.clone(),
+                host_only: service.is_host_only,
+                endpoints: endpoints.collect(),
+            };
+            (port.1, status)
+        });
+        ports.collect()
+    }
+
+    /// Route of a port, if it is in tcp mode.
+    fn candidate(&self, (protocol, port): PortKey) -> Option<&Arc<Route>> {
+        let route = self.routes.of_protocol(protocol).get(&port);
+        route.filter(|route| route.mode == ProxyMode::Tcp)
+    }
+
+    /// New endpoints of these ports that are on this host and have no accepting process.
+    fn unlistened(&self, protocol: Protocol, ports: &[PortKey]) -> BTreeSet<SocketAddr> {
+        let mut new = BTreeSet::new();
+        for port in ports {
+            let turns = self.services.get(port).map(|service| &service.turns);
+            let route = self.candidate(*port).into_iter();
+            let endpoints = route.flat_map(|route| &route.endpoints);
+            let addresses = endpoints.map(|endpoint| endpoint.address);
+            let local = addresses.filter(|address| self.own.contains(&address.ip()));
+            new.extend(local.filter(|address| !turns.is_some_and(|turns| turns.has(*address))));
+        }
+        sock_diag::unaccepted(protocol, new).unwrap_or_else(|error| {
+            debug!(%error, "cannot list sockets; assuming that all endpoints accept connections");
+            BTreeSet::new()
+        })
+    }
+
+    /// Returns the service of a port if the kernel can serve it, and records the reason otherwise.
+    fn decide(
+        &mut self,
+        port: PortKey,
+        unlistened: &BTreeSet<SocketAddr>,
+        hostname: &str,
+    ) -> Option<Service> {
+        self.ineligible.remove(&port);
+        let route = self.candidate(port)?.clone();
+        let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
+        let weights = eligibility::endpoints(bind, port.1, reserved, unlistened, &route);
+        let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
+        let turns = Turns::new(&weights.ok()?);
+        let is_host_only = route.endpoints.iter().any(|endpoint| {
+            let ip = endpoint.address.ip();
+            if self.own.contains(&ip) {
+                // A container may have this address, too. The programs can test that only for connections.
+                port.0 == Protocol::Udp
+            } else {
+                endpoint.hostname == hostname && is_behind_bridge(ip)
+            }
+        });
+        Some(Service {
+            route,
+            turns,
+            is_host_only,
+        })
+    }
+
+    /// Replaces the service of a port, and records the endpoints that leave it.
+    fn replace(&mut self, port: PortKey, service: Option<Service>) {
+        if let Some(before) = self.services.remove(&port) {
+            let endpoints = before.route.endpoints.iter();
+            for endpoint in endpoints.filter(|endpoint| before.turns.has(endpoint.address)) {
+                let instance = (endpoint.hostname.clone(), endpoint.id.clone());
+                self.departures.add((port, endpoint.address), instance);
+            }
+        }
+        if let Some(service) = service {
+            for address in service.turns.addresses() {
+                self.departures.remove(&(port, address));
+            }
+            self.services.insert(port, service);
+        }
+    }
+
+    /// Includes the lingering endpoints: without any table, the kernel stops translating open connections.
+    fn update_masquerade(&mut self) {
+        let services = self.services.values();
+        let serving = services.flat_map(|service| service.turns.addresses());
+        let endpoints = serving.chain(self.departures.lingering());
+        let remote = endpoints.filter(|address| !self.own.contains(&address.ip()));
+        self.masquerade.update(remote);
+    }
+}
+
+fn own_addresses() -> Option<BTreeSet<IpAddr>> {
+    let addresses = rtnetlink::addresses();
+    let addresses = addresses.inspect_err(|error| debug!(%error, "cannot list addresses"));
+    addresses.map(BTreeSet::from_iter).ok()
+}
+
+/// Whether this host reaches an address through a bridge. Docker drops the packets between its bridges.
+fn is_behind_bridge(ip: IpAddr) -> bool {
+    source_towards(ip).is_some_and(|source| {
+        let mut all = interfaces().into_iter();
+        all.any(|interface| interface.kind == "bridge" && interface.addresses.contains(&source))
+    })
+}

@@ -1,0 +1,122 @@
+use catalog::{Author, Now, Port, Protocol, State, Timestamp, Upkeep};
+
+use super::*;
+
+const PORT: u16 = 10_000;
+
+fn endpoint(port: u16) -> ServiceEndpoint {
+    ((Protocol::Tcp, PORT), ([10, 0, 0, 1], port).into())
+}
+
+/// A snapshot with instances named after their ports.
+fn snapshot(instances: &[(u16, Status)]) -> Snapshot {
+    let seconds = |it: i128| Timestamp::from_unix_nanos(it * 1_000_000_000);
+    let mut state = State::new("here", "test");
+    let now = Now {
+        wall: seconds(1_000),
+        monotonic: Instant::now(),
+    };
+    for (port, status) in instances {
+        let service = Service {
+            id: port.to_string(),
+            name: "db".into(),
+            image: "image:1".into(),
+            created: seconds(1),
+            hostname: "here".into(),
+            ports: Some(vec![Port {
+                kind: "tcp".into(),
+                port: *port,
+                service_port: PORT,
+                ip: "10.0.0.1".into(),
+            }]),
+            updated: seconds(1_000),
+            proxy_mode: "tcp".into(),
+            weight: None,
+            locality: None,
+            status: *status,
+        };
+        state.apply(service, Author::Own, now).unwrap();
+    }
+    let mut snapshot = state.snapshot().clone();
+    snapshot
+        .members
+        .insert_mut("here".into(), Upkeep::Membership);
+    snapshot
+}
+
+/// Endpoints that have just left their route.
+fn departed(ports: &[u16], snapshot: &Snapshot) -> Departures {
+    let mut departures = Departures::default();
+    for port in ports {
+        departures.add(endpoint(*port), ("here".to_owned(), port.to_string()));
+    }
+    departures.recheck(snapshot, &BTreeSet::new(), Instant::now());
+    departures
+}
+
+/// Ports of the lingering and of the dead endpoints.
+fn ports(departures: &Departures) -> (Vec<u16>, Vec<u16>) {
+    let lingering = departures.lingering().map(|address| address.port());
+    let dead = departures.dead.keys().map(|(_, address)| address.port());
+    (lingering.collect(), dead.collect())
+}
+
+#[test]
+fn endpoints_linger_while_their_instances_are_alive_or_draining() {
+    let instances = [
+        (1, Status::Alive),
+        (2, Status::Draining),
+        (3, Status::Unhealthy),
+        (4, Status::Tombstone),
+    ];
+    let mut departures = departed(&[1, 2, 3, 4, 5], &snapshot(&instances));
+    assert_eq!(ports(&departures), (vec![1, 2], vec![3, 4, 5]));
+    let later = snapshot(&[(1, Status::Alive), (2, Status::Tombstone)]);
+    departures.recheck(&later, &BTreeSet::new(), Instant::now());
+    assert_eq!(ports(&departures), (vec![1], vec![2, 3, 4, 5]));
+}
+
+#[test]
+fn recovered_endpoint_keeps_its_connections() {
+    let mut departures = departed(&[1, 2], &snapshot(&[]));
+    assert_eq!(departures.next_closing(), [1, 2].map(endpoint).into());
+    departures.remove(&endpoint(1));
+    assert_eq!(departures.next_closing(), [endpoint(2)].into());
+    assert_eq!(departures.next_closing(), BTreeSet::new());
+    assert_eq!(ports(&departures), (vec![], vec![2]));
+}
+
+#[test]
+fn connections_to_a_host_without_an_agent_end_when_it_is_lost() {
+    let mut orphaned = snapshot(&[(1, Status::Tombstone)]);
+    orphaned.members.remove_mut("here");
+    let mut departures = departed(&[1], &orphaned);
+    assert_eq!(ports(&departures), (vec![1], vec![]));
+    let hosts = departures.hosts_without_agent(&orphaned);
+    assert_eq!(hosts, BTreeSet::from([endpoint(1).1.ip()]));
+    departures.recheck(&orphaned, &hosts, Instant::now());
+    assert_eq!(ports(&departures), (vec![], vec![1]));
+    assert!(departures.hosts_without_agent(&orphaned).is_empty());
+}
+
+#[test]
+fn dead_endpoints_expire_and_are_limited() {
+    let (mut departures, start) = (Departures::default(), Instant::now());
+    let after = |seconds: u16| start + Duration::from_secs(seconds.into());
+    for port in 1..=10_000 {
+        departures.mark_dead(endpoint(port), after(port));
+    }
+    departures.expire(after(10_000));
+    assert_eq!(departures.dead_count(), DEAD_ENDPOINTS_MAX);
+    assert!(!ports(&departures).1.contains(&1));
+    departures.expire(after(9_999) + DEAD_ENDPOINT_TTL);
+    assert_eq!(ports(&departures).1, [10_000]);
+}
+
+#[test]
+fn adopted_endpoints_are_compared_with_the_current_snapshot() {
+    let mut departures = Departures::default();
+    let current = snapshot(&[(1, Status::Alive), (2, Status::Draining)]);
+    departures.adopt([1, 2, 3].map(endpoint).into(), &current, Instant::now());
+    assert_eq!(ports(&departures), (vec![1, 2], vec![3]));
+}

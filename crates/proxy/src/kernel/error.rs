@@ -1,0 +1,208 @@
+//! Reasons why the kernel data plane cannot be used, with remedies.
+
+use std::{error::Error, fs, io, path::PathBuf};
+
+use aya::{
+    EbpfError,
+    maps::MapError,
+    pin::PinError,
+    programs::{ProgramError, links::LinkError},
+    util::KernelVersion,
+};
+use rustix::{
+    io::Errno,
+    process::{Resource, getrlimit},
+    thread::{CapabilitySet, capabilities},
+};
+
+/// Reason why the kernel data plane cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum KernelError {
+    /// The bind address is not reserved for services.
+    #[error("the kernel cannot serve this bind address: {0}")]
+    Bind(&'static str),
+    /// Its programs would also translate the connections of other hosts on this machine.
+    #[error("the agent has a network namespace of its own")]
+    Namespace,
+    /// No hierarchy of version 2 is mounted.
+    #[error("no control groups of version 2 are mounted")]
+    NoControlGroups,
+    /// The configured directory is something else.
+    #[error("{} is not a control group of version 2", .0.display())]
+    NotControlGroup(PathBuf),
+    /// The groups of the host are not visible.
+    #[error("the container of the agent sees only its own control group")]
+    OwnControlGroup,
+    /// Programs that outlive the agent need this file system.
+    #[error("no BPF file system is mounted at /sys/fs/bpf: {0}")]
+    NoBpfFileSystem(io::Error),
+    /// The file system is protected, as that of most systemd services is.
+    #[error("the BPF file system at /sys/fs/bpf is read-only for this process")]
+    ReadOnly,
+    /// Owner and mode of the file system exclude this process.
+    #[error("this process has no write access to /sys/fs/bpf: {0}")]
+    NotWritable(io::Error),
+    /// Docker's default profile forbids it, whatever the capabilities are.
+    #[error("the AppArmor profile {0} denies write access to /sys/fs/bpf")]
+    AppArmor(String),
+    /// Before Linux 5.11, the maps of all processes of a user count as locked memory, with their maximum size.
+    #[error(
+        "the BPF maps do not fit the limit of locked memory: it is {0} KiB, and they need 3 MiB"
+    )]
+    LockedMemory(u64),
+    /// The process lacks the privilege.
+    #[error("this process may not load BPF programs: {0}")]
+    NotPermitted(String),
+    /// Any other error, such as a missing feature of the kernel.
+    #[error("the kernel does not load the BPF programs: {0}")]
+    Rejected(String),
+    /// Usually a map is full. The built-in proxy serves the services concerned.
+    #[error("the kernel does not accept all services: {0}")]
+    Full(MapError),
+}
+
+impl KernelError {
+    /// Returns the remedy.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            // The bind address is a loopback address if the agent lacks the privilege to add the configured one.
+            Self::Bind(_) => {
+                "set SIDECAR_BIND_IP to an address that only services use, and let the agent add it: run it as root or \
+                 with the capability NET_ADMIN"
+            }
+            Self::Namespace => {
+                "run the agent in the host's network (docker run --network host), or set SIDECAR_CGROUP to the control \
+                 group of its clients"
+            }
+            Self::NoControlGroups => "mount -t cgroup2 none /sys/fs/cgroup/unified",
+            Self::NotControlGroup(_) => {
+                "set SIDECAR_CGROUP to a directory of the cgroup2 file system, or to nothing"
+            }
+            Self::OwnControlGroup => {
+                "mount those of the host: docker run -v /sys/fs/cgroup:/cgroup:ro -e SIDECAR_CGROUP=/cgroup"
+            }
+            Self::NoBpfFileSystem(_) => {
+                "mount -t bpf bpf /sys/fs/bpf; for a container, docker run -v /sys/fs/bpf:/sys/fs/bpf"
+            }
+            Self::ReadOnly => {
+                "for a systemd service, install packaging/kernel.conf in /etc/systemd/system/sidecar.service.d; for a \
+                 container, docker run -v /sys/fs/bpf:/sys/fs/bpf"
+            }
+            Self::NotWritable(_) => {
+                "run as root, or give the agent's user write access to /sys/fs/bpf"
+            }
+            Self::AppArmor(_) => {
+                "run the container without an AppArmor profile, as docker/compose.kernel.yaml does: docker run \
+                 --security-opt apparmor=unconfined"
+            }
+            Self::LockedMemory(_) => {
+                "set LimitMEMLOCK=infinity, as packaging/kernel.conf does; for a container, docker run --ulimit memlock=-1"
+            }
+            Self::NotPermitted(_) => {
+                "run as root, or add the capabilities BPF and NET_ADMIN (docker run --cap-add BPF --cap-add NET_ADMIN)"
+            }
+            Self::Rejected(_) => "use Linux 5.10 or later",
+            Self::Full(_) => "use fewer services or smaller weights",
+        }
+    }
+
+    /// Whether the kernel has refused programs or maps.
+    pub(super) fn is_of_loader(&self) -> bool {
+        matches!(
+            self,
+            Self::LockedMemory(_) | Self::NotPermitted(_) | Self::Rejected(_)
+        )
+    }
+
+    /// Classifies a failure to write to the BPF file system.
+    pub(super) fn of_file_system(error: io::Error) -> Self {
+        let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
+        Self::of_write(error, &label)
+    }
+
+    /// `label` is the security label of this process, such as `docker-default (enforce)`.
+    fn of_write(error: io::Error, label: &str) -> Self {
+        match (error.kind(), label.split_once(" (enforce)")) {
+            (io::ErrorKind::ReadOnlyFilesystem, _) => Self::ReadOnly,
+            (io::ErrorKind::PermissionDenied, Some((name, _))) => Self::AppArmor(name.to_owned()),
+            _ => Self::NotWritable(error),
+        }
+    }
+
+    /// Classifies an error of the loader by the system's error among its causes.
+    fn of_loader(error: &(dyn Error + 'static)) -> Self {
+        let mut words = Vec::new();
+        let mut is_denied = false;
+        let mut next = Some(error);
+        while let Some(cause) = next {
+            next = cause.source();
+            // The output of the verifier has hundreds of lines, and differs with each attempt.
+            let mut cause_words = cause.to_string();
+            if let Some(start) = cause_words.find(". Verifier output") {
+                tracing::debug!(%cause, "the verifier rejects a program");
+                cause_words.truncate(start);
+            }
+            // Some errors repeat the words of their cause.
+            if !words.contains(&cause_words) {
+                words.push(cause_words);
+            }
+            let system = cause.downcast_ref::<io::Error>();
+            // Not `EACCES`, with which the verifier rejects a program.
+            is_denied |= system.and_then(Errno::from_io_error) == Some(Errno::PERM);
+        }
+        let words = words.join(": ");
+        if is_denied {
+            locked_memory_kib().map_or(Self::NotPermitted(words), Self::LockedMemory)
+        } else {
+            Self::Rejected(words)
+        }
+    }
+}
+
+/// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to create them.
+pub(super) fn locked_memory_kib() -> Option<u64> {
+    let effective = capabilities(None).ok()?.effective;
+    let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)
+        && effective.contains(CapabilitySet::NET_ADMIN);
+    let is_limited = KernelVersion::current().ok()? < KernelVersion::new(5, 11, 0);
+    let bytes = getrlimit(Resource::Memlock).current?;
+    (is_capable && is_limited).then_some(bytes / 1024)
+}
+
+macro_rules! from_loader {
+    ($($error:ty),*) => {
+        $(impl From<$error> for KernelError {
+            fn from(error: $error) -> Self {
+                Self::of_loader(&error)
+            }
+        })*
+    };
+}
+
+from_loader!(
+    EbpfError,
+    ProgramError,
+    MapError,
+    PinError,
+    LinkError,
+    io::Error
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remedy_for_a_denied_write_names_its_cause() {
+        for (number, label, expected) in [
+            (Errno::ACCESS, "docker-default (enforce)\n", "AppArmor"),
+            (Errno::ACCESS, "agent (complain)\n", "write access"),
+            (Errno::ACCESS, "unconfined\n", "write access"),
+            (Errno::ROFS, "docker-default (enforce)\n", "kernel.conf"),
+        ] {
+            let remedy = KernelError::of_write(number.into(), label).remedy();
+            assert!(remedy.contains(expected), "{label}: {remedy}");
+            assert!(!remedy.contains("capabilit"), "{label}: {remedy}");
+        }
+    }
+}
