@@ -34,6 +34,7 @@ mod grpc;
 mod haproxy_api;
 mod haproxy_classic;
 mod haproxy_runtime;
+mod haproxy_succession;
 mod health_checks;
 mod health_many;
 mod host_dies_and_returns;

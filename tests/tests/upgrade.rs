@@ -185,6 +185,8 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
     for build in [sidecar(), before()] {
         for number in 0..agents.len() {
             upgrade += 1;
+            let traffic =
+                Traffic::start(lab.host(number), (PROXY_IP, SHOP_PORT).into(), PER_SECOND);
             replace_after(&mut agents[number], &build, || {
                 lab.write(
                     "static-builtin.json",
@@ -193,6 +195,13 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
             });
             let what = format!("all hosts have the routes after upgrade {upgrade}");
             eventually(&what, SETTLED, || routes_follow(upgrade));
+            let (plane, report) = (PLANES[number], traffic.stop());
+            println!(
+                "upgrade {upgrade}, {plane}: {} requests, {} failed",
+                report.requests, report.failed
+            );
+            assert!(report.requests > 0, "{plane}");
+            assert_eq!(report.failed, 0, "{plane}: {:#?}", report.failures);
             let drained = &agents[(number + 1) % PLANES.len()];
             let program = build.display().to_string();
             drained.host.said(&[&program, "drain", "shop", "--wait"]);

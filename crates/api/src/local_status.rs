@@ -10,11 +10,7 @@ use tokio::sync::watch;
 use cluster::status::ClusterStatus;
 use discovery::{Remarked, SourceStatus, Sources};
 use health::{CheckStatus, Checks};
-use proxy::{
-    envoy::{self, EnvoyStatus},
-    haproxy::HaproxyStatus,
-    kernel::KernelStatus,
-};
+use proxy::{builtin::PlaneStatus, plane::Reports};
 
 use crate::webhooks::ListenerStatus;
 
@@ -29,36 +25,18 @@ pub struct LocalStatus {
     pub listeners_rx: watch::Receiver<BTreeMap<String, ListenerStatus>>,
     /// Membership of this host in its cluster.
     pub cluster_rx: watch::Receiver<ClusterStatus>,
-    /// The data planes and the DNS server.
-    pub planes: PlaneStatuses,
-}
-
-/// The status of data planes and of the DNS server; `None` for those that do not run.
-#[derive(Debug, Clone, Default)]
-pub struct PlaneStatuses {
-    /// HAProxy.
-    pub haproxy_rx: Option<watch::Receiver<Arc<HaproxyStatus>>>,
-    /// The kernel's rules.
-    pub kernel_rx: Option<watch::Receiver<Arc<KernelStatus>>>,
-    /// The xDS server.
-    pub envoy: Option<Arc<envoy::Board>>,
-    /// The DNS server.
+    /// The data planes.
+    pub planes: Reports,
+    /// The DNS server, if it runs.
     pub dns: Option<Arc<dns::Board>>,
 }
 
-impl PlaneStatuses {
-    /// The status of HAProxy.
-    pub fn haproxy(&self) -> Option<Arc<HaproxyStatus>> {
-        self.haproxy_rx.as_ref().map(|it| it.borrow().clone())
-    }
-
-    /// The status of the kernel's rules.
-    pub fn kernel(&self) -> Option<Arc<KernelStatus>> {
-        self.kernel_rx.as_ref().map(|it| it.borrow().clone())
-    }
-}
-
 impl LocalStatus {
+    /// Status of the built-in proxy; empty if it does not run.
+    pub(crate) fn proxy(&self) -> Arc<PlaneStatus> {
+        self.planes.detail().unwrap_or_default()
+    }
+
     /// The status of parts that do not run.
     #[cfg(test)]
     pub(crate) fn idle() -> Self {
@@ -67,7 +45,8 @@ impl LocalStatus {
             checks_rx: watch::channel(Checks::default()).1,
             listeners_rx: watch::channel(BTreeMap::new()).1,
             cluster_rx: watch::channel(ClusterStatus::default()).1,
-            planes: PlaneStatuses::default(),
+            planes: Reports::default(),
+            dns: None,
         }
     }
 
@@ -83,17 +62,13 @@ impl LocalStatus {
             checks: &'a BTreeMap<String, CheckStatus>,
             listeners: &'a BTreeMap<String, ListenerStatus>,
             cluster: &'a ClusterStatus,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            haproxy: Option<&'a HaproxyStatus>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            kernel: Option<&'a KernelStatus>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            envoy: Option<EnvoyStatus>,
+            #[serde(flatten)]
+            planes: BTreeMap<&'static str, serde_json::Value>,
             #[serde(skip_serializing_if = "Option::is_none")]
             dns: Option<dns::DnsStatus>,
         }
-        let planes = &self.planes;
-        let (haproxy, kernel) = (planes.haproxy(), planes.kernel());
+        let planes = self.planes.all().into_iter();
+        let planes = planes.filter_map(|(name, report)| Some((name, report.detail.document()?)));
         let (sources, checks) = (self.sources_rx.borrow(), self.checks_rx.borrow());
         let statuses = sources.sources.iter();
         serde_json::to_string_pretty(&Document {
@@ -102,10 +77,8 @@ impl LocalStatus {
             checks: &checks.by_instance,
             listeners: &self.listeners_rx.borrow(),
             cluster: &self.cluster_rx.borrow(),
-            haproxy: haproxy.as_deref(),
-            kernel: kernel.as_deref(),
-            envoy: planes.envoy.as_ref().map(|board| board.status()),
-            dns: planes.dns.as_ref().map(|board| board.status()),
+            planes: planes.collect(),
+            dns: self.dns.as_ref().map(|board| board.status()),
         })
     }
 }

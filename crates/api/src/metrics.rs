@@ -24,7 +24,6 @@ use tokio::sync::watch;
 
 use crate::local_status::LocalStatus;
 use cluster::state_machine::Counters;
-use proxy::builtin::PlaneStatus;
 use routes::View;
 
 /// Data sources of the metrics.
@@ -36,8 +35,6 @@ pub struct Metrics {
     pub gossip: memberlist::Handle,
     /// Counters of the registry.
     pub counters: Arc<Counters>,
-    /// Status of the built-in data plane.
-    pub plane_rx: watch::Receiver<Arc<PlaneStatus>>,
     /// The status of all parts of the agent.
     pub status: LocalStatus,
     /// Names of the parts that are not ready yet; empty means ready.
@@ -129,7 +126,7 @@ impl Metrics {
         self.registry(&mut text);
         self.steps(&mut text);
         self.membership(&mut text);
-        plane::render(&self.plane_rx.borrow().clone(), &mut text);
+        plane::render(&self.status.proxy(), &mut text);
         self.haproxy(&mut text);
         self.kernel(&mut text);
         self.envoy(&mut text);

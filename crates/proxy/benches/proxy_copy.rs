@@ -17,8 +17,11 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use proxy::builtin::{self, ListenState};
-use routes::{Endpoint, Route, Routes};
+use proxy::{
+    builtin::{self, ListenState},
+    plane::Planes,
+};
+use routes::{Endpoint, Route, Routes, View};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -215,18 +218,13 @@ fn start_builtin(runtime: &Runtime, to: SocketAddr, shutdown: &CancellationToken
         ..Route::default()
     };
     let by_port = [(address.port(), Arc::new(route))].into();
-    let (_, routes_rx) = watch::channel(Arc::new(Routes {
+    let (_, views_rx) = watch::channel(View::of_routes(Routes {
         by_port,
         ..Routes::default()
     }));
-    let (status_tx, mut status_rx) = watch::channel(Arc::default());
-    runtime.spawn(builtin::run(
-        builtin::Options::default(),
-        address.ip(),
-        routes_rx,
-        status_tx,
-        shutdown.clone(),
-    ));
+    let plane = builtin::BuiltinPlane::new(&builtin::Options::default(), address.ip(), None);
+    let mut status_rx = plane.status();
+    runtime.spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
     runtime.block_on(async {
         let listening = status_rx.wait_for(|it: &Arc<builtin::PlaneStatus>| {
             it.ports

@@ -18,8 +18,11 @@ use std::{
 };
 
 use catalog::{Author, Now, Port, Service, State, Status, Timestamp, Upkeep};
-use proxy::builtin::{self, ListenState, PlaneStatus};
-use routes::Router;
+use proxy::{
+    builtin::{self, ListenState, PlaneStatus},
+    plane::Planes,
+};
+use routes::{Router, View};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -42,17 +45,12 @@ async fn measure(changes: usize) {
     let mut cluster = Cluster::new();
     let mut router = Router::default();
     let first = router.follow(cluster.state.snapshot()).clone();
-    let (routes_tx, routes_rx) = watch::channel(Arc::new(first));
-    let (status_tx, mut status_rx) = watch::channel(Arc::<PlaneStatus>::default());
+    let (views_tx, views_rx) = watch::channel(View::of_routes(first));
     let shutdown = CancellationToken::new();
     let start = Instant::now();
-    let plane = tokio::spawn(builtin::run(
-        builtin::Options::default(),
-        BIND,
-        routes_rx,
-        status_tx,
-        shutdown.clone(),
-    ));
+    let plane = builtin::BuiltinPlane::new(&builtin::Options::default(), BIND, None);
+    let mut status_rx = plane.status();
+    let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
     let all_listen = |it: &Arc<PlaneStatus>| {
         it.ports.len() == SERVICES
             && it
@@ -75,10 +73,10 @@ async fn measure(changes: usize) {
         }
         let (port, endpoints) = cluster.change(number);
         let begin = Instant::now();
-        let newest = Arc::new(router.follow(cluster.state.snapshot()).clone());
+        let newest = View::of_routes(router.follow(cluster.state.snapshot()).clone());
         decide[number] = begin.elapsed();
         let begin = Instant::now();
-        routes_tx.send_replace(newest);
+        views_tx.send_replace(newest);
         let shown =
             |it: &Arc<PlaneStatus>| it.ports.get(&port).unwrap().endpoints.len() == endpoints;
         drop(status_rx.wait_for(shown).await.unwrap());

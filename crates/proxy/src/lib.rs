@@ -6,19 +6,16 @@ pub mod builtin;
 pub mod envoy;
 pub mod haproxy;
 pub mod kernel;
-pub mod meter;
+pub mod kernel_reports;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;
-pub mod served;
 pub mod traffic;
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Mutex, MutexGuard, PoisonError},
 };
-
-use tokio::sync::watch;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.
@@ -28,13 +25,15 @@ fn is_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
     endpoint.port() == listener.port() && same_host(endpoint.ip())
 }
 
-/// Sends a value unless it is the current one. Returns whether it was sent.
-fn send_if_changed<T: PartialEq>(values_tx: &watch::Sender<Arc<T>>, value: T) -> bool {
-    values_tx.send_if_modified(|current| {
-        let differs = **current != value;
-        if differs {
-            *current = Arc::new(value);
-        }
-        differs
-    })
+/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sends a value unless it is the current one.
+fn send_if_changed<T: PartialEq>(
+    values_tx: &tokio::sync::watch::Sender<std::sync::Arc<T>>,
+    value: T,
+) {
+    values_tx.send_if_modified(|current| std::mem::replace(current, value.into()) != *current);
 }

@@ -4,8 +4,11 @@
 use std::{fs::File, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::ProxyMode;
-use proxy::builtin::{self, Limits, ListenState};
-use routes::{Endpoint, Route, Routes};
+use proxy::{
+    builtin::{self, Limits, ListenState},
+    plane::Planes,
+};
+use routes::{Endpoint, Route, Routes, View};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -26,8 +29,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
         .unwrap()
         .local_addr()
         .unwrap();
-    let (routes_rx, _routes_tx) = routes_to(endpoint, free.port());
-    let (status_tx, mut status_rx) = watch::channel(Arc::default());
+    let (views_rx, _views_tx) = routes_to(endpoint, free.port());
     let limits = Limits {
         status_interval: Duration::from_millis(10),
         ..Limits::default()
@@ -37,7 +39,9 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
         limits,
         ..builtin::Options::default()
     };
-    let plane = builtin::run(options, free.ip(), routes_rx, status_tx, shutdown.clone());
+    let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
+    let mut status_rx = plane.status();
+    let plane = Planes::new(views_rx, shutdown.clone()).drive(plane);
     let plane = tokio::spawn(plane);
     let listening = status_rx.wait_for(|it| {
         it.ports
@@ -90,7 +94,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
 fn routes_to(
     address: SocketAddr,
     port: u16,
-) -> (watch::Receiver<Arc<Routes>>, watch::Sender<Arc<Routes>>) {
+) -> (watch::Receiver<Arc<View>>, watch::Sender<Arc<View>>) {
     let endpoint = Endpoint {
         hostname: "host".into(),
         id: "1".into(),
@@ -104,9 +108,9 @@ fn routes_to(
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    let (routes_tx, routes_rx) = watch::channel(Arc::new(Routes {
+    let (views_tx, views_rx) = watch::channel(View::of_routes(Routes {
         by_port,
         ..Routes::default()
     }));
-    (routes_rx, routes_tx)
+    (views_rx, views_tx)
 }

@@ -35,7 +35,7 @@ mod view;
 pub use datagrams::udp_endpoints;
 pub use port_map::PortMap;
 pub use router::{Router, addresses_of, is_loopback};
-pub use view::{RouteDeriver, RoutesReader, View, routing_begins};
+pub use view::{RouteDeriver, View, routing_begins};
 
 use std::{
     fmt,
@@ -53,6 +53,8 @@ pub struct Routes {
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
+    /// Routes that TCP ports will have once their returning near instances get their full part.
+    pub after_return: PortMap<Route>,
     /// Alive instances that are not routed although they offer a ServicePort, with the reason. Sorted.
     pub excluded: Vec<Exclusion>,
     /// Address of this host in the cluster, if known. Instances receive it as the client address of local
@@ -249,6 +251,16 @@ impl Routes {
             by_port: self.with_listen(Listen::is_direct),
             ..Self::clone(self)
         })
+    }
+
+    /// Returns the routes without the steps in which the part of returning near instances grows.
+    #[must_use]
+    pub fn with_final_weights(&self) -> Self {
+        let mut routes = self.clone();
+        for (port, route) in &self.after_return {
+            routes.by_port.insert(*port, route.clone());
+        }
+        routes
     }
 
     fn with_listen(&self, is_wanted: impl Fn(&Listen) -> bool) -> PortMap<Route> {

@@ -206,6 +206,9 @@ impl Router {
     /// Decides the owner and the route of a port. Returns whether there were or are exclusions.
     fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
         let had_exclusions = self.port_conflicts.remove(&port).is_some();
+        if port.0 == Protocol::Tcp {
+            self.routes.after_return.remove(&port.1);
+        }
         let claimants = self.claimants.get(&port).into_iter().flatten();
         let claims: Vec<(&str, &Vec<Claim>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
@@ -250,7 +253,14 @@ impl Router {
                     .surroundings
                     .get_or_insert_with(|| Surroundings::of(snapshot));
                 match self.preferences.get_mut(&port) {
-                    Some(known) if known.policy == policy => known.update(&mut route, around, now),
+                    Some(known) if known.policy == policy => {
+                        let mut last = route.clone();
+                        known.update(&mut route, around, now);
+                        if protocol == Protocol::Tcp && known.next_step(now).is_some() {
+                            Preference::new(policy, &mut last, around);
+                            self.routes.after_return.insert(number, Arc::new(last));
+                        }
+                    }
                     _ => {
                         let new = Preference::new(policy, &mut route, around);
                         self.preferences.insert(port, new);

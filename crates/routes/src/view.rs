@@ -88,6 +88,7 @@ impl RouteDeriver {
         let is_known = known.number > 0
             && known.host == host.address
             && known.by_port == newest.by_port
+            && known.after_return == newest.after_return
             && known.udp == newest.udp
             && known.excluded == newest.excluded;
         if !is_known {
@@ -112,71 +113,23 @@ pub async fn routing_begins(views_rx: &mut watch::Receiver<Arc<View>>) -> Option
         .map(drop)
 }
 
-/// Reader of the routes alone: it is not woken by catalog changes that leave the routes unchanged.
-#[derive(Debug, Clone)]
-pub struct RoutesReader {
-    views_rx: watch::Receiver<Arc<View>>,
-    seen: Option<Arc<Routes>>,
-}
-
-impl RoutesReader {
-    /// Creates a reader that has not returned any routes yet.
-    pub fn new(views_rx: watch::Receiver<Arc<View>>) -> Self {
-        Self {
-            views_rx,
-            seen: None,
-        }
-    }
-
-    /// Waits for routes that differ from the last ones and returns them; `None` when the writer is gone.
-    pub async fn next(&mut self) -> Option<Arc<Routes>> {
-        let seen = self.seen.clone();
-        let is_news = |view: &Arc<View>| {
-            view.is_routing
-                && seen
-                    .as_ref()
-                    .is_none_or(|it| !Arc::ptr_eq(it, &view.routes))
-        };
-        let routes = self.views_rx.wait_for(is_news).await.ok()?.routes.clone();
-        self.seen = Some(routes.clone());
-        Some(routes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn reader_wakes_for_changed_routes_only() {
-        let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("a", "lab")));
-        let mut reader = RoutesReader::new(views_rx);
+    #[test]
+    fn unchanged_routes_are_shared_and_changed_ones_get_a_higher_number() {
         let mut deriver = RouteDeriver::of_host_at([10, 0, 0, 1].into());
         let snapshot = Snapshot::empty("a", "lab");
         let host = LocalHost::default();
         let first = deriver.derive(&snapshot, &host);
-        let publish = |routes: &Arc<Routes>| {
-            let view = View {
-                routes: routes.clone(),
-                is_routing: true,
-                ..View::empty("a", "lab")
-            };
-            views_tx.send_replace(Arc::new(view));
-        };
-        publish(&first);
-        assert!(Arc::ptr_eq(&reader.next().await.unwrap(), &first));
         let same = deriver.derive(&snapshot, &host);
         assert!(Arc::ptr_eq(&same, &first));
-        publish(&same);
         let moved = LocalHost {
             address: Some([10, 0, 0, 2].into()),
             ..host
         };
         let other = deriver.derive(&snapshot, &moved);
         assert!(other.number > first.number);
-        publish(&other);
-        assert!(Arc::ptr_eq(&reader.next().await.unwrap(), &other));
-        drop(views_tx);
-        assert!(reader.next().await.is_none());
     }
 }

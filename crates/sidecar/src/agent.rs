@@ -12,6 +12,7 @@ mod gossip;
 mod history;
 #[cfg(target_os = "linux")]
 mod instance_lock;
+mod route_acks;
 mod services;
 mod startup_log;
 #[cfg(target_os = "linux")]
@@ -179,9 +180,9 @@ impl Agent {
         let journal = self.start_event_log(&handle, changes_tx.subscribe(), &views_rx);
         let outputs = (views_tx, changes_tx, members_tx);
         let writer = self.start_writer(gossip, sources, local_rx, drains, outputs);
-        let plane = self.start_proxy(&views_rx).await;
-        let is_following_rx = self.start_route_acks(&views_rx, &plane, writer.routed_tx.clone());
-        let dns = self.start_dns(plane.facts.bind_ip, &views_rx);
+        let (planes, plane) = self.start_proxy(&views_rx);
+        let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        let dns = self.start_dns(plane.bind_ip, &views_rx);
         let ready_rx = self.start_readiness(&views_rx, is_following_rx);
         self.start_systemd_notifications(&ready_rx, &writer.commands_tx);
         let commands_tx = writer.commands_tx.clone();
@@ -189,6 +190,7 @@ impl Agent {
             views_rx,
             gossip: handle.clone(),
             plane,
+            reports: planes.reports,
             dns,
             ready_rx,
             journal,

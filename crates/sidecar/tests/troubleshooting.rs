@@ -20,8 +20,8 @@ const SPOKEN: [(&str, &str); 11] = [
     ("api/src/api_tokens.rs", "TokenFileError"),
     ("proxy/src/builtin/status.rs", "ListenError"),
     ("proxy/src/kernel/error.rs", "KernelError"),
-    ("proxy/src/haproxy/runtime/process.rs", "ProcessError"),
-    ("proxy/src/haproxy/runtime/trouble.rs", "RuntimeError"),
+    ("sidecar/src/proxy_worker/driver.rs", "DriverError"),
+    ("proxy/src/haproxy/error.rs", "HaproxyError"),
 ];
 
 fn crates() -> PathBuf {

@@ -64,7 +64,6 @@ use handlers::RequestHandler;
 use limits::Limits;
 use net::repeated_failure::RepeatedFailure;
 pub use profile::Profiler;
-use proxy::builtin::PlaneStatus;
 use routes::View;
 pub use tls::{Follower, Tls, TlsFiles};
 pub use ui::Page;
@@ -85,8 +84,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Api {
     /// The newest catalog with its routes.
     pub views_rx: channel::Receiver<Arc<View>>,
-    /// Status of the built-in proxy; empty if it does not run.
-    pub plane_rx: channel::Receiver<Arc<PlaneStatus>>,
     /// The status of all parts of the agent.
     pub local: LocalStatus,
     /// Settings of Envoy's v1 API.
@@ -135,11 +132,11 @@ pub struct DataPlaneInfo {
 }
 
 impl Api {
-    /// Reason why the data plane does not apply new routes.
+    /// Reason why the data plane with the oldest routes does not apply new ones.
     fn plane_trouble(&self) -> Option<String> {
-        let haproxy = self.local.planes.haproxy();
-        let haproxy_trouble = haproxy.and_then(|haproxy| haproxy.trouble.clone());
-        haproxy_trouble.or_else(|| self.plane_rx.borrow().trouble.clone())
+        let reports = self.local.planes.all().into_values();
+        let problems = reports.filter_map(|report| Some((report.served?.routes, report.trouble?)));
+        problems.min().map(|(_, trouble)| trouble)
     }
 }
 

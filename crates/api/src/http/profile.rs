@@ -37,7 +37,7 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Response {
         let text = "another profile is in progress; try again later";
         return error(StatusCode::SERVICE_UNAVAILABLE, text);
     };
-    let proxy = api.plane_rx.borrow().process;
+    let proxy = api.local.proxy().process;
     let recorded = tokio::task::spawn_blocking(move || {
         let recorded = record(proxy, seconds);
         drop(lock);

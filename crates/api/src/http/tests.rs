@@ -29,8 +29,9 @@ use super::{handlers::RequestHandler, *};
 use cluster::registry::{DrainOrder, DrainOutcome, DrainRequest, RoutingRequest};
 use health::Checks;
 use proxy::{
+    builtin::PlaneStatus,
     haproxy::HaproxyStatus,
-    meter::{BuiltinMeter, Meter},
+    plane::{Report, Reports, Served},
 };
 use routes::Routes;
 
@@ -101,7 +102,7 @@ struct Agent {
     drain_rx: mpsc::Receiver<DrainRequest>,
     routing_rx: mpsc::Receiver<RoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
-    plane_tx: watch::Sender<Arc<PlaneStatus>>,
+    reports: Reports,
     checks_tx: watch::Sender<Checks>,
     changes_tx: broadcast::Sender<Change>,
     journal: Arc<EventLog>,
@@ -179,7 +180,6 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let (views_tx, views_rx) = watch::channel(Arc::new(View::of(snapshot)));
     let (ready_tx, ready_rx) = watch::channel(Vec::new());
     let (members_tx, members_rx) = watch::channel(Arc::default());
-    let (plane_tx, plane_rx) = watch::channel(Arc::default());
     let (drain_tx, drain_rx) = mpsc::channel(4);
     let (routing_tx, routing_rx) = mpsc::channel(4);
     let hosts = Arc::new(Hosts::new(views_rx.clone(), members_rx));
@@ -193,7 +193,6 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let (checks_tx, checks_rx) = watch::channel(Checks::default());
     let api = Api {
         views_rx,
-        plane_rx,
         local: LocalStatus {
             checks_rx,
             ..LocalStatus::idle()
@@ -222,8 +221,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         encrypted: Arc::new(|| true),
         keys: None,
     };
-    let meter = Meter::Builtin(BuiltinMeter::new(api.plane_rx.clone(), None));
-    tokio::spawn(poll_status(api.clone(), meter, CancellationToken::new()));
+    let reports = api.local.planes.clone();
+    tokio::spawn(poll_status(api.clone(), CancellationToken::new()));
     (
         api,
         Agent {
@@ -232,7 +231,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             drain_rx,
             routing_rx,
             members_tx,
-            plane_tx,
+            reports,
             checks_tx,
             changes_tx,
             journal,

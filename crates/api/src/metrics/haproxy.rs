@@ -1,11 +1,11 @@
 //! Metrics of the HAProxy that the agent controls.
 
 use super::{Metrics, MetricsText};
-use proxy::haproxy::State;
+use proxy::haproxy::{HaproxyStatus, State};
 
 impl Metrics {
     pub(super) fn haproxy(&self, text: &mut MetricsText) {
-        let Some(haproxy) = self.status.planes.haproxy() else {
+        let Some(haproxy) = self.status.planes.detail::<HaproxyStatus>() else {
             return;
         };
         text.help("Whether HAProxy runs the current configuration.")

@@ -1,11 +1,11 @@
 //! Metrics of the kernel data plane.
 
 use super::{Metrics, MetricsText, UDP, label};
-use proxy::kernel::KernelState;
+use proxy::kernel::{KernelState, KernelStatus};
 
 impl Metrics {
     pub(super) fn kernel(&self, text: &mut MetricsText) {
-        let Some(kernel) = self.status.planes.kernel() else {
+        let Some(kernel) = self.status.planes.detail::<KernelStatus>() else {
             return;
         };
         text.help("Whether the kernel has the current routes.")

@@ -50,7 +50,6 @@ async fn rejected_peer_requests_are_counted() {
         views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
         gossip: gossip.clone(),
         counters: Arc::default(),
-        plane_rx: watch::channel(Arc::default()).1,
         status: LocalStatus::idle(),
         ready_rx: watch::channel(Vec::new()).1,
         started: SystemTime::now(),
@@ -100,7 +99,6 @@ async fn source_metrics_follow_the_source_state() {
         views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
         gossip,
         counters: Arc::default(),
-        plane_rx: watch::channel(Arc::default()).1,
         status: LocalStatus {
             sources_rx: sources_tx.subscribe(),
             ..LocalStatus::idle()

@@ -19,8 +19,9 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use proxy::haproxy::{
-    self, HaproxyConfig, HaproxyMode, HaproxyPools, HaproxyStatus, Inputs, State,
+use proxy::{
+    haproxy::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools, HaproxyStatus, State},
+    plane::Planes,
 };
 use routes::{Endpoint, Route, Routes, View};
 use tokio::{
@@ -88,24 +89,16 @@ pub(crate) async fn run(size: Size) -> Figures {
             (view.routes, view.is_routing) = (routes, true);
         });
     };
-    let (status_tx, status_rx) = watch::channel(Arc::new(HaproxyStatus::default()));
-    let (shutdown, leaving) = (CancellationToken::new(), CancellationToken::new());
-    let inputs = Inputs {
-        views_rx,
-        reserved_ports: Vec::new(),
-        leaving: leaving.clone(),
-    };
-    let bind = IpAddr::from(BIND);
-    let plane = haproxy::run(
-        config(dir.path()),
-        bind,
-        inputs,
-        status_tx,
-        shutdown.clone(),
-    );
-    let plane = tokio::spawn(plane);
+    let planes = Planes::new(views_rx, CancellationToken::new());
+    let plane = HaproxyPlane::new(config(dir.path()), IpAddr::from(BIND), Vec::new(), &planes);
+    let plane = tokio::spawn(planes.drive(plane));
+    let status = || planes.reports.detail::<HaproxyStatus>().unwrap();
     publish(services.routes());
-    wait(&status_rx, |it| it.state == State::Applied).await;
+    let begun = Instant::now();
+    while status().state != State::Applied {
+        assert!(begun.elapsed() < GIVEN_UP, "{:?}", status());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 
     let mut admin = Admin::open(dir.path()).await;
     let worker = admin.worker().await;
@@ -129,13 +122,13 @@ pub(crate) async fn run(size: Size) -> Figures {
     let took = start.elapsed();
     memory.1 = resident_kb(worker);
     let broken = held.broken().await;
-    let last = status_rx.borrow().clone();
+    let last = status();
     let is_another = u64::from(admin.worker().await != worker);
     let extra_processes = processes(dir.path()) - 2;
     // An open session keeps HAProxy from exiting.
     drop(admin);
-    leaving.cancel();
-    shutdown.cancel();
+    planes.leaving.cancel();
+    planes.shutdown.cancel();
     plane.await.unwrap();
     let end = Instant::now();
     while processes(dir.path()) > 0 {
@@ -393,16 +386,6 @@ impl Admin {
             );
         }
     }
-}
-
-async fn wait(
-    status_rx: &watch::Receiver<Arc<HaproxyStatus>>,
-    is_so: impl Fn(&HaproxyStatus) -> bool,
-) {
-    let mut status_rx = status_rx.clone();
-    let waited = tokio::time::timeout(GIVEN_UP, status_rx.wait_for(|it| is_so(it))).await;
-    let has_come = waited.is_ok_and(|it| it.is_ok());
-    assert!(has_come, "{:?}", status_rx.borrow());
 }
 
 fn resident_kb(pid: u32) -> u64 {

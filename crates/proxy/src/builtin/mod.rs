@@ -28,6 +28,7 @@ mod latch;
 mod listener;
 mod opening;
 mod redirects;
+mod relay;
 mod request_metrics;
 #[cfg(target_os = "linux")]
 mod splice;
@@ -41,7 +42,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -50,9 +51,8 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, oneshot, watch},
     task::JoinHandle,
-    time::MissedTickBehavior,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -66,12 +66,16 @@ use self::{
     redirects::Redirects,
 };
 pub use self::{
+    relay::Relay,
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
     status::{EndpointStatus, ListenError, ListenState, PlaneStatus, PortStatus},
 };
-use super::{is_listener, send_if_changed};
+use crate::{
+    is_listener, lock,
+    plane::{NextCheck, Plane, Report, Schedule},
+};
 use net::{descriptors, repeated_failure::RepeatedFailure};
-use routes::{Listen, PortKey, Route, Routes};
+use routes::{Listen, PortKey, Route, Routes, View};
 
 /// Share of the file descriptors for a data plane in the agent's own process.
 const SHARE_IN_AGENT: usize = 4;
@@ -151,29 +155,6 @@ impl Limits {
     }
 }
 
-/// Serves the newest routes on `bind` until `shutdown`: then all listeners close at once, and this returns when the
-/// last connection has ended, or after the drain timeout with the rest cut off. The data plane takes a part of the
-/// process's file descriptors.
-///
-/// When the sender of the routes is dropped, the last routes stay in force.
-pub async fn run(
-    options: Options,
-    bind: IpAddr,
-    routes_rx: watch::Receiver<Arc<Routes>>,
-    status_tx: watch::Sender<Arc<PlaneStatus>>,
-    shutdown: CancellationToken,
-) {
-    // There is no successor to request the listeners.
-    let (_requests_tx, requests_rx) = mpsc::channel(1);
-    let succession = ListenerHandover {
-        inherited: Listeners::default(),
-        requests_rx,
-    };
-    let descriptors = descriptors::limit() / SHARE_IN_AGENT;
-    let plane = BuiltinPlane::new(&options, bind, descriptors, succession);
-    plane.run(routes_rx, status_tx, shutdown).await;
-}
-
 /// Open sockets by ServicePort.
 #[derive(Debug, Default)]
 pub struct Listeners {
@@ -188,27 +169,11 @@ pub struct Listeners {
 pub struct ListenerHandover {
     /// Sockets that listen on the bind address already. Those without a route in the first routes are closed then.
     pub inherited: Listeners,
-    /// Requests of successors. The first successor gets all sockets; this plane accepts no more connections, and ends
+    /// Receives all sockets at the end, unless this host leaves. The plane then accepts no more connections, and ends
     /// with the last one, however long that takes.
-    pub requests_rx: mpsc::Receiver<oneshot::Sender<Listeners>>,
-}
-
-/// Like [`run`], as one of several planes that serve the same ports one after the other, each in a process of its own.
-pub async fn run_with_handover(
-    options: Options,
-    bind: IpAddr,
-    routes_rx: watch::Receiver<Arc<Routes>>,
-    status_tx: watch::Sender<Arc<PlaneStatus>>,
-    shutdown: CancellationToken,
-    succession: ListenerHandover,
-) {
-    let plane = BuiltinPlane::new(&options, bind, descriptors::limit(), succession);
-    plane.run(routes_rx, status_tx, shutdown).await;
-}
-
-/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    pub successor_tx: oneshot::Sender<Listeners>,
+    /// Limits that time to the drain timeout.
+    pub stop: CancellationToken,
 }
 
 /// Common state of all listeners and connections.
@@ -308,17 +273,17 @@ impl Shared {
     }
 }
 
+/// The built-in proxy in this process. At its end all listeners close at once, and connections have the drain timeout
+/// to finish.
 #[derive(Debug)]
-struct BuiltinPlane {
+pub struct BuiltinPlane {
     bind: IpAddr,
     shared: Arc<Shared>,
     /// Routes in force.
     routes: Arc<Routes>,
     ports: BTreeMap<PortKey, RunningListener>,
-    /// Open sockets that no route has requested yet.
-    inherited: Listeners,
-    /// Requests of successors for the sockets.
-    requests_rx: mpsc::Receiver<oneshot::Sender<Listeners>>,
+    handover: Option<ListenerHandover>,
+    status_tx: watch::Sender<Arc<PlaneStatus>>,
 }
 
 #[derive(Debug)]
@@ -328,63 +293,76 @@ struct RunningListener {
     task: JoinHandle<()>,
 }
 
-impl BuiltinPlane {
-    /// Creates a plane that may use so many file descriptors.
-    fn new(
-        options: &Options,
-        bind: IpAddr,
-        descriptors: usize,
-        succession: ListenerHandover,
-    ) -> Self {
-        Self {
-            bind,
-            shared: Arc::new(Shared::new(options, bind, descriptors)),
-            routes: Arc::default(),
-            ports: BTreeMap::new(),
-            inherited: succession.inherited,
-            requests_rx: succession.requests_rx,
+impl Plane for BuiltinPlane {
+    const NAME: &'static str = "proxy";
+    const TITLE: &'static str = "the built-in proxy";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        let rerouted = self.reconcile(&view.routes).await;
+        self.publish_some(&rerouted);
+        None
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        self.tidy(Instant::now()).await;
+        self.publish();
+        None
+    }
+
+    async fn end(mut self, leaving: bool) {
+        match self.handover.take() {
+            Some(handover) if !leaving => self.hand_over(handover).await,
+            _ => self.stop().await,
         }
     }
 
-    async fn run(
-        mut self,
-        mut routes_rx: watch::Receiver<Arc<Routes>>,
-        status_tx: watch::Sender<Arc<PlaneStatus>>,
-        shutdown: CancellationToken,
-    ) {
-        let shared = self.shared.clone();
-        let mut ticks = tokio::time::interval(shared.limits.status_interval);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut source_lives = true;
-        loop {
-            let wanted = routes_rx.borrow_and_update().clone();
-            let rerouted = self.reconcile(&wanted).await;
-            self.publish_some(&status_tx, &rerouted);
-            loop {
-                tokio::select! {
-                    biased;
-                    () = shutdown.cancelled() => return self.stop(&status_tx).await,
-                    Some(listeners_tx) = self.requests_rx.recv() => {
-                        return self.hand_over(listeners_tx, &status_tx, &shutdown).await;
-                    }
-                    changed = routes_rx.changed(), if source_lives => {
-                        source_lives = changed.is_ok();
-                        break;
-                    }
-                    () = shared.news.notified() => self.publish(&status_tx),
-                    () = shared.shortage.notified() => self.close_idle(),
-                    _ = ticks.tick() => {
-                        self.tidy(Instant::now()).await;
-                        self.publish(&status_tx);
-                    }
-                }
-            }
+    fn report(&self) -> Report {
+        self.status_tx.borrow().report()
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        tokio::select! {
+            () = self.shared.news.notified() => self.publish(),
+            () = self.shared.shortage.notified() => self.close_idle(),
         }
+        None
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule {
+            interval: self.shared.limits.status_interval,
+            ..Schedule::default()
+        }
+    }
+}
+
+impl BuiltinPlane {
+    /// Creates a plane for the address `bind`. With a `handover` it has a process of its own, and all file descriptors
+    /// of that. Otherwise it takes a part of them.
+    pub fn new(options: &Options, bind: IpAddr, handover: Option<ListenerHandover>) -> Self {
+        let share = handover.as_ref().map_or(SHARE_IN_AGENT, |_| 1);
+        Self {
+            bind,
+            shared: Arc::new(Shared::new(options, bind, descriptors::limit() / share)),
+            routes: Arc::default(),
+            ports: BTreeMap::new(),
+            handover,
+            status_tx: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a receiver of each change of the status, also while the plane ends.
+    pub fn status(&self) -> watch::Receiver<Arc<PlaneStatus>> {
+        self.status_tx.subscribe()
     }
 
     /// Applies new routes. Returns the ports that changed.
     async fn reconcile(&mut self, routes: &Arc<Routes>) -> Vec<PortKey> {
-        let mut inherited = std::mem::take(&mut self.inherited);
+        let inherited = self
+            .handover
+            .as_mut()
+            .map(|handover| &mut handover.inherited);
+        let mut inherited = inherited.map(std::mem::take).unwrap_or_default();
         let before = std::mem::replace(&mut self.routes, routes.clone());
         *lock(&self.shared.host) = routes.host;
         let changes: Vec<_> = routes.changes_since(&before).collect();
@@ -479,8 +457,8 @@ impl BuiltinPlane {
     }
 
     /// Publishes the status of all ports.
-    fn publish(&self, status_tx: &watch::Sender<Arc<PlaneStatus>>) {
-        let known = status_tx.borrow().clone();
+    fn publish(&self) {
+        let known = self.status_tx.borrow().clone();
         let is_as_known = |(protocol, number): &PortKey, running: &RunningListener| {
             let known = known.of_protocol(*protocol).get(number);
             known.is_some_and(|known| !running.port.has_changed(known))
@@ -493,13 +471,13 @@ impl BuiltinPlane {
         });
         let gone = gone.filter(|number| !self.ports.contains_key(number));
         let numbers: Vec<PortKey> = news.map(|(number, _)| *number).chain(gone).collect();
-        self.publish_some(status_tx, &numbers);
+        self.publish_some(&numbers);
     }
 
     /// Publishes the status of these ports, and that of the plane.
-    fn publish_some(&self, status_tx: &watch::Sender<Arc<PlaneStatus>>, numbers: &[PortKey]) {
+    fn publish_some(&self, numbers: &[PortKey]) {
         let now = Instant::now();
-        let known = status_tx.borrow().clone();
+        let known = self.status_tx.borrow().clone();
         let (mut ports, mut udp) = (known.ports.clone(), known.udp.clone());
         for key in numbers {
             let (protocol, number) = key;
@@ -527,15 +505,12 @@ impl BuiltinPlane {
                 .as_ref()
                 .map_or(0, AccessLog::dropped),
         };
-        send_if_changed(status_tx, new);
+        if new != *known {
+            self.status_tx.send_replace(Arc::new(new));
+        }
     }
 
-    async fn hand_over(
-        mut self,
-        listeners_tx: oneshot::Sender<Listeners>,
-        status_tx: &watch::Sender<Arc<PlaneStatus>>,
-        shutdown: &CancellationToken,
-    ) {
+    async fn hand_over(mut self, handover: ListenerHandover) {
         let (redirected, running) = std::mem::take(&mut self.ports)
             .into_iter()
             .partition(|(_, it)| it.port.is_redirected());
@@ -563,15 +538,15 @@ impl BuiltinPlane {
             }
         }
         // If the successor is gone, clients are refused until another process listens.
-        let _ = listeners_tx.send(listeners);
-        self.publish(status_tx);
+        let _ = handover.successor_tx.send(listeners);
+        self.publish();
         let shared = self.shared.clone();
         shared.retiring.cancel();
         shared.connections.close();
         if !self.ports.is_empty() {
             // The successor redirects packets to sockets of its own. One of an earlier version does not.
             let overlap = tokio::time::sleep(REDIRECT_OVERLAP);
-            if shutdown.run_until_cancelled(overlap).await.is_some() {
+            if handover.stop.run_until_cancelled(overlap).await.is_some() {
                 if let Err(error) = lock(&shared.redirects).release() {
                     tracing::debug!(%error, "cannot end the redirections of ports");
                 }
@@ -580,19 +555,19 @@ impl BuiltinPlane {
         }
         tokio::select! {
             () = shared.connections.wait() => {}
-            () = shutdown.cancelled() => self.stop(status_tx).await,
+            () = handover.stop.cancelled() => self.stop().await,
         }
         drop(replying);
     }
 
-    async fn stop(mut self, status_tx: &watch::Sender<Arc<PlaneStatus>>) {
+    async fn stop(mut self) {
         let ports = std::mem::take(&mut self.ports);
         // Open UDP sockets let the last replies pass.
         let replying = ports.values().filter_map(|it| it.port.socket());
         let replying = replying.filter(|it| matches!(it, OpenSocket::Udp(_)));
         let _replying: Vec<OpenSocket> = replying.collect();
         close(ports.into_values().collect()).await;
-        self.publish(status_tx);
+        self.publish();
         let shared = &self.shared;
         shared.retiring.cancel();
         shared.closing.cancel();
@@ -607,7 +582,7 @@ impl BuiltinPlane {
             shared.cut_off.cancel();
             shared.connections.wait().await;
         }
-        self.publish(status_tx);
+        self.publish();
     }
 }
 

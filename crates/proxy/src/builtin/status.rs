@@ -1,13 +1,17 @@
 //! Status of the built-in data plane: values for display only.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use catalog::{Protocol, ProxyMode};
-use routes::PortMap;
+use futures_util::future::BoxFuture;
+use routes::{PortMap, Routes};
 use serde::{Deserialize, Serialize};
 
 use super::request_metrics::RequestStatus;
-use crate::served::ServedRoutes;
+use crate::{
+    plane::{Detail, Report, Served},
+    traffic::{EndpointTraffic, Traffic},
+};
 
 /// Status of the whole data plane. Counts grow from the start of the listener they belong to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -37,25 +41,25 @@ pub struct PlaneStatus {
 }
 
 impl PlaneStatus {
-    /// Whether the routes with this number, or newer ones, are in force and the proxy has tried to open all ports.
-    pub fn has_applied(&self, routes: u64) -> bool {
-        let mut ports = self.ports.values().chain(self.udp.values());
-        self.routes >= routes && ports.all(|port| port.listen != ListenState::Starting)
-    }
-
-    /// Returns the routes in force; none while the proxy opens ports.
-    pub fn served(&self) -> ServedRoutes {
-        if !self.has_applied(0) {
-            return ServedRoutes::default();
-        }
-        let failed = |protocol: Protocol| {
-            let ports = self.of_protocol(protocol).iter();
-            let failed = ports.filter(|(_, port)| matches!(port.listen, ListenState::Failed(_)));
-            failed.map(move |(number, _)| (protocol, *number))
-        };
-        ServedRoutes {
+    /// Returns the report of a proxy with this status. It serves no routes while it opens ports.
+    pub fn report(self: &Arc<Self>) -> Report {
+        let mut served = Served {
             routes: self.routes,
-            unserved: failed(Protocol::Tcp).chain(failed(Protocol::Udp)).collect(),
+            ..Served::default()
+        };
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for (number, port) in self.of_protocol(protocol) {
+                match port.listen {
+                    ListenState::Starting => served.routes = 0,
+                    ListenState::Listening => {}
+                    ListenState::Failed(_) => served.missing_ports.extend([(protocol, *number)]),
+                }
+            }
+        }
+        Report {
+            served: Some(served),
+            trouble: self.trouble.clone(),
+            detail: self.clone(),
         }
     }
 
@@ -65,6 +69,34 @@ impl PlaneStatus {
             Protocol::Tcp => &self.ports,
             Protocol::Udp => &self.udp,
         }
+    }
+}
+
+impl Detail for PlaneStatus {
+    fn count<'a>(&'a self, _: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        for (number, status) in &self.ports {
+            // The open connections of another data plane at the same port are unknown.
+            let is_alone = !traffic.ports.contains_key(number);
+            let port = traffic.port(*number);
+            port.connections_open = is_alone.then_some(status.connections_open);
+            port.requests_total += status.requests_total;
+            port.connections_total += status.connections_total;
+            for endpoint in &status.endpoints {
+                // In tcp mode connections take the place of requests, and have no latency.
+                let requests = endpoint.requests.as_ref();
+                let total = requests.map(|requests| requests.buckets.iter().sum());
+                let failed = requests.map(|requests| requests.failed);
+                port.merge(EndpointTraffic {
+                    address: endpoint.address,
+                    requests_total: total.unwrap_or(endpoint.connections_total),
+                    in_flight: Some(endpoint.connections_open),
+                    failed: failed.or(Some(endpoint.connect_failures)),
+                    sum_ms: requests.map(|requests| requests.sum_micros as f64 / 1e3),
+                    avoided: endpoint.avoided,
+                });
+            }
+        }
+        Box::pin(async {})
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use super::*;
+use crate::plane::Planes;
 use routes::Endpoint;
 
 /// Timeout of each step, far longer than any of them takes; reached only when something hangs.
@@ -29,7 +30,7 @@ async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 /// Running data plane with its control channels.
 struct Rig {
     bind: IpAddr,
-    routes_tx: watch::Sender<Arc<Routes>>,
+    views_tx: watch::Sender<Arc<View>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
@@ -45,14 +46,17 @@ impl Rig {
     }
 
     fn start_with(last: u8, options: Options) -> Self {
-        let bind = IpAddr::V4(Ipv4Addr::new(127, 77, 0, last));
-        let (routes_tx, routes_rx) = watch::channel(Arc::default());
-        let (status_tx, status_rx) = watch::channel(Arc::default());
-        let shutdown = CancellationToken::new();
-        let plane = tokio::spawn(run(options, bind, routes_rx, status_tx, shutdown.clone()));
+        Self::start_at(Ipv4Addr::new(127, 77, 0, last).into(), &options)
+    }
+
+    fn start_at(bind: IpAddr, options: &Options) -> Self {
+        let (views_tx, views_rx) = watch::channel(View::of_routes(Routes::default()));
+        let plane = BuiltinPlane::new(options, bind, None);
+        let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
+        let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
         Self {
             bind,
-            routes_tx,
+            views_tx,
             status_rx,
             shutdown,
             plane,
@@ -74,19 +78,19 @@ impl Rig {
     }
 
     fn route_as(&self, mode: ProxyMode, port: u16, endpoints: &[SocketAddr]) {
-        let mut routes = Routes::clone(&self.routes_tx.borrow());
+        let mut routes = Routes::clone(&self.views_tx.borrow().routes);
         let route = Route {
             mode,
             ..route("web", endpoints)
         };
         routes.by_port.insert(port, Arc::new(route));
-        self.routes_tx.send_replace(Arc::new(routes));
+        self.views_tx.send_replace(View::of_routes(routes));
     }
 
     fn unroute(&self, port: u16) {
-        let mut routes = Routes::clone(&self.routes_tx.borrow());
+        let mut routes = Routes::clone(&self.views_tx.borrow().routes);
         routes.by_port.remove(&port);
-        self.routes_tx.send_replace(Arc::new(routes));
+        self.views_tx.send_replace(View::of_routes(routes));
     }
 
     async fn until(&mut self, what: &str, condition: impl Fn(&PlaneStatus) -> bool) -> PlaneStatus {
@@ -466,32 +470,17 @@ async fn port_in_use_is_reported_and_served_once_it_is_free() {
 
 #[tokio::test]
 async fn missing_address_is_reported() {
-    let (routes_tx, routes_rx) = watch::channel(Arc::default());
-    let (status_tx, mut status_rx) = watch::channel(Arc::<PlaneStatus>::default());
     // From a block reserved for documentation: no interface has this address.
     let address = SocketAddr::from(([192, 0, 2, 1], 8080));
-    let shutdown = CancellationToken::new();
-    let options = Options {
-        limits: quick(),
-        ..Options::default()
-    };
-    let plane = tokio::spawn(run(
-        options,
-        address.ip(),
-        routes_rx,
-        status_tx,
-        shutdown.clone(),
-    ));
-    let by_port = [(8080, Arc::new(route("web", &[address])))].into();
-    routes_tx.send_replace(Arc::new(Routes {
-        by_port,
-        ..Routes::default()
-    }));
+    let mut rig = Rig::start_at(address.ip(), &Options::default());
+    rig.route(8080, &[address]);
     let failed = ListenState::Failed(ListenError::NoSuchAddress { address });
-    let seen = status_rx.wait_for(|it| it.ports.get(&8080).is_some_and(|it| it.listen == failed));
+    let seen = rig
+        .status_rx
+        .wait_for(|it| it.ports.get(&8080).is_some_and(|it| it.listen == failed));
     soon("the report", seen).await.unwrap();
-    shutdown.cancel();
-    soon("the end", plane).await.unwrap();
+    rig.shutdown.cancel();
+    soon("the end", rig.plane).await.unwrap();
 }
 
 #[tokio::test]
@@ -609,7 +598,7 @@ async fn routes_outlive_their_sender() {
     let port = rig.free_port().await;
     rig.route(port, &[endpoint("A").await]);
     rig.listening(port).await;
-    rig.routes_tx = watch::channel(Arc::default()).0;
+    rig.views_tx = watch::Sender::new(View::of_routes(Routes::default()));
     assert_eq!(rig.ask(port).await, "helloA");
     rig.shutdown.cancel();
     soon("the plane's end", rig.plane).await.unwrap();

@@ -23,27 +23,29 @@ pub mod subscription;
 mod traffic;
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use futures_util::future::OptionFuture;
+use net::resolver::Resolver;
+use routes::View;
+use tokio::time::Instant;
+use tracing::warn;
 
 use self::{
     hostnames::{HostResolver, LOOKUP_TTL},
-    resources::{Composer, Kind},
-    service_settings::SettingsByService,
+    resources::Composer,
+    server::XdsServer,
+    service_settings::SettingsFile,
 };
 pub use self::{
     status::{Board, EnvoyStatus, RejectedStatus, StreamStatus},
-    traffic::Meter,
+    traffic::Admin,
 };
-use net::resolver::Resolver;
-use routes::{View, routing_begins};
+use crate::plane::{NextCheck, Plane, Report};
 
 /// Time within which an Envoy that starts together with the agent connects.
 const EXPECTED_WITHIN: Duration = Duration::from_secs(5);
@@ -65,86 +67,111 @@ pub struct Settings {
     pub is_needed: bool,
 }
 
-/// Serves routes and draining instances by xDS until `shutdown`. Sends no responses before routing
-/// begins, so that an Envoy keeps the resources of an earlier agent.
-pub async fn run(
-    settings: Settings,
-    mut views_rx: watch::Receiver<Arc<View>>,
-    board: Arc<Board>,
-    shutdown: CancellationToken,
-) {
-    let (resources_tx, resources_rx) = watch::channel(None);
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, settings.port));
-    let node = settings.node.clone();
-    let server = server::run(address, node, resources_rx, board.clone(), shutdown.clone());
-    let (service_settings_tx, mut service_settings_rx) =
-        watch::channel(Arc::new(SettingsByService::default()));
-    let follow_file = async {
-        if let Some(file) = &settings.settings_file {
-            service_settings::watch(file, service_settings_tx, shutdown.clone()).await;
+/// Serves routes and draining instances by xDS. Sends no responses before the first view, so that an Envoy keeps the
+/// resources of an earlier agent.
+#[derive(Debug)]
+pub struct EnvoyPlane {
+    server: XdsServer,
+    composer: Composer,
+    hosts: Option<HostResolver>,
+    settings_file: Option<SettingsFile>,
+    is_needed: bool,
+    /// Number of the last routes, and the time at which resources were published for them.
+    published: Option<(u64, Instant)>,
+    /// Time by which an Envoy should have connected.
+    expected: Option<Instant>,
+}
+
+impl EnvoyPlane {
+    /// Creates the data plane. Its server listens from the first check on.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
+            composer: Composer::new(settings.bind),
+            hosts: settings.hostnames.map(HostResolver::new),
+            settings_file: settings.settings_file.map(SettingsFile::new),
+            is_needed: settings.is_needed,
+            published: None,
+            expected: settings.is_needed.then(|| Instant::now() + EXPECTED_WITHIN),
         }
-    };
-    let compose = async {
-        if routing_begins(&mut views_rx).await.is_none() {
-            return;
+    }
+
+    /// Applies the settings of services if their file has changed. Returns whether resources have changed.
+    async fn read_settings(&mut self) -> bool {
+        let Some(file) = &mut self.settings_file else {
+            return false;
+        };
+        let changed = file.read_if_changed().await;
+        changed.is_some_and(|settings| self.composer.update_service_settings(&Arc::new(settings)))
+    }
+
+    fn publish(&mut self, routes: u64) {
+        if let Some(hosts) = &mut self.hosts {
+            hosts.want(&self.composer.hostnames());
+            self.composer.set_hosts(Arc::new(hosts.addresses()));
         }
-        let mut composer = Composer::new(settings.bind);
-        let mut hosts = settings.hostnames.clone().map(HostResolver::new);
-        let mut is_first = true;
-        loop {
-            let newest_settings = service_settings_rx.borrow_and_update().clone();
-            let mut differs = composer.update_service_settings(&newest_settings);
-            let view = views_rx.borrow_and_update().clone();
-            // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
-            let direct = settings.is_needed.then(|| view.routes.direct());
-            let routes = direct.as_ref().unwrap_or(&view.routes);
-            differs |= composer.follow(routes, &view.catalog);
-            if let Some(hosts) = &mut hosts {
-                hosts.want(&composer.hostnames());
-                hosts.settle().await;
-                differs |= composer.set_hosts(Arc::new(hosts.addresses()));
-            }
-            let resources = composer.resources();
-            board.serves(view.routes.number, resources);
-            if differs || std::mem::take(&mut is_first) {
-                let resources = resources.clone();
-                debug!(
-                    number = resources.number,
-                    clusters = resources.count(Kind::Cluster),
-                    listeners = resources.count(Kind::Listener),
-                    "resources for Envoy"
-                );
-                resources_tx.send_replace(Some(Arc::new(resources)));
-            }
-            tokio::select! {
-                changed = views_rx.changed() => if changed.is_err() { return },
-                Ok(()) = service_settings_rx.changed() => {}
-                () = next_answer(&mut hosts) => {}
-            }
-        }
-    };
-    let miss_envoy = async {
-        tokio::time::sleep(EXPECTED_WITHIN).await;
-        if settings.is_needed && board.status().streams.is_empty() {
-            warn!(
-                "no Envoy has connected to {address}, so services are not reachable from this \
-                 host; start one: sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json"
-            );
-        }
-    };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = async { tokio::join!(server, compose, follow_file, miss_envoy); } => {}
+        self.server.publish(routes, self.composer.resources());
+        self.published = Some((routes, Instant::now()));
     }
 }
 
-/// Waits for a lookup result, or until known addresses are old.
-async fn next_answer(hosts: &mut Option<HostResolver>) {
-    match hosts {
-        Some(hosts) => tokio::select! {
-            () = hosts.next() => {}
-            () = tokio::time::sleep(LOOKUP_TTL) => {}
-        },
-        None => std::future::pending().await,
+impl Plane for EnvoyPlane {
+    const NAME: &'static str = "envoy";
+    const TITLE: &'static str = "Envoy";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        if self.published.is_none() {
+            self.read_settings().await;
+        }
+        // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
+        let direct = self.is_needed.then(|| view.routes.direct());
+        let routes = direct.as_ref().unwrap_or(&view.routes);
+        self.composer.follow(routes, &view.catalog);
+        if let Some(hosts) = &mut self.hosts {
+            hosts.want(&self.composer.hostnames());
+            hosts.settle().await;
+        }
+        self.publish(routes.number);
+        None
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        self.server.listen().await;
+        let is_overdue = self.expected.take_if(|time| *time <= Instant::now());
+        if is_overdue.is_some() && self.server.board.served().is_absent {
+            warn!(
+                "no Envoy has connected to {}, so services are not reachable from this \
+                 host; start one: sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json",
+                self.server.address
+            );
+        }
+        let (routes, time) = self.published?;
+        if self.read_settings().await || time.elapsed() >= LOOKUP_TTL {
+            self.publish(routes);
+        }
+        None
+    }
+
+    /// Ends the streams. Each Envoy keeps its resources.
+    async fn end(self, _leaving: bool) {
+        drop(self.server);
+    }
+
+    fn report(&self) -> Report {
+        let board = &self.server.board;
+        Report {
+            served: self.is_needed.then(|| board.served()),
+            trouble: board.trouble().filter(|_| self.is_needed),
+            detail: board.clone(),
+        }
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        let lookup = OptionFuture::from(self.hosts.as_mut().map(HostResolver::next));
+        tokio::select! {
+            () = self.server.board.progress.notified() => {}
+            Some(()) = lookup => self.publish(self.published?.0),
+        }
+        None
     }
 }

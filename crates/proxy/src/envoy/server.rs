@@ -1,6 +1,6 @@
 //! gRPC service for [`Subscription`]: one task per stream, without decisions of its own.
 
-use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use envoy_types::pb::{
     envoy::{
@@ -15,15 +15,16 @@ use envoy_types::pb::{
     },
     google::{protobuf::Any, rpc},
 };
+use futures_util::future::OptionFuture;
 use tokio::{
     net::TcpListener,
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    sync::{mpsc, watch},
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{
     Request as TonicRequest, Response as TonicResponse, Status, Streaming,
-    codegen::tokio_stream::{Stream, wrappers::ReceiverStream},
+    codegen::tokio_stream::wrappers::ReceiverStream,
     transport::{Server, server::TcpIncoming},
 };
 use tracing::{debug, warn};
@@ -47,78 +48,71 @@ const QUEUE_DEPTH: usize = 8;
 /// answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause before another attempt to bind a port that is in use.
-const BIND_RETRY: Duration = Duration::from_secs(5);
-/// Timeout for open connections at shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Resources shared by all streams. `None` until routing begins.
 pub(super) type Published = watch::Receiver<Option<Arc<Resources>>>;
 
-/// Serves xDS at `address` until `shutdown`. If the port is in use, logs one warning and retries.
-pub(super) async fn run(
-    address: SocketAddr,
+/// The xDS server. Its port and its streams close when it is dropped.
+#[derive(Debug)]
+pub(super) struct XdsServer {
+    pub(super) address: SocketAddr,
+    pub(super) board: Arc<Board>,
     node: String,
-    resources_rx: Published,
-    board: Arc<Board>,
-    shutdown: CancellationToken,
-) {
-    let mut told = false;
-    while !shutdown.is_cancelled() {
-        let error = match TcpListener::bind(address).await {
-            Ok(listener) => {
-                debug!(%address, "serving xDS for Envoy");
-                board.listens(Ok(address));
-                let service = XdsService {
-                    node: node.clone(),
-                    resources_rx: resources_rx.clone(),
-                    board: board.clone(),
-                    streams: Arc::new(Semaphore::new(STREAMS_MAX)),
-                    shutdown: shutdown.clone(),
-                };
-                match serve(listener, service, &shutdown).await {
-                    Ok(()) => return,
-                    Err(error) => error.to_string(),
-                }
-            }
-            Err(error) => error.to_string(),
-        };
-        board.listens(Err(error.clone()));
-        if !std::mem::replace(&mut told, true) {
-            warn!(
-                %address, error,
-                "xDS for Envoy cannot listen; retrying, everything else works (set another port in \
-                 ENVOY_GRPC_PORT, or disable xDS with ENVOY_USE_GRPC_API=false)"
-            );
-        }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(BIND_RETRY) => {}
-        }
-    }
+    resources_tx: watch::Sender<Option<Arc<Resources>>>,
+    task: Option<AbortOnDropHandle<Result<(), tonic::transport::Error>>>,
 }
 
-async fn serve(
-    listener: TcpListener,
-    service: XdsService,
-    shutdown: &CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let service =
-        AggregatedDiscoveryServiceServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX);
-    let server = Server::builder()
-        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .add_service(service)
-        .serve_with_incoming_shutdown(incoming, shutdown.cancelled());
-    let overdue = async {
-        shutdown.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
-    tokio::select! {
-        served = server => served,
-        () = overdue => Ok(()),
+impl XdsServer {
+    pub(super) fn new(address: SocketAddr, node: String) -> Self {
+        Self {
+            address,
+            board: Arc::default(),
+            node,
+            resources_tx: watch::Sender::new(None),
+            task: None,
+        }
+    }
+
+    /// Opens the port unless it is open. Logs the first of consecutive failures.
+    pub(super) async fn listen(&mut self) {
+        if self.task.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let listener = match TcpListener::bind(self.address).await {
+            Ok(listener) => listener,
+            Err(error) => {
+                if self.board.trouble().is_none() {
+                    warn!(
+                        address = %self.address, %error,
+                        "xDS for Envoy cannot listen; retrying, everything else works (set another port in \
+                         ENVOY_GRPC_PORT, or disable xDS with ENVOY_USE_GRPC_API=false)"
+                    );
+                }
+                return self.board.listens(Err(error.to_string()));
+            }
+        };
+        self.board.listens(Ok(self.address));
+        let service = AggregatedDiscoveryServiceServer::new(XdsService {
+            node: self.node.clone(),
+            resources_rx: self.resources_tx.subscribe(),
+            board: self.board.clone(),
+        });
+        let server = Server::builder()
+            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+            .http2_keepalive_interval(Some(PING_INTERVAL))
+            .http2_keepalive_timeout(Some(PING_TIMEOUT))
+            .add_service(service.max_decoding_message_size(REQUEST_BYTES_MAX))
+            .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+        self.task = Some(AbortOnDropHandle::new(tokio::spawn(server)));
+    }
+
+    /// Offers the resources of these routes to all streams.
+    pub(super) fn publish(&self, routes: u64, resources: &Resources) {
+        if self.board.serves(routes, resources) {
+            debug!(number = resources.number, "resources for Envoy");
+            let resources = Arc::new(resources.clone());
+            self.resources_tx.send_replace(Some(resources));
+        }
     }
 }
 
@@ -127,11 +121,9 @@ struct XdsService {
     node: String,
     resources_rx: Published,
     board: Arc<Board>,
-    streams: Arc<Semaphore>,
-    shutdown: CancellationToken,
 }
 
-type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type Responses<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
 impl AggregatedDiscoveryService for XdsService {
@@ -159,31 +151,21 @@ impl XdsService {
         &self,
         requests: Streaming<Q>,
     ) -> Result<TonicResponse<Responses<Q::Response>>, Status> {
-        let Ok(slot) = self.streams.clone().try_acquire_owned() else {
-            self.board.refused_stream();
+        let Some(number) = self.board.open(Q::PROTOCOL, STREAMS_MAX) else {
             return Err(Status::resource_exhausted(format!(
                 "{STREAMS_MAX} streams are open already"
             )));
         };
         let (responses_tx, responses_rx) = mpsc::channel(QUEUE_DEPTH);
         let stream = XdsStream {
-            number: self.board.opened(Q::PROTOCOL),
+            number,
             node: self.node.clone(),
             board: self.board.clone(),
             subscription: Subscription::new(Q::PROTOCOL),
             resources_rx: self.resources_rx.clone(),
-            _slot: slot,
         };
-        let shutdown = self.shutdown.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                () = stream.run(requests, responses_tx) => {}
-            }
-        });
-        Ok(TonicResponse::new(Box::pin(ReceiverStream::new(
-            responses_rx,
-        ))))
+        tokio::spawn(stream.run(requests, responses_tx));
+        Ok(TonicResponse::new(ReceiverStream::new(responses_rx)))
     }
 }
 
@@ -195,7 +177,6 @@ struct XdsStream {
     board: Arc<Board>,
     subscription: Subscription,
     resources_rx: Published,
-    _slot: OwnedSemaphorePermit,
 }
 
 impl Drop for XdsStream {
@@ -240,7 +221,7 @@ impl XdsStream {
                         return;
                     }
                 },
-                () = sleep_until(deadline) => {}
+                Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => {}
             }
         }
     }
@@ -278,13 +259,6 @@ impl XdsStream {
                  other resources are not affected"
             );
         }
-    }
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }
 

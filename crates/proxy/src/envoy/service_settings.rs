@@ -1,19 +1,16 @@
 //! Envoy settings for single services, set by the operator of a host: limits, timeouts and outlier
 //! detection. They come from a file, `SIDECAR_ENVOY_SETTINGS_FILE`, and are not part of any record.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, time::Duration};
 
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Unexpected},
 };
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::send_if_changed;
 use gotemplate::values::parse_duration;
-use net::{file_watcher::FileWatcher, invisible, user_file};
+use net::{file_stamp::FileStamp, invisible, user_file};
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -112,41 +109,41 @@ impl SettingsByService {
     }
 }
 
-/// Updates `service_settings_tx` from the file until `shutdown`. A missing file means no settings. An invalid one
-/// leaves the previous settings in force.
-pub(super) async fn watch(
-    file: &Path,
-    service_settings_tx: watch::Sender<Arc<SettingsByService>>,
-    shutdown: CancellationToken,
-) {
-    let mut watcher = FileWatcher::new(&[file]);
-    while shutdown
-        .run_until_cancelled(watcher.changed())
-        .await
-        .is_some()
-    {
-        let read = read(file).await;
-        match read {
-            Ok(read) => {
-                if send_if_changed(&service_settings_tx, read) {
-                    info!(file = %file.display(), "service settings for Envoy loaded");
-                }
-            }
-            Err(error) => warn!(
-                file = %file.display(), error,
-                "invalid service settings for Envoy; keeping the previous ones"
-            ),
-        }
-    }
+/// File with the settings of services.
+#[derive(Debug)]
+pub(super) struct SettingsFile {
+    path: PathBuf,
+    /// Stamp at the last read, if there was one.
+    stamp: Option<Option<FileStamp>>,
 }
 
-async fn read(file: &Path) -> Result<SettingsByService, String> {
-    match user_file::read_async(file, FILE_BYTES_MAX).await {
-        Ok(text) => SettingsByService::parse(&text),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            Ok(SettingsByService::default())
+impl SettingsFile {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, stamp: None }
+    }
+
+    /// Returns the settings of a changed, valid file. A removed file means no settings.
+    pub(super) async fn read_if_changed(&mut self) -> Option<SettingsByService> {
+        let metadata = tokio::fs::metadata(&self.path).await;
+        let stamp = metadata.ok().as_ref().map(FileStamp::from);
+        if self.stamp.replace(stamp) == Some(stamp) {
+            return None;
         }
-        Err(error) => Err(error.to_string()),
+        let settings = match user_file::read_async(&self.path, FILE_BYTES_MAX).await {
+            Ok(content) => SettingsByService::parse(&content),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Some(SettingsByService::default());
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        let file = self.path.display();
+        match &settings {
+            Ok(_) => info!(%file, "service settings for Envoy loaded"),
+            Err(error) => {
+                warn!(%file, error, "invalid service settings for Envoy; keeping the previous ones")
+            }
+        }
+        settings.ok()
     }
 }
 

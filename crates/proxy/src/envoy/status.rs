@@ -3,14 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use catalog::Protocol::Tcp;
 use serde::Serialize;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
-use crate::served::ServedRoutes;
+use crate::plane::{Detail, Served};
 
 use super::{
     resources::{Kind, Resources, port_of},
@@ -84,8 +84,8 @@ pub struct RejectedStatus {
 #[derive(Debug, Default)]
 pub struct Board {
     content: Mutex<BoardContent>,
-    /// Routes that all connected Envoys have.
-    served_tx: watch::Sender<ServedRoutes>,
+    /// Notified when the served routes may have changed.
+    pub(super) progress: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -94,47 +94,42 @@ struct BoardContent {
     /// Number of the newest routes, and of the resources that follow from them.
     newest: Option<(u64, u64)>,
     streams: BTreeMap<u64, StreamStatus>,
+    /// Routes that all connected Envoys had last.
+    served: Served,
     next: u64,
     told: BTreeMap<(Kind, Arc<str>), (String, String)>,
 }
 
+impl Detail for Board {
+    fn document(&self) -> Option<serde_json::Value> {
+        serde_json::to_value(self.status()).ok()
+    }
+}
+
 impl Board {
     fn lock(&self) -> MutexGuard<'_, BoardContent> {
-        // Each change is complete in itself, so the content is valid even after a panic.
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.content)
     }
 
-    /// Returns the routes that all connected Envoys have; none without an Envoy.
-    pub fn served(&self) -> watch::Receiver<ServedRoutes> {
-        self.served_tx.subscribe()
-    }
-
-    /// Whether an Envoy is connected.
-    pub fn has_streams(&self) -> bool {
-        !self.lock().streams.is_empty()
-    }
-
-    fn publish_served(&self, content: &BoardContent) {
-        let Some((routes, resources)) = content.newest else {
-            return;
-        };
-        let mut streams = content.streams.values();
-        let is_applied = !content.streams.is_empty()
-            && streams.all(|it| it.settled_at.is_some_and(|number| number >= resources));
-        if !is_applied {
-            return;
+    /// Returns the routes that all connected Envoys have.
+    pub(super) fn served(&self) -> Served {
+        let content = &mut *self.lock();
+        let (served, streams) = (&mut content.served, content.streams.values());
+        served.is_absent = content.streams.is_empty();
+        let settled_at = streams.clone().map(|stream| stream.settled_at).min();
+        if let Some((routes, resources)) = content.newest
+            && settled_at.flatten() >= Some(resources)
+        {
+            let rejected = streams.flat_map(|stream| &stream.rejected);
+            let ports = rejected.filter_map(|rejection| Some((Tcp, port_of(&rejection.name)?)));
+            served.missing_ports = ports.collect();
+            served.routes = routes;
         }
-        let rejected = content.streams.values().flat_map(|it| &it.rejected);
-        let unserved = rejected.filter_map(|it| Some((Tcp, port_of(&it.name)?)));
-        let served = ServedRoutes {
-            routes,
-            unserved: unserved.collect(),
-        };
-        self.served_tx.send_if_modified(|known| {
-            let differs = *known != served;
-            *known = served;
-            differs
-        });
+        served.clone()
+    }
+
+    pub(super) fn trouble(&self) -> Option<String> {
+        self.lock().status.trouble.clone()
     }
 
     /// Returns the current status.
@@ -167,22 +162,22 @@ impl Board {
         content.status.trouble = at.err();
     }
 
-    /// Reports the newest routes, and the resources that follow from them.
-    pub(super) fn serves(&self, routes: u64, resources: &Resources) {
+    /// Reports the newest routes, and the resources that follow from them. Returns whether the resources are new.
+    pub(super) fn serves(&self, routes: u64, resources: &Resources) -> bool {
         let mut content = self.lock();
         content.status.routing = true;
         content.status.resources = by_kind(|kind| resources.count(kind));
-        content.newest = Some((routes, resources.number));
-        self.publish_served(&content);
+        let before = content.newest.replace((routes, resources.number));
+        before.is_none_or(|(_, number)| number != resources.number)
     }
 
-    pub(super) fn refused_stream(&self) {
-        self.lock().status.streams_refused += 1;
-    }
-
-    /// Registers a new stream and returns its number.
-    pub(super) fn opened(&self, protocol: Protocol) -> u64 {
+    /// Registers a new stream and returns its number; `None` if `max` streams are open.
+    pub(super) fn open(&self, protocol: Protocol, max: usize) -> Option<u64> {
         let mut content = self.lock();
+        if content.streams.len() >= max {
+            content.status.streams_refused += 1;
+            return None;
+        }
         let number = content.next;
         content.next += 1;
         let stream = StreamStatus {
@@ -197,13 +192,13 @@ impl Board {
             rejected: Vec::new(),
         };
         content.streams.insert(number, stream);
-        number
+        Some(number)
     }
 
     pub(super) fn closed(&self, number: u64) {
         let mut content = self.lock();
         content.streams.remove(&number);
-        self.publish_served(&content);
+        self.progress.notify_one();
     }
 
     pub(super) fn named(&self, number: u64, node: &str) {
@@ -244,7 +239,7 @@ impl Board {
             (stream.settled, stream.held, stream.rejected) = (settled, held, rejected);
             stream.settled_at = settled_at;
         }
-        self.publish_served(&content);
+        self.progress.notify_one();
     }
 
     /// Whether a rejection should be logged. The same message about the same resource is logged once,
@@ -263,9 +258,7 @@ impl Board {
 
 /// Truncates an Envoy's error message.
 pub(super) fn shortened(words: &str) -> &str {
-    let end = (0..=words.len().min(WORDS_MAX)).rev();
-    let end = end.into_iter().find(|end| words.is_char_boundary(*end));
-    &words[..end.unwrap_or_default()]
+    &words[..words.floor_char_boundary(WORDS_MAX)]
 }
 
 fn by_kind<T>(value: impl Fn(Kind) -> T) -> BTreeMap<&'static str, T> {

@@ -2,20 +2,22 @@
 //! response times by cluster from `/stats/prometheus`.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use catalog::ProxyMode;
+use futures_util::future::BoxFuture;
+use net::http_client::HttpClient;
+use routes::Routes;
 use serde::Deserialize;
-use tokio::sync::watch;
 
 use super::resources::listener_of;
-use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
-use net::http_client::{HttpClient, HttpError};
-use routes::View;
+use crate::{
+    plane::Detail,
+    traffic::{EndpointTraffic, Traffic},
+};
 
 /// Timeout for both requests, which run concurrently.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,12 +26,13 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Sum of the response time histogram, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 
-/// Reads the traffic counters of an Envoy on this host.
+/// Administration interface of an Envoy on this host, whichever API gives it its routes.
 #[derive(Debug)]
-pub struct Meter {
-    admin: Option<String>,
-    client: HttpClient,
-    views_rx: watch::Receiver<Arc<View>>,
+pub struct Admin {
+    /// `host:port`; `None` if there is no such interface.
+    pub address: Option<String>,
+    /// Client for the requests.
+    pub client: HttpClient,
 }
 
 #[derive(Debug, Deserialize)]
@@ -86,67 +89,38 @@ impl Host {
     }
 }
 
-impl Meter {
-    /// Creates a meter for the Envoy with an administration interface at `admin`, `host:port`; `None`
-    /// if there is no such interface.
-    pub fn new(
-        admin: Option<String>,
-        client: HttpClient,
-        views_rx: watch::Receiver<Arc<View>>,
-    ) -> Self {
-        Self {
-            admin,
-            client,
-            views_rx,
-        }
+impl Detail for Admin {
+    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            match self.read().await {
+                Ok((clusters, times)) => clusters.count(&times, routes, traffic),
+                Err(trouble) => traffic.trouble = Some(trouble),
+            }
+        })
     }
+}
 
-    /// Returns the traffic so far.
-    pub async fn read(&mut self) -> Traffic {
-        let none = |trouble| Traffic {
-            trouble: Some(trouble),
-            ..Traffic::default()
-        };
-        let Some(admin) = &self.admin else {
-            return none("SIDECAR_ENVOY_ADMIN is empty".to_owned());
-        };
-        match self.ask(admin).await {
-            Ok((clusters, times)) => self.carried(&clusters, &times),
-            Err(trouble) => none(trouble),
-        }
-    }
-
-    async fn ask(&self, admin: &str) -> Result<(Clusters, HashMap<String, f64>), String> {
-        let clusters = self.document(admin, "/clusters?format=json");
-        let times = self.document(
-            admin,
-            "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24",
-        );
-        let (clusters, times) = tokio::try_join!(clusters, times).map_err(|it| {
-            format!(
-                "{it}; SIDECAR_ENVOY_ADMIN must be the address of Envoy's administration interface"
-            )
+impl Admin {
+    async fn read(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
+        let Self { address, client } = self;
+        let admin = address.as_ref().ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
+        let clusters = format!("http://{admin}/clusters?format=json");
+        let times =
+            format!("http://{admin}/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24");
+        let get = |url| client.get_document(url, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT);
+        let ((_, clusters), (_, times)) = tokio::try_join!(get(&clusters), get(&times)).map_err(|error| {
+            format!("{error}; SIDECAR_ENVOY_ADMIN must be the address of Envoy's administration interface")
         })?;
         let clusters = serde_json::from_slice(&clusters).map_err(|error| {
             format!("http://{admin}/clusters does not answer as Envoy: {error}")
         })?;
         Ok((clusters, sums(&String::from_utf8_lossy(&times))))
     }
+}
 
-    async fn document(&self, admin: &str, path: &str) -> Result<bytes::Bytes, HttpError> {
-        let url = format!("http://{admin}{path}");
-        let (_, document) = self
-            .client
-            .get_document(&url, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT)
-            .await?;
-        Ok(document)
-    }
-
-    fn carried(&self, clusters: &Clusters, times: &HashMap<String, f64>) -> Traffic {
-        let at = SystemTime::now().into();
-        let routes = self.views_rx.borrow().routes.clone();
-        let mut ports = BTreeMap::new();
-        for cluster in &clusters.cluster_statuses {
+impl Clusters {
+    fn count(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
+        for cluster in &self.cluster_statuses {
             // The agent's clusters are named after their listener, `<service>:<ServicePort>`. Skip all others.
             let named = listener_of(&cluster.name).rsplit_once(':');
             let Some((number, route)) = named.and_then(|(service, port)| {
@@ -158,55 +132,16 @@ impl Meter {
             };
             let is_tcp = route.mode == ProxyMode::Tcp;
             let hosts = cluster.host_statuses.iter();
-            let endpoints: Vec<_> = hosts.filter_map(|host| endpoint(host, is_tcp)).collect();
-            let total: u64 = endpoints
-                .iter()
-                .map(|endpoint| endpoint.requests_total)
-                .sum();
-            let port = ports.entry(number).or_insert_with(|| PortTraffic {
-                at,
-                requests_total: 0,
-                connections_open: None,
-                connections_total: 0,
-                sum_ms: None,
-                endpoints: Vec::new(),
-            });
-            if is_tcp {
-                port.connections_total += total;
-            } else {
-                port.requests_total += total;
-                // Envoy replaces colons in the names of statistics.
-                if let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {
-                    *port.sum_ms.get_or_insert_default() += sum_ms;
-                }
+            let port = traffic.port(number);
+            for endpoint in hosts.filter_map(|host| endpoint(host, is_tcp)) {
+                port.add(endpoint, is_tcp);
             }
-            port.endpoints.extend(endpoints);
-        }
-        for port in ports.values_mut() {
-            port.endpoints.sort_by_key(|endpoint| endpoint.address);
-            // An instance is an endpoint of the cluster for gRPC, and of the one for all other requests.
-            port.endpoints.dedup_by(|other, known| {
-                let is_same = other.address == known.address;
-                if is_same {
-                    add(known, other);
-                }
-                is_same
-            });
-        }
-        Traffic {
-            ports,
-            trouble: None,
+            // Envoy replaces colons in the names of statistics.
+            if !is_tcp && let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {
+                *port.sum_ms.get_or_insert_default() += sum_ms;
+            }
         }
     }
-}
-
-/// Adds the traffic of another endpoint with the same address.
-fn add(known: &mut EndpointTraffic, other: &EndpointTraffic) {
-    let sum = |one: Option<u64>, other: Option<u64>| Some(one? + other?);
-    known.requests_total += other.requests_total;
-    known.in_flight = sum(known.in_flight, other.in_flight);
-    known.failed = sum(known.failed, other.failed);
-    known.avoided |= other.avoided;
 }
 
 /// Returns `None` for an endpoint without an IP address, such as a pipe.
@@ -242,8 +177,6 @@ fn sums(metrics: &str) -> HashMap<String, f64> {
 
 #[cfg(test)]
 mod tests {
-    use net::{connector::Dialer, resolver::Resolver};
-
     use super::*;
 
     #[test]
@@ -281,7 +214,8 @@ mod tests {
         let clusters = serde_json::json!({ "cluster_statuses": [
             cluster("web:80", 2), cluster("web:80:grpc", 3), cluster("xds_cluster", 9),
         ] });
-        let clusters = serde_json::from_value(clusters).expect("clusters as Envoy reports them");
+        let clusters: Clusters =
+            serde_json::from_value(clusters).expect("clusters as Envoy reports them");
         let times = HashMap::from([("web_80".to_owned(), 1.5), ("web_80_grpc".to_owned(), 2.0)]);
         let route = routes::Route {
             service: "web".to_owned(),
@@ -289,13 +223,9 @@ mod tests {
             endpoints: Vec::new(),
             ..routes::Route::default()
         };
-        let mut view = View::empty("here", "lab");
-        Arc::make_mut(&mut view.routes)
-            .by_port
-            .insert(80, route.into());
-        let (_views_tx, views_rx) = watch::channel(Arc::new(view));
-        let client = HttpClient::new(Dialer::new(Resolver::default()));
-        let traffic = Meter::new(None, client, views_rx).carried(&clusters, &times);
+        let (mut routes, mut traffic) = (Routes::default(), Traffic::default());
+        routes.by_port.insert(80, route.into());
+        clusters.count(&times, &routes, &mut traffic);
         assert_eq!(traffic.ports.len(), 1);
         let port = &traffic.ports[&80];
         assert_eq!((port.requests_total, port.sum_ms), (5, Some(3.5)));

@@ -1,152 +1,118 @@
-//! Commands of classic mode: verification of a configuration file, and reload of HAProxy.
+//! Commands that run HAProxy, and the reasons in their output.
 //!
 //! Built-in commands run HAProxy's program directly. Configured ones run in a shell, as in Go Sidecar.
 //! Each command has its own process group, so that a HAProxy that stops its group stops no other
 //! process. After a timeout, the command is killed with all its children.
 
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
-use rustix::process::Pid;
+use net::command::{self, CommandError, Group};
 
-use net::{command, reaper::ProcessReaper};
-
-use super::runtime::{alerts, read_version, remedy};
-use crate::haproxy::HaproxyConfig;
+use super::{HaproxyMode, error::HaproxyError, process::Process};
 
 /// Timeout for a command. A configuration of ten thousand servers loads in a few seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shell of Go Sidecar, and the one that every system has.
 const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
+/// Timeout for the version. A script around HAProxy may not know the option.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum length of HAProxy's messages in an error, in characters.
+const REASON_CHARS_MAX: usize = 400;
+/// Output of the daemon in runtime mode.
+const LOG_FILE: &str = "haproxy.log";
 
-/// Oldest version with times of TCP keep-alive in its configuration.
-const KEEPALIVE_TIMES_VERSION: (u32, u32) = (2, 3);
-
-/// Remedy if HAProxy may open too few files.
-const FILES_REMEDY: &str = "; start sidecar with a higher limit of open files (LimitNOFILE, \
-                            ulimit -n), or set a lower maxconn in the template";
-
-/// A failed command.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{error}{}{output}", if output.is_empty() { "" } else { ": " })]
-pub(super) struct CommandError {
-    /// Exit status, with the command's name.
-    error: String,
-    /// Beginning of its output.
-    output: String,
-}
-
-/// Runs the commands of one configuration.
-#[derive(Debug)]
-pub(super) struct Commands<'a> {
-    config: &'a HaproxyConfig,
-    orphans: ProcessReaper,
-}
-
-impl<'a> Commands<'a> {
-    pub(super) fn new(config: &'a HaproxyConfig, orphans: ProcessReaper) -> Self {
-        Self { config, orphans }
+impl Process {
+    /// Returns the version of the program, as a number and as text; `None` if it prints none.
+    pub(super) async fn version(&self) -> Option<((u32, u32), String)> {
+        let line = [self.config.binary.clone(), "-v".to_owned()];
+        let output = command::run(&line, VERSION_TIMEOUT, &self.orphans)
+            .await
+            .ok()?;
+        // `HAProxy version 2.6.12-1 2023/12/16 - …`, or `HA-Proxy version …` before 2.3.
+        let (_, rest) = output.split_once("Proxy version ")?;
+        let version = rest.split_whitespace().next()?;
+        let mut numbers = version.split(|c: char| !c.is_ascii_digit());
+        let mut next = || numbers.next()?.parse().ok();
+        Some(((next()?, next()?), version.to_owned()))
     }
 
-    /// Whether HAProxy knows the times of TCP keep-alive (`srvtcpka-idle` and so on). Configured commands may run
-    /// another HAProxy.
-    pub(super) async fn has_keepalive_times(&self) -> bool {
-        let config = self.config;
-        if config.reload_command.is_some() || config.verify_command.is_some() {
-            return false;
-        }
-        let version = read_version(&config.binary).await.ok().flatten();
-        version.is_some_and(|(version, _)| version >= KEEPALIVE_TIMES_VERSION)
-    }
-
-    /// Whether the verify command can check a file other than the configuration file.
-    pub(super) fn verifies_anywhere(&self) -> bool {
-        self.config.verify_command.as_deref().is_none_or(|command| {
-            let config = self.config.config_file.to_string_lossy();
-            with_other_path(command, &config, "").is_some()
-        })
-    }
-
-    /// Verifies `file`. A configured command that does not name the configuration file runs unchanged.
-    ///
-    /// # Errors
-    /// When the command fails, with its output.
-    pub(super) async fn verify(&self, file: &Path) -> Result<(), CommandError> {
-        let file = file.to_string_lossy();
-        let Some(command) = &self.config.verify_command else {
-            return self
-                .run(&[&self.config.binary, "-c", "-f", &file], "HAProxy's check")
-                .await;
-        };
-        let config = self.config.config_file.to_string_lossy();
-        let other = with_other_path(command, &config, &file);
-        let command = other.as_deref().unwrap_or(command);
-        self.run(&[shell(), "-c", command], command).await
-    }
-
-    /// Makes HAProxy run the configuration file. The `running` processes finish their connections. If
-    /// they have a `hand_over` socket, the new process takes over their listeners.
-    ///
-    /// # Errors
-    /// When the command fails, with its output.
-    pub(super) async fn reload(
-        &self,
-        running: &[Pid],
-        hand_over: Option<&str>,
-    ) -> Result<(), CommandError> {
-        if let Some(command) = &self.config.reload_command {
-            return self.run(&[shell(), "-c", command], command).await;
-        }
-        let config = self.config.config_file.to_string_lossy();
-        let pid_file = self.config.pid_file.to_string_lossy();
-        let start = [&*self.config.binary, "-D", "-f", &config, "-p", &pid_file];
-        let pids: Vec<String> = running.iter().map(ToString::to_string).collect();
-        let mut take_over: Vec<&str> = Vec::new();
-        if !pids.is_empty() {
-            take_over.push("-sf");
-            take_over.extend(pids.iter().map(String::as_str));
-        }
-        if let Some(socket) = hand_over {
-            let words = [&start[..], &["-x", socket], &take_over].concat();
-            match self.run(&words, "HAProxy's reload").await {
-                Ok(()) => return Ok(()),
-                Err(error) => {
-                    tracing::debug!(%error, "HAProxy cannot take over the listeners; it opens its \
-                        own");
-                }
-            }
-        }
-        let words = [&start[..], &take_over].concat();
-        self.run(&words, "HAProxy's reload").await
-    }
-
-    async fn run(&self, words: &[&str], what: &str) -> Result<(), CommandError> {
-        let words: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
-        tracing::debug!(command = words.join(" "), "running");
-        match command::run(&words, COMMAND_TIMEOUT, &self.orphans).await {
+    pub(super) async fn run(&self, line: &[String]) -> Result<(), HaproxyError> {
+        tracing::debug!(command = line.join(" "), "running");
+        match command::run(line, COMMAND_TIMEOUT, &self.orphans).await {
             Ok(_) => Ok(()),
-            Err(error) => Err(CommandError {
-                output: reason(error.output()),
-                error: format!("{what:?} failed: {error}"),
-            }),
+            Err(CommandError::Start { program, cause }) => {
+                Err(HaproxyError::Program(program, cause))
+            }
+            Err(error) => Err(HaproxyError::Command(format!(
+                "{error}: {}",
+                self.reason(error.output())
+            ))),
         }
     }
-}
 
-/// Reduces HAProxy's messages to its alerts, and adds a remedy. The output of other programs stays as it is.
-fn reason(output: &str) -> String {
-    if !output.contains("[ALERT]") {
-        return output.to_owned();
+    pub(super) async fn run_in_shell(&self, command: &str) -> Result<(), HaproxyError> {
+        let shell = SHELLS.into_iter().find(|shell| Path::new(shell).exists());
+        let line = [shell.unwrap_or(SHELLS[0]), "-c", command];
+        self.run(&line.map(str::to_owned)).await
     }
-    let alerts = alerts(output);
-    let remedy = remedy(&alerts, FILES_REMEDY);
-    alerts + remedy
-}
 
-fn shell() -> &'static str {
-    let mut shells = SHELLS.into_iter();
-    shells
-        .find(|shell| Path::new(shell).exists())
-        .unwrap_or(SHELLS[0])
+    /// Runs a command with its output in a file instead of a pipe: a master writes to it after the agent has exited.
+    pub(super) async fn run_with_log(&self, line: &[String]) -> Result<(), HaproxyError> {
+        let exit = async {
+            let log = fs::File::create(self.config.dir.join(LOG_FILE))?;
+            let mut command = tokio::process::Command::new(&line[0]);
+            command
+                .args(&line[1..])
+                .stdout(log.try_clone()?)
+                .stderr(log);
+            Group::start(&mut command, &self.orphans)?
+                .child
+                .wait()
+                .await
+        };
+        let failure = match tokio::time::timeout(COMMAND_TIMEOUT, exit).await {
+            Ok(Ok(status)) if status.success() => return Ok(()),
+            Ok(Ok(status)) => format!("the start ended with {status}: {}", self.logged_reason()),
+            Ok(Err(error)) => return Err(HaproxyError::Program(line[0].clone(), error)),
+            Err(_) => format!("the start did not end within {COMMAND_TIMEOUT:?}"),
+        };
+        Err(HaproxyError::Command(failure))
+    }
+
+    /// Returns the reason of a failure from the daemon's output.
+    pub(super) fn logged_reason(&self) -> String {
+        let log = fs::read(self.config.dir.join(LOG_FILE)).unwrap_or_default();
+        self.reason(&String::from_utf8_lossy(&log))
+    }
+
+    /// Reduces output to HAProxy's alerts, if it has any, and adds a remedy. Without time stamps and process IDs, a
+    /// repeated failure has the same text.
+    pub(super) fn reason(&self, output: &str) -> String {
+        let has_alerts = output.contains("[ALERT]");
+        let messages: Vec<_> = output
+            .lines()
+            .filter(|line| !has_alerts || line.contains("[ALERT]"))
+            .map(|line| line.split_once(") : ").map_or(line, |(_, message)| message))
+            // The master's report about its worker, after the worker's own.
+            .filter(|line| !(line.starts_with("Process ") && line.contains(" exited with code ")))
+            .collect();
+        let reason: String = messages.join("; ").chars().take(REASON_CHARS_MAX).collect();
+        let (restart, setting) = match self.config.mode {
+            _ if reason.is_empty() => return "no output".to_owned(),
+            _ if !reason.contains("FD limit") => return reason,
+            HaproxyMode::Classic => ("start sidecar", "a lower maxconn in the template"),
+            HaproxyMode::Runtime => ("restart HAProxy", "fewer ports in SIDECAR_HAPROXY_PORTS"),
+        };
+        format!(
+            "{reason}; {restart} with a higher limit of open files (LimitNOFILE, ulimit -n), or set {setting}"
+        )
+    }
+
+    /// Returns a configured command with `file` in place of the configuration file; `None` if it does not name that.
+    pub(super) fn with_file(&self, command: &str, file: &Path) -> Option<String> {
+        let configured = self.config.config_file.to_string_lossy();
+        with_other_path(command, &configured, &file.to_string_lossy())
+    }
 }
 
 /// Replaces `path` in the command wherever it is a complete path. Returns `None` if it does not occur.
@@ -183,9 +149,11 @@ mod tests {
         let wanted = "[haproxy.main()] Cannot raise FD limit to 8223, limit is 4096.; start sidecar \
                       with a higher limit of open files (LimitNOFILE, ulimit -n), or set a lower \
                       maxconn in the template";
+        let process = Process::new(crate::haproxy::test_script::config(Path::new("")));
+        let reason = |output: &str| process.reason(output);
         assert_eq!(reason(&output(17)), wanted);
         assert_eq!(reason(&output(18)), wanted);
-        assert_eq!(reason("no such container\n"), "no such container\n");
+        assert_eq!(reason("no such container\n"), "no such container");
     }
 
     #[test]

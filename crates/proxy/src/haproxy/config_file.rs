@@ -13,15 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A failed file system operation.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot {step} {}: {cause}", path.display())]
-pub(super) struct ConfigFileError {
-    step: &'static str,
-    path: PathBuf,
-    #[source]
-    cause: io::Error,
-}
+use super::error::HaproxyError;
 
 /// Paths of the configuration file, its successor and its backup.
 #[derive(Debug, Clone)]
@@ -64,7 +56,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// When a file system operation fails. No file is left behind.
-    pub(super) fn write(&self, text: &str) -> Result<(), ConfigFileError> {
+    pub(super) fn write(&self, text: &str) -> Result<(), HaproxyError> {
         let written = (|| {
             let mut file = File::create(&self.fresh)?;
             if let Ok(metadata) = fs::metadata(&self.path) {
@@ -77,7 +69,7 @@ impl ConfigFile {
         })();
         written.map_err(|cause| {
             self.discard();
-            self.error("write", &self.fresh, cause)
+            error("write", &self.fresh, &cause)
         })
     }
 
@@ -91,19 +83,19 @@ impl ConfigFile {
     ///
     /// # Errors
     /// When a file system operation fails. The file is then unchanged.
-    pub(super) fn install(&self) -> Result<(), ConfigFileError> {
+    pub(super) fn install(&self) -> Result<(), HaproxyError> {
         if self.path.exists() {
             let kept = self.fresh.with_extension("sidecar-copy");
             // Copy under a temporary name first, so that the backup is complete or absent.
             let copied = fs::copy(&self.path, &kept).and_then(|_| fs::rename(&kept, &self.kept));
             copied.map_err(|cause| {
                 let _ = fs::remove_file(&kept);
-                self.error("keep a copy of", &self.path, cause)
+                error("keep a copy of", &self.path, &cause)
             })?;
         }
         replace(&self.fresh, &self.path).map_err(|cause| {
             self.restore();
-            self.error("replace", &self.path, cause)
+            error("replace", &self.path, &cause)
         })
     }
 
@@ -123,11 +115,11 @@ impl ConfigFile {
         }
         restored.is_ok()
     }
+}
 
-    fn error(&self, step: &'static str, path: &Path, cause: io::Error) -> ConfigFileError {
-        let path = path.to_owned();
-        ConfigFileError { step, path, cause }
-    }
+fn error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
+    let path = path.display();
+    HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }
 
 /// Renames `from` to `to`. A bind-mounted file, as container engines create for single files, cannot be

@@ -1,105 +1,147 @@
-//! HAProxy processes of a pid file: finds those that still run.
+//! HAProxy's processes in both modes: discovery by the pid file, verification, start, hand-over and end.
 //!
-//! A pid file outlives its process, and process IDs are reused. A process therefore counts as HAProxy,
-//! and may receive signals, only if it has HAProxy's name and one of the agent's files on its command
-//! line. Only Linux provides this information. On other systems the state is unknown and no process
-//! receives signals.
+//! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs are reused. A process
+//! therefore counts as HAProxy, and may receive signals, only if its command line has the agent's files. Only Linux
+//! provides this information. On other systems the state is unknown and no process receives signals.
 
-use std::path::Path;
+use std::{fs, path::Path, sync::Arc};
 
-use rustix::process::{Pid, WaitOptions, waitpid};
+use net::reaper::ProcessReaper;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
-/// Maximum length of a pid file, in bytes. Master-worker mode writes a line per process.
-const PID_FILE_BYTES_MAX: usize = 64 * 1024;
+use super::{HaproxyConfig, HaproxyMode, error::HaproxyError};
 
-/// State of the processes in a pid file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Liveness {
-    /// These processes run.
-    Running(Vec<Pid>),
-    /// None of the processes runs.
-    Dead,
-    /// There is no pid file, or the system does not provide the information.
-    Unknown,
+/// Maximum length of a pid file, in bytes.
+const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// The HAProxy of one configuration.
+#[derive(Debug, Clone)]
+pub(super) struct Process {
+    pub(super) config: Arc<HaproxyConfig>,
+    pub(super) orphans: ProcessReaper,
 }
 
-impl Liveness {
-    /// Process IDs of the running processes.
-    pub(crate) fn pids(&self) -> &[Pid] {
-        match self {
-            Self::Running(pids) => pids,
-            Self::Dead | Self::Unknown => &[],
+impl Process {
+    pub(super) fn new(mut config: HaproxyConfig) -> Self {
+        if config.mode == HaproxyMode::Runtime {
+            // HAProxy has another working directory.
+            config.dir = std::path::absolute(&config.dir).unwrap_or(config.dir);
+            config.config_file = "current/haproxy.cfg".into();
+            config.pid_file = config.dir.join("haproxy.pid");
+            (config.reload_command, config.verify_command) = (None, None);
+        }
+        Self {
+            config: Arc::new(config),
+            orphans: ProcessReaper::default(),
         }
     }
 
-    /// Value for the status; `None` if unknown.
-    pub(crate) fn is_running(&self) -> Option<bool> {
-        match self {
-            Self::Running(_) => Some(true),
-            Self::Dead => Some(false),
-            Self::Unknown => None,
+    /// Returns the processes of the pid file that run. In runtime mode that is the master.
+    pub(super) fn pids(&self) -> Vec<Pid> {
+        let mut pids = read_pids(&self.config.pid_file);
+        pids.retain(|pid| self.is_ours(*pid));
+        pids
+    }
+
+    /// Whether HAProxy runs; `None` if unknown. A configured reload command need not write a pid file.
+    pub(super) fn is_running(&self) -> Option<bool> {
+        let is_known = self.config.reload_command.is_none() || self.config.pid_file.exists();
+        (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
+    }
+
+    fn is_ours(&self, pid: Pid) -> bool {
+        let (config, arguments) = (&self.config, arguments(pid));
+        if arguments.is_empty() {
+            // It has ended. PID 1 of a container inherits every HAProxy and has to reap it.
+            let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+        }
+        if config.mode == HaproxyMode::Runtime {
+            return option(&arguments, "-C") == Some(&config.dir);
+        }
+        let mut paths = arguments.iter().map(Path::new);
+        paths.any(|path| path == config.config_file || path == config.pid_file)
+            && has_name(pid, &config.binary)
+    }
+
+    /// Verifies `file`. A configured command that does not name the configuration file runs unchanged.
+    pub(super) async fn verify(&self, file: &Path) -> Result<(), HaproxyError> {
+        match &self.config.verify_command {
+            Some(command) => {
+                let command = self
+                    .with_file(command, file)
+                    .unwrap_or_else(|| command.clone());
+                self.run_in_shell(&command).await
+            }
+            None => self.run(&self.command_line("-c", file)).await,
+        }
+    }
+
+    /// Starts a daemon with the configuration file and these options, and returns when it listens. Running processes
+    /// hand over their ports and finish their connections.
+    pub(super) async fn start(&self, options: &[&str]) -> Result<(), HaproxyError> {
+        let config = &self.config;
+        if let Some(command) = &config.reload_command {
+            return self.run_in_shell(command).await;
+        }
+        let mut line = self.command_line("-D", &config.config_file);
+        line.extend(["-p".to_owned(), config.pid_file.display().to_string()]);
+        line.extend(options.iter().map(ToString::to_string));
+        let running = self.pids();
+        if !running.is_empty() {
+            line.push("-sf".to_owned());
+            line.extend(running.iter().map(ToString::to_string));
+        }
+        match config.mode {
+            HaproxyMode::Classic => self.run(&line).await,
+            HaproxyMode::Runtime => self.run_with_log(&line).await,
+        }
+    }
+
+    fn command_line(&self, action: &str, file: &Path) -> Vec<String> {
+        let mut line = vec![self.config.binary.clone(), action.to_owned()];
+        if self.config.mode == HaproxyMode::Runtime {
+            line.extend(["-C".to_owned(), self.config.dir.display().to_string()]);
+        }
+        line.extend(["-f".to_owned(), file.display().to_string()]);
+        line
+    }
+}
+
+/// Makes a HAProxy close its ports and exit after its last connection.
+pub(super) fn finish(pid: Pid) {
+    match kill_process(pid, Signal::USR1) {
+        Ok(()) => {
+            tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one")
+        }
+        Err(error) => {
+            tracing::warn!(%pid, %error, "cannot end HAProxy; run kill -USR1 {pid} as root")
         }
     }
 }
 
-/// Checks the processes of a pid file. A HAProxy of the agent has one of `files` on its command line.
-pub(crate) fn look(pid_file: &Path, binary: &str, files: &[&Path]) -> Liveness {
-    let Ok(text) = std::fs::read(pid_file) else {
-        return Liveness::Unknown;
-    };
-    if cfg!(not(target_os = "linux")) {
-        return Liveness::Unknown;
-    }
-    let text = String::from_utf8_lossy(&text[..text.len().min(PID_FILE_BYTES_MAX)]).into_owned();
-    let numbers = text.split_whitespace().filter_map(|it| it.parse().ok());
-    let numbers = numbers.filter(|number: &i32| *number > 0);
-    let pids: Vec<Pid> = numbers
-        .filter_map(Pid::from_raw)
-        .filter(|pid| is_ours(*pid, binary, files))
-        .collect();
-    if pids.is_empty() {
-        Liveness::Dead
-    } else {
-        Liveness::Running(pids)
-    }
+pub(super) fn read_pids(pid_file: &Path) -> Vec<Pid> {
+    let content = net::user_file::read(pid_file, PID_FILE_BYTES_MAX).unwrap_or_default();
+    let pid = |number: &str| Pid::from_raw(number.parse::<i32>().ok()?.max(0));
+    content.split_whitespace().filter_map(pid).collect()
 }
 
-fn is_ours(pid: Pid, binary: &str, files: &[&Path]) -> bool {
-    let proc = Path::new("/proc").join(pid.to_string());
-    let Ok(stat) = std::fs::read_to_string(proc.join("stat")) else {
-        return false;
-    };
-    // `pid (name) state ...`; a name may hold anything.
-    let Some((name, state)) = stat
-        .split_once(" (")
-        .and_then(|(_, rest)| rest.rsplit_once(") "))
-    else {
-        return false;
-    };
-    if state.starts_with(['Z', 'X']) {
-        // PID 1 of a container inherits every HAProxy and has to reap it. In other processes this call
-        // fails.
-        let _ = waitpid(Some(pid), WaitOptions::NOHANG);
-        return false;
-    }
-    let binary = Path::new(binary).file_name().unwrap_or_default();
-    // The kernel keeps 15 bytes of a name.
-    let binary = binary.as_encoded_bytes();
-    if name.as_bytes() != &binary[..binary.len().min(15)] {
-        return false;
-    }
-    let arguments = std::fs::read(proc.join("cmdline")).unwrap_or_default();
-    let mut arguments = arguments.split(|byte| *byte == 0);
-    arguments.any(|it| {
-        files
-            .iter()
-            .any(|file| file.as_os_str().as_encoded_bytes() == it)
-    })
+/// Returns the command line of a process; empty if it has ended.
+pub(super) fn arguments(pid: Pid) -> Vec<String> {
+    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    line.split_terminator('\0').map(str::to_owned).collect()
 }
 
-/// Reaps finished processes. Only child processes that still run stay in the list.
-pub(crate) fn reap(former: &mut Vec<Pid>) {
-    former.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
+/// Returns the path that follows an option.
+pub(super) fn option<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
+    let index = arguments.iter().position(|argument| argument == name)?;
+    arguments.get(index + 1).map(Path::new)
+}
+
+/// Whether a process has the name of this program, of which the kernel keeps 15 bytes.
+fn has_name(pid: Pid, program: &str) -> bool {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let program = program.rsplit('/').next().unwrap_or_default();
+    name.trim_end().bytes().eq(program.bytes().take(15))
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -147,10 +189,18 @@ mod tests {
             id
         }
 
-        fn look(&self, pids: &str) -> Liveness {
-            let file = self.dir.path().join("pid");
-            std::fs::write(&file, pids).unwrap();
-            look(&file, "haproxy", &[Path::new("/etc/a.cfg")])
+        fn process(&self) -> Process {
+            Process::new(HaproxyConfig {
+                config_file: "/etc/a.cfg".into(),
+                ..test_script::config(self.dir.path())
+            })
+        }
+
+        fn look(&self, pids: &str) -> Vec<Pid> {
+            let process = self.process();
+            fs::write(&process.config.pid_file, pids).unwrap();
+            assert_eq!(process.is_running(), Some(!process.pids().is_empty()));
+            process.pids()
         }
     }
 
@@ -173,11 +223,10 @@ mod tests {
         let foreign = stage.start("sh", &["-c", "echo up; read word", "/etc/a.cfg"]);
         let all = format!("{foreign}\n{other_file} {ours}\n0 -1 x 99999999999\n");
         let ours = Pid::from_raw(i32::try_from(ours).unwrap()).unwrap();
-        assert_eq!(stage.look(&all), Liveness::Running(vec![ours]));
-        assert_eq!(stage.look(&format!("{foreign}")), Liveness::Dead);
-        assert_eq!(stage.look(""), Liveness::Dead);
-        let nowhere = look(Path::new("/nonexistent/pid"), "haproxy", &[]);
-        assert_eq!(nowhere, Liveness::Unknown);
+        assert_eq!(stage.look(&all), [ours]);
+        assert_eq!(stage.look(&format!("{foreign}")), []);
+        assert_eq!(stage.look(""), []);
+        assert_eq!(Stage::new().process().is_running(), None);
     }
 
     #[test]
@@ -192,6 +241,6 @@ mod tests {
         child.kill().unwrap();
         let pid = Pid::from_child(child);
         rustix::process::waitid(rustix::process::WaitId::Pid(pid), options).unwrap();
-        assert_eq!(stage.look(&id.to_string()), Liveness::Dead);
+        assert_eq!(stage.look(&id.to_string()), []);
     }
 }

@@ -60,8 +60,11 @@ impl HaproxyPools {
 }
 
 impl HaproxyConfig {
-    /// Returns the admin socket of classic mode: beside the pid file, as in Go Sidecar.
-    pub fn classic_socket(&self) -> PathBuf {
-        self.pid_file.with_file_name("haproxy_stats.sock")
+    /// Returns the admin socket. That of classic mode is beside the pid file, as in Go Sidecar.
+    pub(super) fn admin_socket(&self) -> PathBuf {
+        match self.mode {
+            HaproxyMode::Classic => self.pid_file.with_file_name("haproxy_stats.sock"),
+            HaproxyMode::Runtime => self.dir.join("admin.sock"),
+        }
     }
 }

@@ -1,23 +1,26 @@
 //! Status of the HAProxy data plane: for display only.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
+use futures_util::future::BoxFuture;
+use routes::Routes;
 use serde::Serialize;
 
-use crate::served::ServedRoutes;
+use super::traffic::Counters;
+use crate::{plane::Detail, traffic::Traffic};
 
 /// Status of HAProxy in `/api/v2/local`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct HaproxyStatus {
-    /// `config_mode` or `runtime`.
+    /// `classic` or `runtime`.
     pub mode: &'static str,
     /// Whether HAProxy runs the newest configuration.
     pub state: State,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
-    /// Routes that HAProxy serves.
+    /// Source of the traffic counters.
     #[serde(skip)]
-    pub served: ServedRoutes,
+    pub counters: Arc<Counters>,
     /// Whether a HAProxy process runs; `None` if unknown.
     pub is_running: Option<bool>,
     /// Time of the last reload or start, RFC 3339.
@@ -31,6 +34,32 @@ pub struct HaproxyStatus {
     pub repairs: u64,
     /// Number of failures by step.
     pub failures: BTreeMap<&'static str, u64>,
+}
+
+impl HaproxyStatus {
+    /// Counts a start or reload. A revival is the start of a HAProxy that had died.
+    pub(super) fn count_reload(&mut self, is_revival: bool) {
+        self.reloads += 1;
+        self.last_reload = Some(jiff::Timestamp::now().to_string());
+        if is_revival {
+            self.revivals += 1;
+            tracing::warn!("HAProxy was not running and has been started again");
+        }
+    }
+}
+
+impl Detail for HaproxyStatus {
+    fn document(&self) -> Option<serde_json::Value> {
+        serde_json::to_value(self).ok()
+    }
+
+    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            if let Err(error) = self.counters.read(routes, traffic).await {
+                traffic.trouble = Some(error.to_string());
+            }
+        })
+    }
 }
 
 /// Whether HAProxy runs the newest configuration.

@@ -38,6 +38,8 @@ pub(super) struct TemplateSettings<'a> {
     pub(super) capacity: Capacity,
     /// `hasKeepAliveTimes`.
     pub(super) has_keepalive_times: bool,
+    /// `hasSyslog`.
+    pub(super) has_syslog: bool,
 }
 
 /// Error of a template.
@@ -112,6 +114,7 @@ fn functions<'a>(
         .with("hasKeepAliveTimes", &[], |_| {
             Ok(surroundings.has_keepalive_times.into())
         })
+        .with("hasSyslog", &[], |_| Ok(surroundings.has_syslog.into()))
         .with("getMode", &[Parameter::String], move |arguments| {
             let mode = service(arguments).map_or("http", |it| match it.mode {
                 catalog::ProxyMode::Tcp => "tcp",

@@ -1,10 +1,15 @@
-//! Scripts that replace HAProxy in tests.
+//! Scripts that replace HAProxy in tests, and settings for them.
 
 use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
+    time::Duration,
 };
+
+use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools};
+use crate::plane::Planes;
 
 /// Creates the executable `haproxy` in a directory.
 ///
@@ -18,4 +23,43 @@ pub(super) fn haproxy(dir: &Path, text: &str) -> PathBuf {
     let installed = install.arg("--mode=755").args([&draft, &script]).status();
     assert!(installed.unwrap().success());
     script
+}
+
+/// Settings of classic mode with commands that always succeed.
+pub(super) fn config(dir: &Path) -> HaproxyConfig {
+    HaproxyConfig {
+        mode: HaproxyMode::Classic,
+        template_file: None,
+        config_file: dir.join("haproxy.cfg"),
+        pid_file: dir.join("haproxy.pid"),
+        reload_command: Some("true".to_owned()),
+        verify_command: Some("true".to_owned()),
+        user: String::new(),
+        group: String::new(),
+        use_hostnames: false,
+        binary: "haproxy".to_owned(),
+        hold_down: Duration::ZERO,
+        dir: dir.to_owned(),
+        ports: Vec::new(),
+        pools: HaproxyPools { http: 1, tcp: 1 },
+    }
+}
+
+pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
+    HaproxyConfig {
+        mode: HaproxyMode::Runtime,
+        binary: binary.to_owned(),
+        ..config(dir)
+    }
+}
+
+pub(super) fn plane(config: &HaproxyConfig) -> HaproxyPlane {
+    let (_, views_rx) = tokio::sync::watch::channel(Arc::new(routes::View::empty("here", "lab")));
+    let planes = Planes::new(views_rx, tokio_util::sync::CancellationToken::new());
+    HaproxyPlane::new(
+        config.clone(),
+        [192, 168, 168, 168].into(),
+        Vec::new(),
+        &planes,
+    )
 }

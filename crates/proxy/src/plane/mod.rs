@@ -24,7 +24,8 @@ pub use self::{
     report::{Detail, Report, Reports, Served},
 };
 
-/// Time at which a data plane needs a check, if it cannot wait for the regular one.
+/// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check
+/// replaces the request.
 pub type NextCheck = Option<Instant>;
 
 /// A data plane. The loop calls one method at a time, lets it complete, and then publishes the report.
@@ -126,7 +127,7 @@ impl Planes {
                 self.views_rx.changed().await.ok()?;
                 Some(self.views_rx.borrow_and_update().clone())
             };
-            let mut requested = tokio::select! {
+            let requested = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => break,
                 () = self.leaving.cancelled(), if !schedule.follows_departure => break,
@@ -134,19 +135,22 @@ impl Planes {
                 requested = plane.event() => requested,
                 () = tokio::time::sleep_until(due) => None,
             };
-            // Outside of the selection, so that constant changes cannot delay a check.
-            let is_due = due <= Instant::now();
-            if is_due {
-                requested = plane.check().await.into_iter().chain(requested).min();
-            }
             if !self.publish(&plane) {
                 schedule.retries.reset();
-                let regular = Instant::now() + schedule.interval;
-                due = if is_due { regular } else { due.min(regular) };
-            } else if is_due {
-                due = schedule.retries.delay();
+                due = due.min(Instant::now() + schedule.interval);
             }
             due = due.min(requested.unwrap_or(due));
+            // Outside of the selection, so that constant changes cannot delay a check.
+            if due <= Instant::now() {
+                let requested = plane.check().await;
+                due = if self.publish(&plane) {
+                    schedule.retries.delay()
+                } else {
+                    schedule.retries.reset();
+                    Instant::now() + schedule.interval
+                };
+                due = due.min(requested.unwrap_or(due));
+            }
         }
         self.shutdown.cancelled().await;
         plane.end(self.leaving.is_cancelled()).await;

@@ -24,6 +24,17 @@ pub struct Report {
     pub detail: Arc<dyn Detail>,
 }
 
+impl Report {
+    /// Creates a report without routes and without a problem.
+    pub fn of(detail: impl Detail) -> Self {
+        Self {
+            served: None,
+            trouble: None,
+            detail: Arc::new(detail),
+        }
+    }
+}
+
 /// Routes that a data plane serves, for readiness and for confirmations to other hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Served {
@@ -40,10 +51,14 @@ pub struct Served {
 /// Status of one kind of data plane: for display only.
 pub trait Detail: Any + Debug + Send + Sync {
     /// Returns its entry in `/api/v2/local`, if it has one.
-    fn document(&self) -> Option<serde_json::Value>;
+    fn document(&self) -> Option<serde_json::Value> {
+        None
+    }
 
-    /// Adds its counters to `traffic`, within 2 s. Runs outside of the loop, and only while the counters have a reader.
-    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()>;
+    /// Adds its counters to the traffic, within 2 s. Runs outside of the loop, and only while the counters have a reader.
+    fn count<'a>(&'a self, _routes: &'a Routes, _traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// Newest report of each data plane, by name. Clones share the reports.

@@ -2,25 +2,15 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use futures_util::future::BoxFuture;
 use routes::Routes;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::traffic::Traffic;
 
 #[derive(Debug)]
 struct NoDetail;
 
-impl Detail for NoDetail {
-    fn document(&self) -> Option<serde_json::Value> {
-        None
-    }
-
-    fn count<'a>(&'a self, _: &'a Routes, _: &'a mut Traffic) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
-    }
-}
+impl Detail for NoDetail {}
 
 fn report(routes: Option<u64>) -> Report {
     Report {

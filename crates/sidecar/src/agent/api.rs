@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use ::api::{
     api_tokens::{self, TokenSource, Tokens},
     http::{self, Access, Api, EventLog, Hosts, Tls},
-    local_status::{LocalStatus, PlaneStatuses},
+    local_status::LocalStatus,
     metrics::{Metrics, statsd},
 };
 use catalog::Change;
@@ -27,10 +27,10 @@ use cluster::readiness;
 use history::collect::ClusterHistory;
 use keys::store::KeyStore;
 use net::port_trouble;
-use proxy::meter::Meter;
+use proxy::plane::Reports;
 use routes::View;
 
-use super::{Agent, data_plane::DataPlane, writer::Writer};
+use super::{Agent, writer::Writer};
 use crate::{api_beacon, config};
 
 /// Delay before the next attempt to bind a busy port.
@@ -40,7 +40,8 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct ApiInputs {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     pub(super) gossip: memberlist::Handle,
-    pub(super) plane: DataPlane,
+    pub(super) plane: http::DataPlaneInfo,
+    pub(super) reports: Reports,
     pub(super) dns: Option<Arc<dns::Board>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
     pub(super) journal: (Arc<EventLog>, Arc<Hosts>),
@@ -86,7 +87,6 @@ impl Agent {
             views_rx: inputs.views_rx.clone(),
             gossip: inputs.gossip.clone(),
             counters: inputs.writer.counters.clone(),
-            plane_rx: inputs.plane.status_rx.clone(),
             status: status.clone(),
             ready_rx: inputs.ready_rx.clone(),
             started: SystemTime::now(),
@@ -111,10 +111,8 @@ impl Agent {
             checks_rx: self.statuses.checks_tx.subscribe(),
             listeners_rx: self.statuses.listeners_tx.subscribe(),
             cluster_rx: self.statuses.cluster_tx.subscribe(),
-            planes: PlaneStatuses {
-                dns: inputs.dns.clone(),
-                ..inputs.plane.statuses.clone()
-            },
+            planes: inputs.reports.clone(),
+            dns: inputs.dns.clone(),
         };
         let metrics = self.start_metrics(&inputs, &status);
         let api_logged = CancellationToken::new();
@@ -127,7 +125,6 @@ impl Agent {
         let (journal, hosts) = inputs.journal;
         let api = Api {
             views_rx: inputs.views_rx,
-            plane_rx: inputs.plane.status_rx,
             local: status,
             envoy_v1: http::EnvoyV1 {
                 bind: config.bind_ip,
@@ -143,14 +140,14 @@ impl Agent {
             ready_rx: inputs.ready_rx,
             journal,
             hosts,
-            proxy: inputs.plane.facts,
+            proxy: inputs.plane,
             page: Arc::new(http::Page::load(config.api.page.as_deref())),
             profiler: config.api.profiler.then(http::Profiler::default),
             settings: config::print::document(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             keys: inputs.keys,
         };
-        self.start_http(api, inputs.plane.meter, api_logged);
+        self.start_http(api, api_logged);
     }
 
     /// Access rules of the API. They follow changes of the token file.
@@ -181,9 +178,9 @@ impl Agent {
 
     /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why the port cannot be
     /// bound yet.
-    fn start_http(&self, api: Api, meter: Meter, api_logged: CancellationToken) {
+    fn start_http(&self, api: Api, api_logged: CancellationToken) {
         self.tasks
-            .spawn(http::poll_status(api.clone(), meter, self.shutdown.clone()));
+            .spawn(http::poll_status(api.clone(), self.shutdown.clone()));
         let address = self.config.http_bind;
         let page_url = page_url(address, self.advertised(), api.tls.is_some());
         let shutdown = self.shutdown.clone();

@@ -14,7 +14,7 @@ use axum::{
     routing::{get, post},
 };
 use serde_json::json;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::{
@@ -27,7 +27,7 @@ use proxy::haproxy::{HaproxyStatus, State};
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     pub(super) mirror: Arc<Mutex<StateMirror>>,
-    pub(super) status_rx: watch::Receiver<Arc<HaproxyStatus>>,
+    pub(super) reports: proxy::plane::Reports,
     /// Notified when the mirror has changed.
     pub(super) changes_tx: mpsc::Sender<()>,
     /// Notified when the mirror may have missed a change.
@@ -74,7 +74,7 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
 }
 
 async fn health(Shared(api): Shared<Api>) -> Response {
-    let haproxy = api.status_rx.borrow().clone();
+    let haproxy = api.reports.detail::<HaproxyStatus>().unwrap_or_default();
     let mut troubles = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
         troubles.push("No HAproxy running!".to_owned());

@@ -39,7 +39,7 @@ use net::{
     http_client::{HttpClient, without_credentials},
     resolver::Resolver,
 };
-use proxy::haproxy::{self, HaproxyStatus, Inputs};
+use proxy::{haproxy::HaproxyPlane, plane::Planes};
 use routes::{RouteDeriver, View};
 
 /// Timeout for open requests during shutdown.
@@ -62,10 +62,11 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
-    let (status_tx, status_rx) = watch::channel(Arc::new(HaproxyStatus::default()));
+    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
+    let planes = Planes::new(views_rx, shutdown.clone());
     let api = Api {
         mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
-        status_rx,
+        reports: planes.reports.clone(),
         changes_tx,
         refetch_tx: refetch_tx.clone(),
     };
@@ -100,27 +101,15 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         tasks.spawn(source::watch(client, authority, silence, refetch_tx, end));
     }
 
-    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
     tasks.spawn(publish_views(
         api.clone(),
         changes_rx,
         views_tx,
         shutdown.clone(),
     ));
-    let inputs = Inputs {
-        views_rx,
-        reserved_ports: vec![settings.http_bind.port()],
-        // HAProxy keeps running without its companion.
-        leaving: CancellationToken::new(),
-    };
     let bind = bind_ip(settings.bind_ip, "HAProxy");
-    tasks.spawn(haproxy::run(
-        settings.haproxy,
-        bind,
-        inputs,
-        status_tx,
-        shutdown.clone(),
-    ));
+    let reserved = vec![settings.http_bind.port()];
+    tasks.spawn(planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)));
 
     let end = shutdown.clone();
     tasks.spawn(async move {

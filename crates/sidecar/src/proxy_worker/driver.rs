@@ -19,27 +19,27 @@ use tokio::{
     sync::watch,
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
     OWN_EXECUTABLE, Settings, build,
-    messages::{FromWorker, Hello, RoutesChange, StatusChange, ToWorker, read, write},
+    messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
 use crate::process::ends_with_parent;
 use net::repeated_failure::RepeatedFailure;
 use proxy::{
-    builtin::{self, ListenState, PlaneStatus, PortStatus},
+    builtin::{BuiltinPlane, ListenState, PlaneStatus, PortStatus},
     kernel,
+    plane::{Backoff, NextCheck, Plane, Report},
 };
-use routes::Routes;
+use routes::{Routes, View};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before an exited worker is replaced; doubles each time up to [`RESTART_DELAY_MAX`].
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay, and the lifetime of a worker after which the delay is reset.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Time for a worker to exit after the drain deadline of its connections.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
@@ -63,79 +63,158 @@ enum DriverError {
     Timeout,
 }
 
-/// Inputs of the driver.
+/// The built-in proxy in a worker, which is replaced if it exits. If the first one cannot be started, the proxy runs in
+/// this process, unless another worker runs: that one has the ports.
 #[derive(Debug)]
-pub struct Inputs {
-    /// Routes for the worker. Nothing is sent before the first change, so that the routes of the previous agent stay
-    /// in force.
-    pub routes_rx: watch::Receiver<Arc<Routes>>,
-    /// Receives the status of the worker.
-    pub status_tx: watch::Sender<Arc<PlaneStatus>>,
-    /// Cancelled before `shutdown` when this host leaves the cluster; then the worker is stopped, too.
-    pub leaving: CancellationToken,
-    /// Stops the driver.
-    pub shutdown: CancellationToken,
+pub struct WorkerPlane {
+    settings: Settings,
+    /// Ends the wait for a worker that does not respond.
+    shutdown: CancellationToken,
+    link: Link,
+    view: Option<Arc<View>>,
+    has_connected: bool,
+    restarts: Backoff,
+    exits: RepeatedFailure,
 }
 
-/// Drives a worker until `shutdown`, and replaces it if it exits. If the first one cannot be started, the data plane
-/// runs in this process, unless another worker runs: that one has the ports.
-pub async fn drive(settings: Settings, mut inputs: Inputs) {
-    let mut routes = None;
-    let mut restart_delay = RESTART_DELAY_MIN;
-    let mut is_first = true;
-    let (mut exits, mut failed_starts) = (RepeatedFailure::default(), RepeatedFailure::default());
-    loop {
-        let started = tokio::time::Instant::now();
-        let found = tokio::select! {
-            found = connect_or_start(&settings) => found,
-            () = inputs.shutdown.cancelled() => return,
-        };
-        let trouble = match found {
-            Ok(stream) => {
-                is_first = false;
-                match serve_connection(stream, &mut routes, &mut inputs).await {
-                    ConnectionEnd::Shutdown => return,
-                    ConnectionEnd::Lost(error) => {
-                        if exits.begins(Instant::now()) {
-                            warn!(%error, "the proxy process has exited; starting another");
-                        }
-                        None
-                    }
+#[derive(Debug)]
+enum Link {
+    /// No worker is connected; with the error of the last attempt.
+    Down(Option<DriverError>),
+    Up(Connection),
+    InAgent(Box<BuiltinPlane>),
+}
+
+#[derive(Debug)]
+struct Connection {
+    to: OwnedWriteHalf,
+    sent: Option<Arc<Routes>>,
+    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    receiver: AbortOnDropHandle<io::Error>,
+}
+
+impl Plane for WorkerPlane {
+    const NAME: &'static str = BuiltinPlane::NAME;
+    const TITLE: &'static str = BuiltinPlane::TITLE;
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        self.view = Some(view.clone());
+        let shutdown = self.shutdown.clone();
+        shutdown.run_until_cancelled(self.synchronize()).await?
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        if let Link::InAgent(proxy) = &mut self.link {
+            return proxy.check().await;
+        }
+        let shutdown = self.shutdown.clone();
+        shutdown.run_until_cancelled(self.synchronize()).await?
+    }
+
+    async fn end(self, leaving: bool) {
+        match self.link {
+            Link::InAgent(proxy) => proxy.end(leaving).await,
+            Link::Up(mut connection) if leaving => {
+                let limit = self.settings.options.limits.drain_deadline + STOP_MARGIN;
+                let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
+                if is_stopping && timeout(limit, connection.receiver).await.is_err() {
+                    warn!("the proxy process has not exited in time");
                 }
             }
-            Err(error) if is_first && !socket::is_running(settings.gossip_port) => {
-                warn!(
-                    %error,
-                    "the proxy runs in the agent's own process: its connections end with the agent"
-                );
-                let Inputs {
-                    routes_rx,
-                    status_tx,
-                    shutdown,
-                    ..
-                } = inputs;
-                let options = settings.options;
-                return builtin::run(options, settings.bind, routes_rx, status_tx, shutdown).await;
+            Link::Up(_) | Link::Down(_) => {}
+        }
+    }
+
+    fn report(&self) -> Report {
+        match &self.link {
+            Link::Up(connection) => connection.status_rx.borrow().report(),
+            Link::InAgent(proxy) => proxy.report(),
+            Link::Down(error) => Report {
+                trouble: error.as_ref().map(ToString::to_string),
+                ..Arc::<PlaneStatus>::default().report()
+            },
+        }
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        match &mut self.link {
+            Link::Down(_) => std::future::pending().await,
+            Link::InAgent(proxy) => proxy.event().await,
+            Link::Up(connection) => {
+                connection.status_rx.changed().await.err()?;
+                let error = (&mut connection.receiver).await;
+                self.disconnect(&error.unwrap_or_else(io::Error::from))
+            }
+        }
+    }
+}
+
+impl WorkerPlane {
+    /// Creates the data plane. Its first step finds or starts a worker.
+    pub fn new(settings: Settings, shutdown: CancellationToken) -> Self {
+        Self {
+            settings,
+            shutdown,
+            link: Link::Down(None),
+            view: None,
+            has_connected: false,
+            restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
+            exits: RepeatedFailure::default(),
+        }
+    }
+
+    /// Connects to a worker if necessary, and sends it the changes of the routes.
+    async fn synchronize(&mut self) -> NextCheck {
+        if matches!(self.link, Link::Down(_)) && self.restarts.pending().is_none() {
+            self.link = self.connect().await;
+        }
+        match &mut self.link {
+            Link::Down(_) => self.restarts.pending(),
+            Link::InAgent(proxy) => proxy.apply(self.view.as_ref()?).await,
+            Link::Up(Connection { to, sent, .. }) => {
+                let routes = &self.view.as_ref()?.routes;
+                let change = match sent.replace(routes.clone()) {
+                    Some(sent) if Arc::ptr_eq(&sent, routes) => return None,
+                    sent => RoutesChange::between(sent.as_deref(), routes),
+                };
+                let error = write(to, &ToWorker::Routes(change)).await.err()?;
+                self.disconnect(&error)
+            }
+        }
+    }
+
+    async fn connect(&mut self) -> Link {
+        let settings = &self.settings;
+        match connect_or_start(settings).await {
+            Ok(stream) => {
+                self.has_connected = true;
+                let (from, to) = stream.into_split();
+                let (status_tx, status_rx) = watch::channel(Arc::default());
+                let receiver = AbortOnDropHandle::new(tokio::spawn(receive(from, status_tx)));
+                Link::Up(Connection {
+                    to,
+                    sent: None,
+                    status_rx,
+                    receiver,
+                })
+            }
+            Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
+                warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
+                Link::InAgent(BuiltinPlane::new(&settings.options, settings.bind, None).into())
             }
             Err(error) => {
-                if failed_starts.begins(Instant::now()) {
-                    warn!(%error, "no proxy process accepts routes; retrying");
-                }
-                Some(error.to_string())
+                self.restarts.delay();
+                Link::Down(Some(error))
             }
-        };
-        inputs.status_tx.send_replace(Arc::new(PlaneStatus {
-            trouble,
-            ..PlaneStatus::default()
-        }));
-        if started.elapsed() > RESTART_DELAY_MAX {
-            restart_delay = RESTART_DELAY_MIN;
         }
-        tokio::select! {
-            () = tokio::time::sleep(restart_delay) => {}
-            () = inputs.shutdown.cancelled() => return,
+    }
+
+    fn disconnect(&mut self, error: &io::Error) -> NextCheck {
+        if self.exits.begins(Instant::now()) {
+            warn!(%error, "the proxy process has exited; starting another");
         }
-        restart_delay = (restart_delay * 2).min(RESTART_DELAY_MAX);
+        self.link = Link::Down(None);
+        Some(self.restarts.delay())
     }
 }
 
@@ -276,38 +355,13 @@ async fn start_worker(
     }
 }
 
-enum ConnectionEnd {
-    Shutdown,
-    Lost(io::Error),
-}
-
-async fn serve_connection(
-    stream: UnixStream,
-    known: &mut Option<Arc<Routes>>,
-    inputs: &mut Inputs,
-) -> ConnectionEnd {
-    let (mut from, mut to) = stream.into_split();
-    let error = tokio::select! {
-        error = listen(&mut from, &inputs.status_tx) => error,
-        error = send_routes(&mut to, known, &mut inputs.routes_rx) => error,
-        () = inputs.shutdown.cancelled() => {
-            if inputs.leaving.is_cancelled() {
-                stop_worker(from, to, &inputs.status_tx).await;
-            }
-            return ConnectionEnd::Shutdown;
-        }
-    };
-    ConnectionEnd::Lost(error)
-}
-
 /// Receives status and log lines until the connection fails.
-async fn listen(
-    from: &mut OwnedReadHalf,
-    status_tx: &watch::Sender<Arc<PlaneStatus>>,
-) -> io::Error {
+async fn receive(mut from: OwnedReadHalf, status_tx: watch::Sender<Arc<PlaneStatus>>) -> io::Error {
     loop {
-        match read(from).await {
-            Ok(FromWorker::Status(change)) => show(change, status_tx),
+        match read(&mut from).await {
+            Ok(FromWorker::Status(change)) => {
+                status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
+            }
             Ok(FromWorker::Log(line)) => {
                 // An error of the log output cannot be logged.
                 let _ = io::stderr().write_all(line.as_bytes());
@@ -315,50 +369,5 @@ async fn listen(
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }
-    }
-}
-
-fn show(change: StatusChange, status_tx: &watch::Sender<Arc<PlaneStatus>>) {
-    status_tx.send_modify(|current| change.apply(Arc::make_mut(current)));
-}
-
-/// Sends the routes to the worker, and then each change.
-async fn send_routes(
-    to: &mut OwnedWriteHalf,
-    known: &mut Option<Arc<Routes>>,
-    routes_rx: &mut watch::Receiver<Arc<Routes>>,
-) -> io::Error {
-    let mut last_sent: Option<Arc<Routes>> = None;
-    loop {
-        if let Some(newest) = known {
-            let change = RoutesChange::between(last_sent.as_deref(), newest);
-            if let Err(error) = write(to, &ToWorker::Routes(change)).await {
-                return error;
-            }
-            last_sent = Some(newest.clone());
-        }
-        if routes_rx.changed().await.is_err() {
-            // There are no further changes.
-            std::future::pending::<()>().await;
-        }
-        *known = Some(routes_rx.borrow_and_update().clone());
-    }
-}
-
-/// Stops the worker and waits until it has exited.
-async fn stop_worker(
-    mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
-    status_tx: &watch::Sender<Arc<PlaneStatus>>,
-) {
-    if write(&mut to, &ToWorker::Stop).await.is_err() {
-        return;
-    }
-    let stop_timeout = builtin::Limits::default().drain_deadline + STOP_MARGIN;
-    if timeout(stop_timeout, listen(&mut from, status_tx))
-        .await
-        .is_err()
-    {
-        warn!("the proxy process has not exited in time");
     }
 }

@@ -28,7 +28,7 @@ use std::{net::IpAddr, num::NonZeroUsize, os::unix::fs::MetadataExt as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    driver::{Inputs, drive, stop_previous},
+    driver::{WorkerPlane, stop_previous},
     serve::run,
 };
 use crate::config::LogFormat;

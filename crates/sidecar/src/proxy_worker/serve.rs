@@ -19,8 +19,8 @@ use tokio::{
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
     signal::unix::{SignalKind, signal},
-    sync::{mpsc, oneshot, watch},
-    task::JoinHandle,
+    sync::{oneshot, watch},
+    task::{JoinHandle, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -36,10 +36,11 @@ use super::{
 use crate::logging;
 use net::repeated_failure::RepeatedFailure;
 use proxy::{
-    builtin::{self, ListenerHandover, Listeners, PlaneStatus},
+    builtin::{BuiltinPlane, ListenerHandover, Listeners, PlaneStatus},
     kernel,
+    plane::Planes,
 };
-use routes::{PortMap, Route, Routes};
+use routes::{PortMap, Route, Routes, View};
 
 /// Pause after a failed accept at the control socket.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -98,22 +99,23 @@ fn control_socket(socket: OwnedFd) -> io::Result<UnixListener> {
 }
 
 struct Worker {
-    hello: Hello,
-    gossip_port: u16,
-    logs: Logs,
-    routes_tx: Arc<watch::Sender<Arc<Routes>>>,
-    status_rx: watch::Receiver<Arc<PlaneStatus>>,
-    handover_tx: mpsc::Sender<oneshot::Sender<Listeners>>,
-    shutdown: CancellationToken,
+    session: Session,
+    /// Ends the data plane, which then sends its sockets unless the worker stops.
+    end: CancellationToken,
+    listeners_rx: oneshot::Receiver<Listeners>,
     plane: JoinHandle<()>,
 }
 
-/// Reason for the end of a connection to an agent.
-enum ConnectionEnd {
-    /// The agent has disconnected, or a newer one has connected.
-    Disconnected,
-    /// A new worker requests the handover.
-    HandOver(UnixStream),
+/// Connection to one agent.
+#[derive(Clone)]
+struct Session {
+    hello: Hello,
+    gossip_port: u16,
+    logs: Logs,
+    views_tx: watch::Sender<Arc<View>>,
+    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    /// Stops the worker.
+    stop: CancellationToken,
 }
 
 impl Worker {
@@ -124,10 +126,9 @@ impl Worker {
             host: state.host,
             ..Routes::default()
         };
-        let (routes_tx, routes_rx) = watch::channel(Arc::new(routes));
-        let (status_tx, status_rx) = watch::channel(Arc::default());
-        let (handover_tx, handover_rx) = mpsc::channel(1);
-        let shutdown = CancellationToken::new();
+        let (views_tx, views_rx) = watch::channel(View::of_routes(routes));
+        let (successor_tx, listeners_rx) = oneshot::channel();
+        let stop = CancellationToken::new();
         // Sockets with another bind address are closed.
         let is_current = |port: u16, address: io::Result<SocketAddr>| {
             address.is_ok_and(|it| it == (settings.bind, port).into())
@@ -135,103 +136,54 @@ impl Worker {
         let Listeners { mut tcp, mut udp } = inherited;
         tcp.retain(|port, socket| is_current(*port, socket.local_addr()));
         udp.retain(|port, socket| is_current(*port, socket.local_addr()));
-        let succession_of_ports = ListenerHandover {
+        let handover = ListenerHandover {
             inherited: Listeners { tcp, udp },
-            requests_rx: handover_rx,
+            successor_tx,
+            stop: stop.clone(),
         };
-        let plane = builtin::run_with_handover(
-            settings.options.clone(),
-            settings.bind,
-            routes_rx,
-            status_tx,
-            shutdown.clone(),
-            succession_of_ports,
-        );
+        let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
+        let mut planes = Planes::new(views_rx, stop.child_token());
+        planes.leaving = stop.clone();
         Self {
-            hello: worker_hello(settings),
-            gossip_port: settings.gossip_port,
-            logs,
-            routes_tx: Arc::new(routes_tx),
-            status_rx,
-            handover_tx,
-            shutdown,
-            plane: tokio::spawn(plane),
+            session: Session {
+                hello: worker_hello(settings),
+                gossip_port: settings.gossip_port,
+                logs,
+                views_tx,
+                status_rx: plane.status(),
+                stop,
+            },
+            plane: tokio::spawn(planes.drive(plane)),
+            end: planes.shutdown,
+            listeners_rx,
         }
     }
 
     async fn serve(mut self, control: UnixListener) -> anyhow::Result<()> {
-        tokio::spawn(stop_at_signals(self.shutdown.clone())?);
-        // No agent is connected yet.
-        let mut connection = tokio::spawn(std::future::pending());
-        let mut replaced = CancellationToken::new();
+        tokio::spawn(stop_at_signals(self.session.stop.clone())?);
+        let mut sessions = JoinSet::new();
         let mut failure = RepeatedFailure::default();
         loop {
             tokio::select! {
                 accepted = control.accept() => {
-                    let Some(stream) = accept_trusted(accepted, &mut failure).await else {
-                        continue;
-                    };
-                    replaced.cancel();
-                    replaced = CancellationToken::new();
-                    connection = tokio::spawn(self.serve_connection(stream, replaced.clone()));
-                }
-                end = &mut connection => {
-                    connection = tokio::spawn(std::future::pending());
-                    if let Ok(ConnectionEnd::HandOver(stream)) = end {
-                        return self.hand_over(stream, control).await;
+                    if let Some(stream) = accept_trusted(accepted, &mut failure).await {
+                        // The newest agent replaces the one before.
+                        sessions = JoinSet::new();
+                        sessions.spawn(self.session.clone().serve(stream));
                     }
                 }
+                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
                 ended = &mut self.plane => return Ok(ended?),
-            }
-        }
-    }
-
-    /// Serves one agent until it disconnects or `replaced` is cancelled.
-    fn serve_connection(
-        &self,
-        stream: UnixStream,
-        replaced: CancellationToken,
-    ) -> impl Future<Output = ConnectionEnd> + 'static {
-        let hello = self.hello.clone();
-        let updates = UpdateSender {
-            logs: self.logs.clone(),
-            status_rx: self.status_rx.clone(),
-        };
-        let (routes_tx, shutdown) = (self.routes_tx.clone(), self.shutdown.clone());
-        let gossip_port = self.gossip_port;
-        async move {
-            let (mut from, mut to) = stream.into_split();
-            if write(&mut to, &FromWorker::Hello(hello)).await.is_err() {
-                return ConnectionEnd::Disconnected;
-            }
-            // Complete a partly sent frame before the end, since the handover may follow on the same stream.
-            let commands_ended = CancellationToken::new();
-            let commands = async {
-                let wants_handover =
-                    handle_commands(&mut from, gossip_port, &routes_tx, &shutdown).await;
-                commands_ended.cancel();
-                wants_handover
-            };
-            let wants_handover = tokio::select! {
-                (wants_handover, ()) = async { tokio::join!(commands, updates.send_updates(&mut to, &commands_ended)) } => {
-                    wants_handover
-                }
-                () = replaced.cancelled() => false,
-            };
-            match from.reunite(to) {
-                Ok(stream) if wants_handover => ConnectionEnd::HandOver(stream),
-                _ => ConnectionEnd::Disconnected,
             }
         }
     }
 
     /// Hands over all ports and waits until the last connection has closed.
     async fn hand_over(self, stream: UnixStream, control: UnixListener) -> anyhow::Result<()> {
-        let (listeners_tx, listeners_rx) = oneshot::channel();
-        // Fails if the data plane has just stopped; then there is no response either.
-        let _ = self.handover_tx.send(listeners_tx).await;
-        let listeners = listeners_rx.await.unwrap_or_default();
-        let routes = self.routes_tx.borrow().clone();
+        self.end.cancel();
+        // Fails if the data plane has just stopped.
+        let listeners = self.listeners_rx.await.unwrap_or_default();
+        let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState {
             routes: by_port(&routes.by_port),
             udp_routes: by_port(&routes.udp),
@@ -302,62 +254,69 @@ async fn accept_trusted(
     Some(stream)
 }
 
-/// Executes the agent's commands until it disconnects (`false`) or a new worker requests the handover (`true`).
-///
-/// An agent that stops or replaces this worker may be of a version that does not know the kernel's BPF programs, and
-/// would leave them attached with old endpoints. If it knows them, it takes them over or detaches them.
-async fn handle_commands(
-    from: &mut OwnedReadHalf,
-    gossip_port: u16,
-    routes_tx: &watch::Sender<Arc<Routes>>,
-    shutdown: &CancellationToken,
-) -> bool {
-    let mut keeps_programs = false;
-    loop {
-        match read(from).await {
-            Ok(ToWorker::Routes(change)) => {
-                routes_tx.send_modify(|current| change.apply(Arc::make_mut(current)));
-            }
-            Ok(ToWorker::Stop) => {
-                kernel::detach(gossip_port);
-                shutdown.cancel();
-            }
-            Ok(ToWorker::KeepPrograms) => keeps_programs = true,
-            Ok(ToWorker::DetachPrograms) => kernel::detach(gossip_port),
-            Ok(ToWorker::HandOver) => {
-                if !keeps_programs {
-                    kernel::detach(gossip_port);
+impl Session {
+    /// Serves an agent until it disconnects. Returns the stream if a new worker requests the handover on it.
+    async fn serve(self, stream: UnixStream) -> Option<UnixStream> {
+        let (mut from, mut to) = stream.into_split();
+        let hello = FromWorker::Hello(self.hello.clone());
+        write(&mut to, &hello).await.ok()?;
+        // Complete a partly sent frame before the end, since the handover may follow on the same stream.
+        let end = CancellationToken::new();
+        let commands = async {
+            let _ends_updates = end.clone().drop_guard();
+            self.handle_commands(&mut from).await
+        };
+        let (wants_handover, ()) = tokio::join!(commands, self.send_updates(&mut to, &end));
+        from.reunite(to).ok().filter(|_| wants_handover)
+    }
+
+    /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the handover (`true`).
+    ///
+    /// An agent that stops or replaces this worker may be of a version that does not know the kernel's BPF programs, and
+    /// would leave them attached with old endpoints. If it knows them, it takes them over or detaches them.
+    async fn handle_commands(&self, from: &mut OwnedReadHalf) -> bool {
+        let mut keeps_programs = false;
+        loop {
+            match read(from).await {
+                Ok(ToWorker::Routes(change)) => {
+                    self.views_tx.send_modify(|view| {
+                        change.apply(Arc::make_mut(&mut Arc::make_mut(view).routes));
+                    });
                 }
-                return true;
-            }
-            Err(error) => {
-                info!(reason = %error, "no agent controls the proxy; keeping the last routes");
-                return false;
+                Ok(ToWorker::Stop) => {
+                    kernel::detach(self.gossip_port);
+                    self.stop.cancel();
+                }
+                Ok(ToWorker::KeepPrograms) => keeps_programs = true,
+                Ok(ToWorker::DetachPrograms) => kernel::detach(self.gossip_port),
+                Ok(ToWorker::HandOver) => {
+                    if !keeps_programs {
+                        kernel::detach(self.gossip_port);
+                    }
+                    return true;
+                }
+                Err(error) => {
+                    info!(reason = %error, "no agent controls the proxy; keeping the last routes");
+                    return false;
+                }
             }
         }
     }
-}
 
-/// Sender of log lines and status changes to the agent.
-struct UpdateSender {
-    logs: Logs,
-    status_rx: watch::Receiver<Arc<PlaneStatus>>,
-}
-
-impl UpdateSender {
-    /// Sends messages until the connection is closed or `end` is cancelled.
-    async fn send_updates(mut self, to: &mut OwnedWriteHalf, end: &CancellationToken) {
+    /// Sends log lines and status changes until the connection is closed or `end` is cancelled.
+    async fn send_updates(&self, to: &mut OwnedWriteHalf, end: &CancellationToken) {
         let mut last_sent = Arc::<PlaneStatus>::default();
-        self.status_rx.mark_changed();
+        let mut status_rx = self.status_rx.clone();
+        status_rx.mark_changed();
         loop {
             let message = tokio::select! {
                 () = end.cancelled() => return,
                 line = self.logs.next() => FromWorker::Log(line),
-                changed = self.status_rx.changed() => {
+                changed = status_rx.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    let newest = self.status_rx.borrow_and_update().clone();
+                    let newest = status_rx.borrow_and_update().clone();
                     let change = StatusChange::between(&last_sent, &newest);
                     last_sent = newest;
                     FromWorker::Status(change)

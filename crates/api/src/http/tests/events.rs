@@ -250,11 +250,9 @@ async fn traffic_events_need_a_subscription() {
         own_answers: Default::default(),
         endpoints: Vec::new(),
     };
-    agent.plane_tx.send_modify(|plane| {
-        let mut plane_now = PlaneStatus::clone(plane);
-        plane_now.ports.insert(8080, Arc::new(port));
-        *plane = Arc::new(plane_now);
-    });
+    let mut plane = PlaneStatus::default();
+    plane.ports.insert(8080, Arc::new(port));
+    agent.reports.publish("proxy", Report::of(plane));
     let second = event(&mut body).await;
     assert_eq!(second.data["ports"][0]["connections_total"], 7);
     assert_eq!(started.elapsed().as_secs(), 2);

@@ -207,13 +207,13 @@ async fn readiness_lists_the_awaited_parts() {
 
 #[tokio::test]
 async fn readiness_has_the_trouble_of_a_data_plane_that_does_not_apply_routes() {
-    let (mut api, agent) = api(Snapshot::empty("web-01", "lab"));
-    let haproxy = HaproxyStatus {
+    let (api, agent) = api(Snapshot::empty("web-01", "lab"));
+    let haproxy = Report {
+        served: Some(Served::default()),
         trouble: Some("\"/run\" is read-only".to_owned()),
-        ..HaproxyStatus::default()
+        ..Report::of(HaproxyStatus::default())
     };
-    let (haproxy_tx, haproxy_rx) = watch::channel(Arc::new(haproxy.clone()));
-    api.local.planes.haproxy_rx = Some(haproxy_rx);
+    agent.reports.publish("haproxy", haproxy);
     let handler = RequestHandler::new(api, 1, CancellationToken::new());
     let ready = head("GET", "/ready", &[]);
     agent.ready_tx.send_replace(vec!["proxy"]);
@@ -221,11 +221,14 @@ async fn readiness_has_the_trouble_of_a_data_plane_that_does_not_apply_routes() 
         body_text(handler.handle(&ready).await).await,
         r#"{"status":"waiting","awaited":["proxy"],"trouble":"\"/run\" is read-only"}"#
     );
-    haproxy_tx.send_replace(Arc::default());
-    agent.plane_tx.send_replace(Arc::new(PlaneStatus {
+    agent
+        .reports
+        .publish("haproxy", Report::of(HaproxyStatus::default()));
+    let proxy = Arc::new(PlaneStatus {
         trouble: Some("no answer".to_owned()),
         ..PlaneStatus::default()
-    }));
+    });
+    agent.reports.publish("proxy", proxy.report());
     assert_eq!(
         body_text(handler.handle(&ready).await).await,
         r#"{"status":"waiting","awaited":["proxy"],"trouble":"no answer"}"#

@@ -147,7 +147,7 @@ impl RequestHandler {
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
             V2Endpoint::Proxy => {
-                let document = proxy_document::encode(&self.api.plane_rx.borrow().clone());
+                let document = proxy_document::encode(&self.api.local.proxy());
                 let answer = response::document("status of the proxy", document);
                 Ok(response::allow_any_origin(answer))
             }

@@ -98,23 +98,19 @@ fn trouble(api: &Api, sources: &BTreeMap<&'static str, SourceStatus>) -> Vec<Str
         let trouble = status.trouble.iter();
         all.extend(trouble.map(|it| format!("listener {name}: {it}")));
     }
-    let planes = &api.local.planes;
-    let dns = planes.dns.as_ref().map(|board| board.status());
-    let parts = [
-        ("proxy", api.plane_rx.borrow().trouble.clone()),
-        (
-            "haproxy",
-            planes.haproxy().and_then(|it| it.trouble.clone()),
-        ),
-        ("kernel", planes.kernel().and_then(|it| it.trouble.clone())),
-        ("dns", dns.and_then(|it| it.trouble)),
-    ];
-    for (name, trouble) in parts {
+    let planes = api.local.planes.all().into_iter();
+    let planes = planes.map(|(name, report)| (name, report.trouble));
+    let dns = api
+        .local
+        .dns
+        .iter()
+        .map(|dns| ("dns", dns.status().trouble));
+    for (name, trouble) in planes.chain(dns) {
         all.extend(trouble.map(|it| format!("{name}: {it}")));
     }
     let cluster = cluster(&api.local.cluster_rx.borrow());
     all.extend(cluster.into_iter().map(|it| format!("cluster: {it}")));
-    all.extend(ports(&api.plane_rx.borrow().clone()));
+    all.extend(ports(&api.local.proxy()));
     all
 }
 

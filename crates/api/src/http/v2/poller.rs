@@ -14,7 +14,7 @@ use super::{
     overview::AgentStatus,
 };
 use crate::http::Api;
-use proxy::{meter::Meter, traffic::PortTraffic};
+use proxy::traffic::PortTraffic;
 
 /// Poll interval for the agent's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,11 +26,11 @@ const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
 
 /// Polls and publishes until `shutdown`.
-pub async fn run(api: Api, meter: Meter, shutdown: CancellationToken) {
+pub async fn run(api: Api, shutdown: CancellationToken) {
     tokio::select! {
         () = shutdown.cancelled() => {}
         () = publish_agent(&api) => {}
-        () = publish_traffic(&api, meter) => {}
+        () = publish_traffic(&api) => {}
     }
 }
 
@@ -87,11 +87,12 @@ struct PortForm<'a> {
     traffic: &'a PortTraffic,
 }
 
-async fn publish_traffic(api: &Api, mut meter: Meter) {
+async fn publish_traffic(api: &Api) {
     let mut subscribers_rx = api.journal.subscribers();
     while wait_for_subscriber(&mut subscribers_rx, |it| it.traffic).await {
         let began = Instant::now();
-        let traffic = meter.read().await;
+        let routes = api.views_rx.borrow().routes.clone();
+        let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
         let ports = traffic.ports.iter();
         api.journal.publish_traffic(&text(&TrafficForm {

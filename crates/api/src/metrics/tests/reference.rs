@@ -5,13 +5,16 @@ use std::fmt::Write as _;
 use catalog::{ProxyMode, Status};
 
 use super::*;
-use crate::{local_status::PlaneStatuses, webhooks::ListenerStatus};
+use crate::webhooks::ListenerStatus;
 use discovery::{SourceName, SourceStatus, Sources};
 use health::{CheckResults, CheckStatus, Checks};
 use proxy::{
-    builtin::{BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PortStatus, RequestStatus},
+    builtin::{
+        BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
+    },
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
+    plane::{Report, Reports},
 };
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
@@ -68,16 +71,17 @@ fn status() -> LocalStatus {
         ports: Arc::new([(5432, port)].into()),
         ..KernelStatus::default()
     };
+    let planes = Reports::default();
+    planes.publish("proxy", Report::of(plane()));
+    planes.publish("haproxy", Report::of(haproxy));
+    planes.publish("kernel", Report::of(kernel));
+    planes.publish("envoy", Report::of(proxy::envoy::Board::default()));
     LocalStatus {
         sources_rx: watch::channel(sources).1,
         checks_rx: watch::channel(checks).1,
         listeners_rx: watch::channel(listeners).1,
-        planes: PlaneStatuses {
-            haproxy_rx: Some(watch::channel(Arc::new(haproxy)).1),
-            kernel_rx: Some(watch::channel(Arc::new(kernel)).1),
-            envoy: Some(Arc::default()),
-            dns: Some(Arc::default()),
-        },
+        planes,
+        dns: Some(Arc::default()),
         ..LocalStatus::idle()
     }
 }
@@ -181,7 +185,6 @@ async fn every_metric_is_documented_with_its_type() {
         views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
         gossip,
         counters: Arc::default(),
-        plane_rx: watch::channel(Arc::new(plane())).1,
         status: status(),
         ready_rx: watch::channel(Vec::new()).1,
         started: SystemTime::now(),

@@ -23,13 +23,13 @@ async fn echo(name: &'static str) -> (SocketAddr, JoinHandle<()>) {
 
 impl Rig {
     pub(super) async fn route_datagrams(&mut self, port: u16, endpoints: &[SocketAddr]) {
-        let mut routes = Routes::clone(&self.routes_tx.borrow());
+        let mut routes = Routes::clone(&self.views_tx.borrow().routes);
         if endpoints.is_empty() {
             routes.udp.remove(&port);
         } else {
             routes.udp.insert(port, Arc::new(route("dns", endpoints)));
         }
-        self.routes_tx.send_replace(Arc::new(routes));
+        self.views_tx.send_replace(View::of_routes(routes));
         let wanted: BTreeSet<_> = endpoints.iter().copied().collect();
         self.until("the endpoints", |status| match status.udp.get(&port) {
             Some(it) => {
@@ -244,11 +244,11 @@ async fn steady_sender_returns_to_its_near_endpoint() {
     rig.route_datagrams(port, &[far]).await;
     let client = rig.client(port).await;
     assert_eq!(ask(&client, "1").await, "far1");
-    let mut routes = Routes::clone(&rig.routes_tx.borrow());
+    let mut routes = Routes::clone(&rig.views_tx.borrow().routes);
     let mut preferred = route("dns", &[near]);
     preferred.reserve = route("dns", &[far]).endpoints;
     routes.udp.insert(port, Arc::new(preferred));
-    rig.routes_tx.send_replace(Arc::new(routes));
+    rig.views_tx.send_replace(View::of_routes(routes));
     let returned = async { while ask(&client, "2").await != "near2" {} };
     soon("the near endpoint", returned).await;
 }

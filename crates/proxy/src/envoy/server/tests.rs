@@ -11,16 +11,9 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 struct Server {
     address: SocketAddr,
-    resources_tx: watch::Sender<Option<Arc<Resources>>>,
+    server: XdsServer,
     all: Resources,
     board: Arc<Board>,
-    shutdown: CancellationToken,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.shutdown.cancel();
-    }
 }
 
 impl Server {
@@ -28,22 +21,13 @@ impl Server {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = free.local_addr().unwrap();
         drop(free);
-        let (resources_tx, resources_rx) = watch::channel(None);
-        let (board, shutdown) = (Arc::new(Board::default()), CancellationToken::new());
-        let task = run(
-            address,
-            "here".to_owned(),
-            resources_rx,
-            board.clone(),
-            shutdown.clone(),
-        );
-        tokio::spawn(task);
+        let mut server = XdsServer::new(address, "here".to_owned());
+        server.listen().await;
         Self {
             address,
-            resources_tx,
             all: Resources::default(),
-            board,
-            shutdown,
+            board: server.board.clone(),
+            server,
         }
     }
 
@@ -67,8 +51,7 @@ impl Server {
             let resource = content.map(|it| Resource::new(&name, it.as_bytes().to_vec()));
             (*kind, name, resource)
         }));
-        self.resources_tx
-            .send_replace(Some(Arc::new(self.all.clone())));
+        self.server.publish(self.all.number, &self.all);
     }
 
     async fn until(&self, what: &str, holds: impl Fn(&super::super::EnvoyStatus) -> bool) {
@@ -339,35 +322,19 @@ async fn unanswered_response_delays_the_next_which_has_the_latest_state() {
 #[tokio::test]
 async fn port_in_use_is_reported_and_retried() {
     let busy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (board, shutdown) = (Arc::new(Board::default()), CancellationToken::new());
-    let (_resources_tx, resources_rx) = watch::channel(None);
-    let address = busy.local_addr().unwrap();
-    let task = run(
-        address,
-        String::new(),
-        resources_rx,
-        board.clone(),
-        shutdown.clone(),
-    );
-    let task = tokio::spawn(task);
-    let troubled = async {
-        while board.status().trouble.is_none() {
+    let mut server = XdsServer::new(busy.local_addr().unwrap(), String::new());
+    server.listen().await;
+    assert!(server.board.status().trouble.is_some());
+    drop(busy);
+    // A child process of another test may have the socket for a moment.
+    let retries = async {
+        while server.board.status().listening.is_none() {
+            server.listen().await;
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(WITHIN, troubled)
+    tokio::time::timeout(WITHIN, retries)
         .await
-        .expect("the error is reported");
-    drop(busy);
-    let listening = async {
-        while board.status().listening.is_none() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(WITHIN, listening)
-        .await
-        .expect("the server retries");
-    assert_eq!(board.status().trouble, None);
-    shutdown.cancel();
-    task.await.unwrap();
+        .expect("the server listens");
+    assert_eq!(server.board.status().trouble, None);
 }

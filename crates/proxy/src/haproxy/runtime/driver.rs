@@ -7,644 +7,345 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, TryLockError},
-    ops::RangeInclusive,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    fs,
+    net::IpAddr,
+    ops::ControlFlow,
     time::Duration,
 };
 
 use catalog::Protocol;
-use rustix::process::Pid;
-use tokio::{sync::watch, time::Instant};
-use tracing::{debug, info, warn};
-
-use crate::served::ServedRoutes;
+use routes::View;
+use tokio::time::Instant;
+use tracing::{info, warn};
 
 use super::{
-    super::status::{HaproxyStatus, State},
+    changes,
     layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, ProcessLimits, STATISTICS_PORT},
-    plan::{self, Command, DesiredBackends, ObservedState, Pool, PoolKind},
-    process::{HaproxyProgram, ProcessError, START_TIMEOUT},
+    master::READY_PAUSE,
+    plan::{self, DesiredBackends, ObservedState, Pool},
+    published::{OpenPorts, needed_by_containers},
     socket::AdminSession,
     start_files,
-    state::{self, CommandOutcome},
-    trouble::RuntimeError,
+    state::{self, WorkerIdentity},
+};
+use crate::{
+    haproxy::{
+        HaproxyConfig,
+        error::HaproxyError,
+        plane::{Haproxy, Scope},
+        process::{self, Process},
+        without_itself,
+    },
+    lock,
+    plane::Backoff,
 };
 
-/// Interval between checks of HAProxy's state.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while HAProxy is unreachable.
-const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of consecutive checks in which the socket of a running HAProxy may have no listener.
-const UNREACHABLE_CHECKS_MAX: u32 = 5;
-/// Time after a reload during which the replaced worker may still answer at the socket, and the pause
-/// before the next attempt.
+/// Time for which the socket of a running HAProxy may have no listener.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
+/// Time after a reload during which the replaced worker may still answer at the socket.
 const REPLACED_WITHIN: Duration = Duration::from_secs(2);
-const REPLACED_PAUSE: Duration = Duration::from_millis(10);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
 const RELOAD_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RELOAD_PAUSE_MAX: Duration = Duration::from_secs(64);
-/// Time after a start until the process can be found, and after a reload until its failure can be asked
-/// for. HAProxy writes its pid file at the end of its start.
-const FOUND_WITHIN: Duration = Duration::from_millis(500);
-/// Pause between two connections to a HAProxy that starts.
-const READY_PAUSE: Duration = Duration::from_millis(10);
-/// Minimum uptime for an immediate restart.
-const STABLE_UPTIME_MIN: Duration = Duration::from_secs(10);
-/// Backoff before a start, from the second in a row on: first pause, doubled up to the maximum.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// Maximum number of plans per check: the first may free pools for the second.
-const PLANS_PER_CHECK_MAX: usize = 4;
-/// Maximum number of changed pools that are read back one by one. With more, the whole state is read.
-const POOLS_READ_SINGLY_MAX: usize = 8;
-/// Maximum number of attempts to delete a server per check.
-const DELETIONS_PER_CHECK_MAX: usize = 500;
+/// Minimum interval between starts. It doubles with each start in a row, up to the maximum.
+const START_PAUSE_MIN: Duration = Duration::from_millis(250);
+const START_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Maximum number of starts and reloads in one reconciliation.
+const PASSES_MAX: usize = 4;
 
-/// Scope of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckScope {
-    /// Changed routes only.
-    Change,
-    /// The whole state.
-    Whole,
-}
+/// Outcome of a pass. It continues with another one after a start or reload.
+type Pass = Result<ControlFlow<()>, HaproxyError>;
 
-/// Outcome of a pass.
-enum PassOutcome {
-    Done(Option<RuntimeError>),
-    /// HAProxy was replaced: check its whole state again.
-    Again,
-}
-
-/// Ports at which HAProxy listens.
-pub(super) type OpenPorts = Arc<Mutex<ListeningPorts>>;
-
-#[derive(Debug, Default)]
-pub(super) struct ListeningPorts {
-    pub(super) open: Vec<RangeInclusive<u16>>,
-    /// Those whose sockets were closed for a container. The next HAProxy process opens them again, unless a container has
-    /// them.
-    pub(super) closed: BTreeSet<u16>,
-}
-
-pub(super) fn lock(open_ports: &OpenPorts) -> MutexGuard<'_, ListeningPorts> {
-    open_ports.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
+/// State of runtime mode.
 #[derive(Debug)]
-pub(super) struct HaproxyDriver {
-    asked: LayoutSettings,
+pub(in crate::haproxy) struct RuntimeMode {
+    settings: LayoutSettings,
+    /// Ports of the agent itself.
+    own_ports: Vec<u16>,
     /// Ports at which HAProxy must not listen.
     reserved: BTreeSet<u16>,
-    program: HaproxyProgram,
     lock: Option<fs::File>,
     wanted: DesiredBackends,
-    /// Number of the routes that `wanted` follows from.
-    routes: u64,
-    /// Process ID of the worker and its state at the last read.
+    /// Process ID of the worker and its state, if the last pass has brought it to the desired one.
     observed: Option<(u32, ObservedState)>,
-    /// Layout of the running HAProxy.
+    /// Layout of the HAProxy that ran last; `None` until this agent has seen one.
     layout: Option<Layout>,
-    open_ports: OpenPorts,
-    /// Process ID of the worker that answered last.
-    worker: Option<u32>,
+    pub(in crate::haproxy) ports: OpenPorts,
     /// Worker replaced by the latest reload, with the time.
     replaced: Option<(u32, Instant)>,
-    /// Whether this agent has seen a running HAProxy. A later start then counts as a revival.
-    has_run: bool,
-    /// Whether HAProxy has reached the desired state. Later differences are changes by other programs.
-    is_settled: bool,
     /// Whether the start files are older than HAProxy's state.
     is_stale: bool,
-    unreachable_checks: u32,
-    starts_in_a_row: u32,
-    started: Option<Instant>,
-    start_not_before: Option<Instant>,
-    reload_not_before: Option<Instant>,
-    failed_reloads: u32,
-    status: HaproxyStatus,
-    status_tx: watch::Sender<Arc<HaproxyStatus>>,
+    unreachable_since: Option<Instant>,
+    starts: Backoff,
+    reloads: Backoff,
 }
 
-impl HaproxyDriver {
-    pub(super) fn new(
-        program: HaproxyProgram,
-        asked: LayoutSettings,
-        status_tx: watch::Sender<Arc<HaproxyStatus>>,
+impl RuntimeMode {
+    pub(in crate::haproxy) fn new(
+        config: &HaproxyConfig,
+        bind: IpAddr,
+        own_ports: Vec<u16>,
     ) -> Self {
-        let status = HaproxyStatus {
-            mode: "runtime",
-            ..HaproxyStatus::default()
-        };
-        status_tx.send_replace(Arc::new(status.clone()));
         Self {
-            asked,
+            settings: LayoutSettings::new(config, bind),
+            own_ports,
             reserved: BTreeSet::new(),
-            program,
             lock: None,
             wanted: DesiredBackends::new(),
-            routes: 0,
             observed: None,
             layout: None,
-            open_ports: OpenPorts::default(),
-            worker: None,
+            ports: OpenPorts::default(),
             replaced: None,
-            has_run: false,
-            is_settled: false,
             is_stale: true,
-            unreachable_checks: 0,
-            starts_in_a_row: 0,
-            started: None,
-            start_not_before: None,
-            reload_not_before: None,
-            failed_reloads: 0,
-            status,
-            status_tx,
+            unreachable_since: None,
+            starts: Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX),
+            reloads: Backoff::new(RELOAD_PAUSE_MIN, RELOAD_PAUSE_MAX),
         }
     }
 
-    pub(super) fn set_reserved_ports(&mut self, ports: impl Iterator<Item = u16>) {
-        self.reserved = ports.collect();
-    }
-
-    /// Returns the ports at which HAProxy listens, as they are at each time.
-    pub(super) fn open_ports(&self) -> OpenPorts {
-        self.open_ports.clone()
-    }
-
-    fn set_layout(&mut self, layout: Layout) {
-        let mut open_ports = lock(&self.open_ports);
-        open_ports.open.clone_from(&layout.open);
-        drop(open_ports);
-        self.layout = Some(layout);
-    }
-
-    pub(super) fn set_desired_backends(&mut self, wanted: DesiredBackends, routes: u64) {
-        self.routes = routes;
-        if self.wanted != wanted {
-            self.wanted = wanted;
-            self.is_settled = false;
-            self.is_stale = true;
+    /// Makes HAProxy serve the routes of `view`.
+    pub(in crate::haproxy) async fn reconcile(
+        &mut self,
+        haproxy: &mut Haproxy,
+        view: &View,
+        scope: Scope,
+    ) -> Result<(), HaproxyError> {
+        if scope == Scope::Change {
+            self.wanted = plan::wanted(&without_itself(&view.routes, haproxy.bind));
+            self.reserved = needed_by_containers(view);
+            self.reserved.extend(&self.own_ports);
         }
+        if self.lock.is_none() {
+            self.lock = Some(start_files::lock(&haproxy.process.config.dir)?);
+        }
+        for _ in 0..PASSES_MAX {
+            let outcome = self.pass(haproxy, scope).await;
+            let missing = match &outcome {
+                Ok(ControlFlow::Continue(())) => continue,
+                Err(HaproxyError::Ports(ports) | HaproxyError::Pools(ports)) => &ports[..],
+                Ok(_) | Err(HaproxyError::Unsaved(_)) => &[],
+                Err(_) => return outcome.map(drop),
+            };
+            let missing = missing.iter().map(|port| (Protocol::Tcp, *port));
+            haproxy.served.missing_ports = missing.collect();
+            haproxy.served.routes = view.routes.number;
+            return outcome.map(drop);
+        }
+        Err(HaproxyError::Pausing)
     }
 
-    /// Runs a check, publishes its outcome, and returns the pause before the next one.
-    pub(super) async fn step(&mut self, scope: CheckScope) -> Duration {
-        let mut scope = scope;
-        let outcome = loop {
-            match self.pass(scope).await {
-                Ok(PassOutcome::Again) => scope = CheckScope::Whole,
-                Ok(PassOutcome::Done(trouble)) => break Ok(trouble),
-                Err(trouble) => break Err(trouble),
-            }
+    async fn pass(&mut self, haproxy: &mut Haproxy, scope: Scope) -> Pass {
+        let settled = self.observed.take();
+        let Some((mut session, worker)) = self.connect(&haproxy.process).await? else {
+            return self.start(haproxy).await;
         };
-        if let (Err(RuntimeError::ReloadPending), Some(due)) = (&outcome, self.reload_not_before) {
-            // The status keeps the error of the last reload, if it failed.
-            return due.duration_since(Instant::now()).min(CHECK_INTERVAL);
-        }
-        if matches!(outcome, Err(RuntimeError::Pausing)) && self.status.trouble.is_some() {
-            // Keep the error that caused the pause in the status.
-            return UNREACHABLE_CHECK_INTERVAL;
-        }
-        let is_absent = matches!(
-            outcome,
-            Err(RuntimeError::Unreachable(_) | RuntimeError::Pausing)
-        );
-        self.publish_outcome(outcome);
-        if is_absent {
-            UNREACHABLE_CHECK_INTERVAL
-        } else {
-            CHECK_INTERVAL
-        }
-    }
-
-    fn publish_outcome(&mut self, outcome: Result<Option<RuntimeError>, RuntimeError>) {
-        let (state, trouble) = match outcome {
-            Ok(trouble) => (State::Applied, trouble),
-            Err(trouble) => (State::Failed, Some(trouble)),
-        };
-        match (state, &trouble) {
-            (State::Failed, Some(RuntimeError::Ports(_) | RuntimeError::Pools(_)))
-            | (State::Applied, _) => {
-                let unserved = match &trouble {
-                    Some(RuntimeError::Ports(ports) | RuntimeError::Pools(ports)) => &ports[..],
-                    _ => &[],
-                };
-                let unserved = unserved.iter().map(|port| (Protocol::Tcp, *port));
-                self.status.served = ServedRoutes {
-                    routes: self.routes,
-                    unserved: unserved.collect(),
-                };
-            }
-            // HAProxy's state is no longer known.
-            _ => self.observed = None,
-        }
-        if let Some(trouble) = &trouble {
-            *self.status.failures.entry(trouble.step()).or_default() += 1;
-        }
-        let words = trouble.map(|it| it.to_string());
-        match &words {
-            Some(words) if self.status.trouble.as_ref() != Some(words) => {
-                warn!(trouble = %words, "HAProxy does not serve all services as configured");
-            }
-            None if self.status.trouble.is_some() => info!("HAProxy serves all services again"),
-            _ => {}
-        }
-        self.status.state = state;
-        self.status.trouble = words;
-        self.status_tx.send_if_modified(|shown| {
-            let differs = **shown != self.status;
-            if differs {
-                *shown = Arc::new(self.status.clone());
-            }
-            differs
-        });
-    }
-
-    async fn pass(&mut self, scope: CheckScope) -> Result<PassOutcome, RuntimeError> {
-        self.lock()?;
-        let admin = self.program.admin_socket();
-        let mut session = match AdminSession::open(&admin).await {
-            Ok(session) => session,
-            Err(error) if error.is_absence() => {
-                self.observed = None;
-                if self.layout.is_some() && self.program.master().is_some() {
-                    self.unreachable_checks += 1;
-                    if self.unreachable_checks <= UNREACHABLE_CHECKS_MAX {
-                        return Err(RuntimeError::Unreachable(error));
-                    }
+        haproxy.status.is_running = Some(true);
+        let layout = match &self.layout {
+            Some(layout) if layout.description() == worker.description => layout.clone(),
+            _ => match self.identify(&haproxy.process, &worker).await? {
+                Some(layout) if layout.asked == self.settings => {
+                    info!(pid = worker.pid, "taking over the running HAProxy");
+                    self.set_layout(layout.clone());
+                    layout
                 }
-                self.start().await?;
-                return Ok(PassOutcome::Again);
-            }
-            Err(error) => return Err(error.into()),
-        };
-        self.unreachable_checks = 0;
-        self.status.is_running = Some(true);
-        let identity = state::identity(&mut session).await?;
-        if let Some((pid, at)) = self.replaced
-            && pid == identity.pid
-            && at.elapsed() < REPLACED_WITHIN
-        {
-            // Both workers accept connections for a moment. Ignore the settings of the old one.
-            tokio::time::sleep(REPLACED_PAUSE).await;
-            return Ok(PassOutcome::Again);
-        }
-        self.worker = Some(identity.pid);
-        let layout = match self.layout.take() {
-            Some(layout) if layout.description() == identity.description => layout,
-            _ => match self.adopt(&identity, &mut session).await? {
-                Some(layout) => layout,
-                None => return Ok(PassOutcome::Again),
+                other => {
+                    info!(
+                        pid = worker.pid,
+                        "HAProxy runs with other settings, replacing it"
+                    );
+                    let old = other.unwrap_or_else(|| Layout::assumed(&self.settings));
+                    let next = self.decide(haproxy, Some(&old)).await?;
+                    let observed = (worker.pid, state::read(&mut session).await?);
+                    return self.reload(haproxy, &old, next, observed).await;
+                }
             },
         };
-        self.set_layout(layout);
-        self.has_run = true;
-        let known = self.observed.take().filter(|(pid, _)| *pid == identity.pid);
-        let was_known = known.is_some();
-        let mut observed = match known {
-            Some((_, observed)) if scope == CheckScope::Change => observed,
+        let settled = settled.filter(|(pid, _)| *pid == worker.pid);
+        let expects_no_change = scope == Scope::Whole && settled.is_some();
+        let mut observed = match settled {
+            Some((_, observed)) if scope == Scope::Change => observed,
             _ => state::read(&mut session).await?,
         };
-        let by_others = scope == CheckScope::Whole && was_known && self.is_settled;
-        let unplaced = self
-            .reconcile(&mut session, &mut observed, scope, by_others)
-            .await?;
-        self.observed = Some((identity.pid, observed));
-        self.is_settled = true;
+        let plan = plan::plan(&observed, &self.wanted);
+        self.is_stale |= !plan.changes.is_empty();
+        if expects_no_change && let Some(first) = plan.changes.first() {
+            let differences = plan.changes.len();
+            haproxy.status.repairs += differences as u64;
+            warn!(differences, %first, "another program changed HAProxy's state, restoring it");
+        }
+        let unplaced =
+            changes::send(&mut session, plan, &mut observed, &self.wanted, scope).await?;
+        self.observed = Some((worker.pid, observed));
         let saved = match scope {
-            CheckScope::Whole => self.update_start_files(),
-            CheckScope::Change => Ok(()),
+            Scope::Whole => self.update_start_files(&haproxy.process),
+            Scope::Change => Ok(()),
         };
-        if self.extend_layout(unplaced).await? {
-            return Ok(PassOutcome::Again);
+        let next = self.extend(haproxy, &layout, &worker, unplaced).await?;
+        match saved {
+            Err(error) if next.is_break() => Err(HaproxyError::Unsaved(Box::new(error))),
+            _ => Ok(next),
         }
-        Ok(PassOutcome::Done(saved.err()))
     }
 
-    /// Allows only one agent at a time: two would revert each other's changes.
-    fn lock(&mut self) -> Result<(), RuntimeError> {
-        if self.lock.is_some() {
-            return Ok(());
-        }
-        let dir = &self.program.dir;
-        start_files::create(dir)?;
-        let path = dir.join("lock");
-        let file = fs::File::create(&path).map_err(start_files::at(&path))?;
-        match file.try_lock() {
-            Ok(()) => self.lock = Some(file),
-            Err(TryLockError::WouldBlock) => {
-                return Err(RuntimeError::Locked(dir.display().to_string()));
-            }
-            Err(TryLockError::Error(error)) => return Err(start_files::at(&path)(error).into()),
-        }
-        Ok(())
-    }
-
-    /// Adopts a HAProxy that was started by another agent or restarted by another program. Returns
-    /// `None` if it had to be replaced because its settings differ.
-    async fn adopt(
+    /// Opens a session with the current worker; `None` if HAProxy has to be started.
+    async fn connect(
         &mut self,
-        identity: &state::WorkerIdentity,
-        session: &mut AdminSession,
-    ) -> Result<Option<Layout>, RuntimeError> {
-        if !identity.description.starts_with(DESCRIPTION_PREFIX) {
-            let socket = self.program.admin_socket().display().to_string();
-            return Err(RuntimeError::Foreign(socket, identity.description.clone()));
-        }
-        // It runs, so a program that is missing for a moment does not matter.
-        if let Err(error @ ProcessError::Version(..)) = self.program.check_version().await {
-            return Err(error.into());
-        }
-        let layout = start_files::find_layout(&self.program.dir, &identity.description);
-        match layout {
-            Some(layout) if layout.asked == self.asked => {
-                info!(pid = identity.pid, "taking over the running HAProxy");
-                self.is_stale = true;
-                Ok(Some(layout))
-            }
-            layout => {
-                info!(
-                    pid = identity.pid,
-                    "HAProxy runs with other settings, replacing it"
-                );
-                let observed = state::read(session).await?;
-                let old = layout.unwrap_or_else(|| Layout::assumed(&self.asked));
-                let next = self.decide(Some(&old)).await?;
-                self.replace(&old, next, &observed).await?;
-                Ok(None)
-            }
-        }
-    }
-
-    /// Sends commands until HAProxy reaches the desired state, and reads it back. Returns the
-    /// ServicePorts without a pool.
-    async fn reconcile(
-        &mut self,
-        session: &mut AdminSession,
-        observed: &mut ObservedState,
-        scope: CheckScope,
-        by_others: bool,
-    ) -> Result<BTreeMap<u16, PoolKind>, RuntimeError> {
-        let mut refusal = None;
-        let mut touched = BTreeSet::new();
-        for round in 0..PLANS_PER_CHECK_MAX {
-            let plan = plan::plan(observed, &self.wanted);
-            if plan.changes.is_empty() {
-                self.delete_idle_servers(session, observed, &plan.cleaning, scope, &touched)
-                    .await?;
-                return Ok(plan.unplaced);
-            }
-            if by_others && round == 0 {
-                self.status.repairs += plan.changes.len() as u64;
-                warn!(
-                    differences = plan.changes.len(),
-                    first = %plan.changes[0],
-                    "another program changed HAProxy's state, restoring it"
-                );
-            }
-            self.is_stale = true;
-            for command in &plan.changes {
-                let answer = session.send(&command.to_string()).await?;
-                if let CommandOutcome::Refused(words) = state::outcome(command, &answer) {
-                    refusal = Some(format!(
-                        "{command:?}: {words:?}",
-                        command = command.to_string()
-                    ));
+        process: &Process,
+    ) -> Result<Option<(AdminSession, WorkerIdentity)>, HaproxyError> {
+        loop {
+            let mut session = match AdminSession::open(&process.config.admin_socket()).await {
+                Err(error) if error.is_absence() => {
+                    let since = self.unreachable_since.get_or_insert_with(Instant::now);
+                    let runs = self.layout.is_some() && process.master().is_some();
+                    if runs && since.elapsed() < UNREACHABLE_MAX {
+                        return Err(HaproxyError::Unreachable(error));
+                    }
+                    return Ok(None);
                 }
-                touched.extend(command.pool());
-            }
-            if touched.len() > POOLS_READ_SINGLY_MAX || refusal.is_some() {
-                *observed = state::read(session).await?;
-            } else {
-                state::read_part(session, observed, &touched).await?;
-            }
-        }
-        let words =
-            refusal.unwrap_or_else(|| "all changes, although it reported success".to_owned());
-        Err(RuntimeError::Refused(words))
-    }
-
-    /// Deletes servers that receive no new connections, once their last connection has ended.
-    async fn delete_idle_servers(
-        &mut self,
-        session: &mut AdminSession,
-        observed: &mut ObservedState,
-        cleaning: &[Command],
-        scope: CheckScope,
-        touched: &BTreeSet<Pool>,
-    ) -> Result<(), RuntimeError> {
-        let is_due = |command: &&Command| {
-            scope == CheckScope::Whole || command.pool().is_some_and(|pool| touched.contains(&pool))
-        };
-        let mut busy = Vec::new();
-        for command in cleaning.iter().filter(is_due).take(DELETIONS_PER_CHECK_MAX) {
-            let answer = session.send(&command.to_string()).await?;
-            match state::outcome(command, &answer) {
-                CommandOutcome::Done => observed.apply(command),
-                CommandOutcome::Busy => busy.push(command),
-                CommandOutcome::Refused(words) => {
-                    return Err(RuntimeError::Refused(format!("\"{command}\": {words:?}")));
-                }
-            }
-        }
-        #[cfg(target_os = "linux")]
-        Self::end_lost_sessions(session, observed, &busy).await?;
-        Ok(())
-    }
-
-    /// Ends the connections to servers that wait for their last one, if the server's host acknowledges nothing.
-    #[cfg(target_os = "linux")]
-    async fn end_lost_sessions(
-        session: &mut AdminSession,
-        observed: &ObservedState,
-        busy: &[&Command],
-    ) -> Result<(), RuntimeError> {
-        if busy.is_empty() {
-            return Ok(());
-        }
-        let lost = crate::acknowledgements::lost_peers().unwrap_or_else(|error| {
-            debug!(%error, "cannot read the state of HAProxy's connections");
-            BTreeSet::new()
-        });
-        for command in busy {
-            let Command::DeleteServer(pool, name) = command else {
-                continue;
+                session => session?,
             };
-            let server = observed
-                .pools
-                .get(pool)
-                .and_then(|servers| servers.get(name));
-            let address = server.and_then(|server| server.address);
-            if address.is_some_and(|address| lost.contains(&address)) {
-                let command = format!("shutdown sessions server {pool}/{name}");
-                session.send(&command).await?;
+            self.unreachable_since = None;
+            let worker = state::identity(&mut session).await?;
+            // Both workers accept connections for a moment after a reload.
+            let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= REPLACED_WITHIN) {
+                return Ok(Some((session, worker)));
             }
+            tokio::time::sleep(READY_PAUSE).await;
         }
-        Ok(())
     }
 
-    /// Updates the start files to HAProxy's current state.
-    fn update_start_files(&mut self) -> Result<(), RuntimeError> {
-        let (Some(layout), Some((_, observed)), true) =
-            (&self.layout, &self.observed, self.is_stale)
-        else {
-            return Ok(());
-        };
-        let pools = Pool::all(layout.http, layout.tcp);
-        start_files::write(
-            &self.program.dir,
-            layout,
-            &plan::expected_state(observed, &self.wanted, pools),
-        )?;
-        self.is_stale = false;
-        Ok(())
+    /// Finds the layout of a HAProxy that was started by another agent or restarted by another program.
+    async fn identify(
+        &self,
+        process: &Process,
+        worker: &WorkerIdentity,
+    ) -> Result<Option<Layout>, HaproxyError> {
+        let (config, description) = (&process.config, &worker.description);
+        if !description.starts_with(DESCRIPTION_PREFIX) {
+            let socket = config.admin_socket().display().to_string();
+            return Err(HaproxyError::Foreign(socket, description.clone()));
+        }
+        process.check_version().await?;
+        Ok(start_files::find_layout(&config.dir, description))
     }
 
-    /// Ensures that HAProxy listens on every wanted port and has a pool for it, with a reload if that
-    /// helps. Returns `true` after a reload.
-    async fn extend_layout(
+    /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a receiver. Reloads it if
+    /// that helps.
+    async fn extend(
         &mut self,
-        unplaced: BTreeMap<u16, PoolKind>,
-    ) -> Result<bool, RuntimeError> {
-        let Some(layout) = self.layout.clone() else {
-            return Ok(false);
-        };
-        let missing: Vec<u16> = self
-            .wanted
-            .keys()
-            .copied()
-            .filter(|it| !layout.covers(*it))
-            .collect();
-        let has_closed = !lock(&self.open_ports).closed.is_empty();
+        haproxy: &mut Haproxy,
+        layout: &Layout,
+        worker: &WorkerIdentity,
+        unplaced: Vec<u16>,
+    ) -> Pass {
+        let wanted = self.wanted.keys().copied();
+        let missing: Vec<u16> = wanted.filter(|port| !layout.covers(*port)).collect();
+        let has_closed = !lock(&self.ports.closed).is_empty();
         let occupies = has_closed || self.reserved.iter().any(|port| layout.covers(*port));
-        if missing.is_empty() && unplaced.is_empty() && !occupies {
-            return Ok(false);
+        // A reload closes idle connections of clients, which the end of logging does not justify. While reloads pause,
+        // logging delays no confirmation of routes.
+        let switches_log = layout.is_silent == haproxy.has_syslog
+            && (haproxy.has_syslog || worker.is_idle)
+            && self.reloads.pending().is_none();
+        if missing.is_empty() && unplaced.is_empty() && !occupies && !switches_log {
+            return Ok(ControlFlow::Break(()));
         }
-        let next = self.decide(Some(&layout)).await?;
+        let next = self.decide(haproxy, Some(layout)).await?;
         let opens = missing.iter().any(|port| next.covers(*port));
         let grows = (next.http, next.tcp) != (layout.http, layout.tcp);
-        if opens || grows || occupies {
-            let is_due = self.reload_not_before.is_none_or(|it| it <= Instant::now());
-            let Some((_, observed)) = self.observed.take().filter(|_| is_due) else {
-                return Err(RuntimeError::ReloadPending);
-            };
-            info!(
-                ports = ?missing, pools = unplaced.len(), leaves_ports = occupies,
-                "HAProxy needs other ports or more pools"
-            );
-            self.replace(&layout, next, &observed).await?;
-            return Ok(true);
+        let helps = opens || grows || occupies || switches_log;
+        match self.observed.take_if(|_| helps) {
+            Some(observed) => {
+                let reloaded = self.reload(haproxy, layout, next, observed).await?;
+                info!(ports = ?missing, pools = unplaced.len(), leaves_ports = occupies, switches_log,
+                    "reloaded HAProxy and handed over its ports");
+                Ok(reloaded)
+            }
+            None if unplaced.is_empty() => Err(HaproxyError::Ports(missing)),
+            None => Err(HaproxyError::Pools(unplaced)),
         }
-        if unplaced.is_empty() {
-            return Err(RuntimeError::Ports(missing));
-        }
-        Err(RuntimeError::Pools(unplaced.into_keys().collect()))
     }
 
-    async fn decide(&self, old: Option<&Layout>) -> Result<Layout, RuntimeError> {
-        let (asked, old, reserved) = (self.asked.clone(), old.cloned(), self.reserved.clone());
+    async fn decide(
+        &self,
+        haproxy: &Haproxy,
+        old: Option<&Layout>,
+    ) -> Result<Layout, HaproxyError> {
+        let (settings, old, reserved) =
+            (self.settings.clone(), old.cloned(), self.reserved.clone());
         let needed: BTreeSet<u16> = self.wanted.keys().copied().collect();
         let mut needs = BTreeMap::new();
-        for desired_backend in self.wanted.values() {
-            *needs.entry(desired_backend.kind).or_default() += 1;
+        for backend in self.wanted.values() {
+            *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = ProcessLimits::of(self.program.master());
-        let deciding = tokio::task::spawn_blocking(move || {
-            Layout::decide(asked, old.as_ref(), &needed, &reserved, &needs, limits)
-        });
-        match deciding.await {
-            Ok(layout) => Ok(layout?),
-            Err(error) => Err(RuntimeError::Late(error.to_string())),
-        }
+        let limits = ProcessLimits::of(haproxy.process.master());
+        let decide =
+            move || Layout::decide(settings, old.as_ref(), &needed, &reserved, &needs, limits);
+        let decided = tokio::task::spawn_blocking(decide).await;
+        let mut layout = decided.map_err(|error| HaproxyError::Late(error.to_string()))??;
+        layout.is_silent = !haproxy.has_syslog;
+        Ok(layout)
     }
 
-    /// Performs a planned reload: a worker with this layout and the current state takes over the ports.
-    async fn replace(
+    /// Replaces a worker by one with this layout and the current state.
+    async fn reload(
         &mut self,
+        haproxy: &mut Haproxy,
         old: &Layout,
         layout: Layout,
-        observed: &ObservedState,
-    ) -> Result<(), RuntimeError> {
-        let state =
-            plan::expected_state(observed, &self.wanted, Pool::all(layout.http, layout.tcp));
-        start_files::write(&self.program.dir, &layout, &state)?;
-        let reloaded = async {
-            let master = self.program.master();
-            self.program.reload().await?;
-            self.wait_until_ready(&layout, master).await
-        };
-        let reloaded = reloaded.await;
-        let pause = RELOAD_PAUSE_MIN * 2_u32.pow(self.failed_reloads.min(8));
-        self.reload_not_before = Some(Instant::now() + pause.min(RELOAD_PAUSE_MAX));
-        if let Err(trouble) = reloaded {
-            self.failed_reloads += 1;
-            // Restore the files that are known to work, for the next start.
-            let state = plan::expected_state(observed, &self.wanted, Pool::all(old.http, old.tcp));
-            start_files::write(&self.program.dir, old, &state)?;
-            return Err(trouble);
+        (worker, observed): (u32, ObservedState),
+    ) -> Pass {
+        if let Some(due) = self.reloads.pending() {
+            return Err(HaproxyError::Deferred(due));
         }
-        self.failed_reloads = 0;
-        self.replaced = self.worker.map(|pid| (pid, Instant::now()));
-        self.record_start(layout);
-        info!("reloaded HAProxy and handed over its ports");
-        Ok(())
+        let process = &haproxy.process;
+        let reloaded = async {
+            self.write(process, &layout, &observed)?;
+            process.replace_worker(worker, &layout).await
+        };
+        if let Err(error) = reloaded.await {
+            self.reloads.delay();
+            // Restore the files that are known to work, for the next start.
+            self.write(process, old, &observed)?;
+            return Err(error);
+        }
+        self.reloads.reset();
+        self.reloads.delay();
+        self.replaced = Some((worker, Instant::now()));
+        haproxy.status.count_reload(false);
+        Ok(self.started(layout))
     }
 
     /// Starts HAProxy with all wanted services.
-    async fn start(&mut self) -> Result<(), RuntimeError> {
-        self.status.is_running = Some(self.program.master().is_some());
-        let now = Instant::now();
-        if self
-            .started
-            .is_some_and(|it| now.duration_since(it) > STABLE_UPTIME_MIN)
-        {
-            self.starts_in_a_row = 0;
-            self.start_not_before = None;
-        }
-        if let Some(due) = self.start_not_before
-            && now < due
-        {
-            return Err(RuntimeError::Pausing);
-        }
-        if self.starts_in_a_row > 0 || self.started.is_some() {
-            let exponent = self.starts_in_a_row.min(8);
-            let pause = BACKOFF_MAX.min(BACKOFF_MIN * 2_u32.pow(exponent));
-            self.start_not_before = Some(now + pause.mul_f64(rand::random_range(0.75..1.25)));
-        }
-        self.starts_in_a_row += 1;
-        self.layout = None;
-        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another
-        // program.
-        let old = start_files::read_layout(&self.program.dir);
-        let old = old.filter(|_| self.program.master().is_some());
-        let mut layout = self.decide(old.as_ref()).await?;
-        let pools = Pool::all(layout.http, layout.tcp);
-        let state = plan::expected_state(&ObservedState::default(), &self.wanted, pools);
-        if let Err(error) = start_files::write(&self.program.dir, &layout, &state) {
+    async fn start(&mut self, haproxy: &mut Haproxy) -> Pass {
+        let process = &haproxy.process;
+        let is_running = process.master().is_some();
+        haproxy.status.is_running = Some(is_running);
+        match self.starts.pending() {
+            // The status keeps the error that caused the pause.
+            Some(due) if haproxy.status.trouble.is_some() => {
+                return Err(HaproxyError::Deferred(due));
+            }
+            Some(_) => return Err(HaproxyError::Pausing),
+            None => self.starts.delay(),
+        };
+        let last = start_files::read_layout(&process.config.dir);
+        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another program.
+        let old = last.as_ref().filter(|_| is_running);
+        let mut layout = self.decide(haproxy, old).await?;
+        if let Err(error) = self.write(process, &layout, &ObservedState::default()) {
             // Fall back to the last good files.
-            layout = start_files::read_layout(&self.program.dir).ok_or(error)?;
+            layout = last.ok_or(error)?;
         }
-        self.program.start().await?;
-        self.wait_until_ready(&layout, None).await?;
-        self.started = Some(Instant::now());
-        self.unreachable_checks = 0;
-        let is_revival = self.has_run;
-        self.record_start(layout);
-        if is_revival {
-            self.status.revivals += 1;
-            warn!("HAProxy had exited and was started again");
-        } else {
-            info!("HAProxy was started");
-        }
-        Ok(())
+        process.start_master(&layout).await?;
+        info!("HAProxy was started");
+        haproxy.status.count_reload(self.layout.is_some());
+        Ok(self.started(layout))
     }
 
-    fn record_start(&mut self, layout: Layout) {
-        lock(&self.open_ports).closed.clear();
-        self.observed = None;
-        self.is_settled = false;
+    fn started(&mut self, layout: Layout) -> ControlFlow<()> {
+        lock(&self.ports.closed).clear();
         if !layout.has_statistics {
             warn!(
                 port = STATISTICS_PORT,
@@ -652,62 +353,44 @@ impl HaproxyDriver {
             );
         }
         self.set_layout(layout);
-        self.has_run = true;
-        self.status.reloads += 1;
-        self.status.last_reload = Some(jiff::Timestamp::now().to_string());
+        ControlFlow::Continue(())
     }
 
-    /// Waits until the HAProxy with this layout answers, or has ended. After a reload, `master` is its
-    /// process ID.
-    async fn wait_until_ready(
+    fn set_layout(&mut self, layout: Layout) {
+        lock(&self.ports.open).clone_from(&layout.open);
+        self.layout = Some(layout);
+        self.is_stale = true;
+    }
+
+    /// Writes start files with the wanted services, in the pools that they have in `observed`.
+    fn write(
         &self,
+        process: &Process,
         layout: &Layout,
-        master: Option<Pid>,
-    ) -> Result<(), RuntimeError> {
-        let description = layout.description();
-        let admin = self.program.admin_socket();
-        let mut last = String::new();
-        let begun = Instant::now();
-        let looking = async {
-            loop {
-                last = match AdminSession::open(&admin).await {
-                    Ok(mut session) => match state::identity(&mut session).await {
-                        Ok(identity) if identity.description == description => return Ok(()),
-                        Ok(_) => "another HAProxy answers".to_owned(),
-                        Err(error) => error.to_string(),
-                    },
-                    Err(error) => error.to_string(),
-                };
-                let mut pause = READY_PAUSE;
-                if begun.elapsed() > FOUND_WITHIN {
-                    if self.program.has_ended(master) {
-                        return Err(RuntimeError::Pausing);
-                    }
-                    if master.is_some()
-                        && let Some(error) = self.program.failed_reload().await
-                    {
-                        return Err(error.into());
-                    }
-                    pause = READY_PAUSE * 10;
-                }
-                tokio::time::sleep(pause).await;
-            }
-        };
-        let looked = tokio::time::timeout(START_TIMEOUT, looking).await;
-        looked.unwrap_or(Err(RuntimeError::Late(last)))
+        observed: &ObservedState,
+    ) -> Result<(), HaproxyError> {
+        let pools = Pool::all(layout.http, layout.tcp);
+        let state = plan::expected_state(observed, &self.wanted, pools);
+        start_files::write(&process.config.dir, layout, &state)
     }
 
-    /// Stops the driver. HAProxy keeps running, or finishes its connections if the agent leaves the
-    /// cluster.
-    pub(super) fn end(&mut self, is_leaving: bool) {
-        if self.lock.is_none() {
-            return;
+    fn update_start_files(&mut self, process: &Process) -> Result<(), HaproxyError> {
+        if self.is_stale
+            && let (Some(layout), Some((_, observed))) = (&self.layout, &self.observed)
+        {
+            self.write(process, layout, observed)?;
+            self.is_stale = false;
         }
-        if let Err(error) = self.update_start_files() {
+        Ok(())
+    }
+
+    /// Ends the control. HAProxy keeps running, or finishes its connections if the agent leaves the cluster.
+    pub(in crate::haproxy) fn end(&mut self, process: &Process, leaving: bool) {
+        if let Err(error) = self.update_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
-        if is_leaving && self.program.finish() {
-            info!("HAProxy accepts no more connections and exits after the last one");
+        if leaving && self.lock.is_some() {
+            process.pids().into_iter().for_each(process::finish);
         }
     }
 }
@@ -719,19 +402,16 @@ mod tests {
         net::UnixListener,
     };
 
-    use super::{super::layout, *};
-    use crate::haproxy::test_script;
+    use super::*;
+    use crate::{haproxy::test_script, plane::Plane as _};
 
     #[tokio::test]
     async fn a_running_haproxy_that_is_too_old_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let script = "#!/bin/sh\necho 'HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04'\n";
         let binary = test_script::haproxy(dir.path(), script);
-        let program = HaproxyProgram {
-            binary: binary.display().to_string(),
-            dir: dir.path().to_owned(),
-        };
-        let admin = UnixListener::bind(program.admin_socket()).unwrap();
+        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        let admin = UnixListener::bind(config.admin_socket()).unwrap();
         let serving = async {
             let (stream, _) = admin.accept().await.unwrap();
             let mut stream = BufReader::new(stream);
@@ -741,16 +421,15 @@ mod tests {
                 stream.write_all(answer.as_bytes()).await.unwrap();
             }
         };
-        let asked = layout::tests::asked(&[24_000..=24_001]);
-        let (status_tx, status_rx) = watch::channel(Arc::default());
-        let mut driver = HaproxyDriver::new(program, asked, status_tx);
-        tokio::join!(serving, driver.step(CheckScope::Whole));
-        let status = status_rx.borrow().clone();
+        let mut plane = test_script::plane(&config);
+        let view = View::of_routes(routes::Routes::default());
+        tokio::join!(serving, plane.apply(&view));
+        let status = plane.report();
         let trouble = status.trouble.as_deref().unwrap_or_default();
         assert!(
             trouble.starts_with("runtime mode needs HAProxy 2.6 or later"),
             "{trouble}"
         );
-        assert_eq!(status.state, State::Failed);
+        assert_eq!(status.detail.document().unwrap()["state"], "failed");
     }
 }

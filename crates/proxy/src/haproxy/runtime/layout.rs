@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 
 use super::plan::PoolKind;
-use crate::haproxy::{HaproxyConfig, HaproxyPools};
+use crate::haproxy::{HaproxyConfig, HaproxyPools, error::HaproxyError};
 
 /// Port of the statistics page, as in Go Sidecar.
 pub(super) const STATISTICS_PORT: u16 = 3212;
@@ -75,6 +75,9 @@ pub(super) struct Layout {
     /// Number of threads, if HAProxy must not choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) threads: Option<u64>,
+    /// Whether HAProxy sends nothing to syslog.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_silent: bool,
 }
 
 /// Connections and threads for which the descriptors of a HAProxy suffice.
@@ -95,14 +98,6 @@ pub(in crate::haproxy) struct ProcessLimits {
     pub(super) processors: u64,
 }
 
-/// Reason why there is no layout.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum LayoutError {
-    /// The address is not assigned to this host. The next check may find it.
-    #[error("cannot open a port on {0}: {1}")]
-    Address(IpAddr, io::Error),
-}
-
 impl Layout {
     /// Computes the layout for these settings. It opens every available port of `needed`, then as many
     /// of the configured ports as the descriptors allow. `old` is the layout of the HAProxy to be
@@ -118,7 +113,7 @@ impl Layout {
         reserved: &BTreeSet<u16>,
         needs: &BTreeMap<PoolKind, usize>,
         limits: ProcessLimits,
-    ) -> Result<Self, LayoutError> {
+    ) -> Result<Self, HaproxyError> {
         // Use at most half of the descriptors for listeners, so that some remain for connections.
         let budget = usize::try_from(limits.descriptors / 2).unwrap_or(usize::MAX);
         let bind = asked.bind;
@@ -144,7 +139,7 @@ impl Layout {
             match probe(SocketAddr::new(bind, port)) {
                 Ok(()) => drop(open.insert(port)),
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-                    return Err(LayoutError::Address(bind, error));
+                    return Err(HaproxyError::Address(bind, error));
                 }
                 // The port is in use, or the agent may not bind it.
                 Err(_) => {}
@@ -171,6 +166,7 @@ impl Layout {
             has_statistics,
             connections,
             threads,
+            is_silent: false,
             asked,
         })
     }
@@ -185,6 +181,7 @@ impl Layout {
             has_statistics: true,
             connections: CONNECTIONS_MAX,
             threads: None,
+            is_silent: false,
             asked: asked.clone(),
         }
     }
@@ -197,7 +194,10 @@ impl Layout {
     /// Returns the description that only a HAProxy with this layout reports.
     pub(super) fn description(&self) -> String {
         // FNV-1a: the hash must be the same in every build of this program.
-        let text = serde_json::to_string(self).unwrap_or_default();
+        // Earlier builds do not know `is_silent`, and have to recognize the layout after a downgrade.
+        let mut layout = self.clone();
+        layout.is_silent = false;
+        let text = serde_json::to_string(&layout).unwrap_or_default();
         let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -212,7 +212,7 @@ pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 ///
 /// # Errors
 /// The system's error: in use if another program listens there, on this or on all addresses.
-pub(super) fn probe(address: SocketAddr) -> io::Result<()> {
+pub(in crate::haproxy) fn probe(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // As in HAProxy: closed connections do not block the port.
     socket.set_reuse_address(true)?;

@@ -18,7 +18,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Prompt at the end of a response in an interactive session.
 const PROMPT: &[u8] = b"\n> ";
 
-/// Reason why there is no response. It is unknown whether HAProxy executed the command.
+/// Reason why there is no usable response. It is unknown whether HAProxy executed the command.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::haproxy) enum SocketError {
     /// The socket has no listener. A retry helps once there is one.
@@ -36,6 +36,9 @@ pub(in crate::haproxy) enum SocketError {
     /// The response exceeds the maximum length.
     #[error("HAProxy's answer to {0:?} is longer than {RESPONSE_BYTES_MAX} bytes")]
     TooLong(String),
+    /// The response has an unexpected format. A retry is unlikely to help.
+    #[error("HAProxy answered {0:?} with {1:?}")]
+    Unknown(String, String),
 }
 
 impl SocketError {

@@ -8,45 +8,35 @@
 //! and group.
 
 use std::{
-    fmt::{self, Write as _},
     fs, io,
-    net::IpAddr,
+    net::SocketAddr,
     os::unix::fs::{DirBuilderExt, PermissionsExt, symlink},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use super::{
     layout::{Layout, STATISTICS_PORT},
     plan::{MAP, ObservedState, PoolKind, ServerState},
 };
+use crate::haproxy::error::HaproxyError;
 
 /// Symbolic link to the current directory.
 const CURRENT: &str = "current";
 const GENERATIONS: [&str; 2] = ["boot-a", "boot-b"];
 const CONFIG: &str = "haproxy.cfg";
 const MAP_FILE: &str = "ports.map";
+pub(in crate::haproxy) const LOCK_FILE: &str = "lock";
 const LAYOUT: &str = "layout.json";
 /// Condition for gRPC requests. Those of gRPC-Web have another type, and most of its servers support only HTTP/1.1.
 const IS_GRPC: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
 
-/// A file or directory that cannot be used, with the system's error.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {error}", .path.display())]
-pub(super) struct StartFileError {
-    path: PathBuf,
-    error: io::Error,
-}
-
 /// Adds the path to an error.
-pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> StartFileError {
-    move |error| StartFileError {
-        path: path.to_owned(),
-        error,
-    }
+fn at(path: &Path) -> impl FnOnce(io::Error) -> HaproxyError {
+    move |error| HaproxyError::Files(path.to_owned(), error)
 }
 
 /// Creates the directory, writable by the agent's user only: write access to it controls HAProxy.
-pub(super) fn create(dir: &Path) -> Result<(), StartFileError> {
+fn create(dir: &Path) -> Result<(), HaproxyError> {
     let mut builder = fs::DirBuilder::new();
     builder
         .recursive(true)
@@ -55,12 +45,24 @@ pub(super) fn create(dir: &Path) -> Result<(), StartFileError> {
         .map_err(at(dir))
 }
 
+/// Locks the directory for one agent: two would revert each other's changes.
+pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
+    create(dir)?;
+    let path = dir.join(LOCK_FILE);
+    let file = fs::File::create(&path).map_err(at(&path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => Err(HaproxyError::Locked(dir.display().to_string())),
+        Err(fs::TryLockError::Error(error)) => Err(at(&path)(error)),
+    }
+}
+
 /// Writes new files and replaces the current ones atomically.
 pub(super) fn write(
     dir: &Path,
     layout: &Layout,
     state: &ObservedState,
-) -> Result<(), StartFileError> {
+) -> Result<(), HaproxyError> {
     let link = dir.join(CURRENT);
     let now = fs::read_link(&link).unwrap_or_default();
     let next = GENERATIONS[usize::from(now == Path::new(GENERATIONS[0]))];
@@ -95,26 +97,22 @@ pub(super) fn read_layout(dir: &Path) -> Option<Layout> {
 /// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs the
 /// files of the other generation.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
-    let mut layouts = GENERATIONS.iter().filter_map(|generation| {
-        let text = fs::read(dir.join(generation).join(LAYOUT)).ok()?;
-        serde_json::from_slice::<Layout>(&text).ok()
-    });
+    let mut layouts = [CURRENT]
+        .iter()
+        .chain(&GENERATIONS)
+        .filter_map(|generation| {
+            let text = fs::read(dir.join(generation).join(LAYOUT)).ok()?;
+            serde_json::from_slice::<Layout>(&text).ok()
+        });
     layouts.find(|layout| layout.description() == description)
 }
 
 fn map(state: &ObservedState) -> String {
     let mut text = String::new();
     for (port, values) in &state.ports {
-        for value in values {
-            line(&mut text, format_args!("{port} {value}"));
-        }
+        text.extend(values.iter().map(|value| format!("{port} {value}\n")));
     }
     text
-}
-
-fn line(text: &mut String, words: fmt::Arguments<'_>) {
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "{words}");
 }
 
 fn config(layout: &Layout, state: &ObservedState) -> String {
@@ -122,10 +120,14 @@ fn config(layout: &Layout, state: &ObservedState) -> String {
         "# Made by sidecar, which writes it anew with every change: do not edit.\n\
          # HAProxy starts with this; after that it is told over admin.sock.\n\n",
     );
-    global(&mut text, layout);
-    frontend(&mut text, layout);
+    text += &global(layout);
+    text += &frontend(layout);
     if layout.has_statistics {
-        statistics(&mut text);
+        text += &format!(
+            "\nfrontend stats\n    mode http\n    bind 0.0.0.0:{STATISTICS_PORT}\n    \
+             timeout client 1m\n    stats enable\n    stats uri /\n    stats refresh 5s\n    \
+             http-after-response set-header Access-Control-Allow-Origin \"*\"\n"
+        );
     }
     // WebSocket and database connections and gRPC streams may be idle for long. TCP keep-alive detects a lost host
     // within 22 s.
@@ -134,101 +136,73 @@ fn config(layout: &Layout, state: &ObservedState) -> String {
         (PoolKind::Grpc, "grpc", "http", "24h"),
         (PoolKind::Tcp, "tcp", "tcp", "1m"),
     ] {
-        line(
-            &mut text,
-            format_args!(
-                "\ndefaults {name}-pools\n    mode {mode}\n    log global\n    retries 3\n    \
-                 timeout connect 5s\n    timeout client 1m\n    timeout server {timeout}\n    \
-                 timeout tunnel 24h\n    option redispatch\n    option srvtcpka\n    \
-                 srvtcpka-idle 10s\n    srvtcpka-intvl 3s\n    srvtcpka-cnt 4\n    \
-                 balance roundrobin"
-            ),
+        text += &format!(
+            "\ndefaults {name}-pools\n    mode {mode}\n    log global\n    retries 3\n    \
+             timeout connect 5s\n    timeout client 1m\n    timeout server {timeout}\n    \
+             timeout tunnel 24h\n    option redispatch\n    option srvtcpka\n    \
+             srvtcpka-idle 10s\n    srvtcpka-intvl 3s\n    srvtcpka-cnt 4\n    \
+             balance roundrobin\n"
         );
-        pools(&mut text, kind, state);
+        text += &pools(kind, state);
     }
     text
 }
 
-fn global(text: &mut String, layout: &Layout) {
-    line(text, format_args!("global"));
-    line(
-        text,
-        format_args!("    description {}", layout.description()),
-    );
+fn global(layout: &Layout) -> String {
+    let mut text = format!("global\n    description {}\n", layout.description());
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
         if !name.is_empty() && rustix::process::geteuid().is_root() {
-            line(text, format_args!("    {word} \"{}\"", quoted(name)));
+            text += &format!("    {word} \"{}\"\n", quoted(name));
         }
     }
-    line(text, format_args!("    maxconn {}", layout.connections));
+    text += &format!("    maxconn {}\n", layout.connections);
     if let Some(threads) = layout.threads {
-        line(text, format_args!("    nbthread {threads}"));
+        text += &format!("    nbthread {threads}\n");
     }
-    // The last word of a `log` line lowers the severity of a service without instances from emergency,
-    // which syslog prints on all terminals. From HAProxy 3.3 on, a worker is killed with its connections
-    // after 50 reloads by default. A gRPC stream has a connection to its server for itself where HAProxy can do that:
-    // one that is read slowly would delay the others.
-    text.push_str(
-        ".if version_atleast(2.8)\n    tune.h2.be.max-concurrent-streams 1\n.endif\n    \
-         mworker-max-reloads 2147483647\n    \
-         log 127.0.0.1 local0 debug err\n    log 127.0.0.1 local1 notice err\n    \
-         stats socket unix@admin.sock mode 660 level admin expose-fd listeners\n    \
-         stats timeout 1m\n\n",
-    );
+    if !layout.is_silent {
+        // The last word lowers the severity of a service without instances from emergency, which syslog prints on all
+        // terminals.
+        text += "    log 127.0.0.1 local0 debug err\n    log 127.0.0.1 local1 notice err\n";
+    }
+    // From HAProxy 3.3 on, a worker is killed with its connections after 50 reloads by default. A gRPC stream has a
+    // connection to its server for itself where HAProxy can do that: one that is read slowly would delay the others.
+    text + ".if version_atleast(2.8)\n    tune.h2.be.max-concurrent-streams 1\n.endif\n    \
+            mworker-max-reloads 2147483647\n    \
+            stats socket unix@admin.sock mode 660 level admin expose-fd listeners\n    \
+            stats timeout 1m\n\n"
 }
 
 /// One frontend for all ports. The map gives the pool of each port; connections to other ports are
 /// rejected. A gRPC client may pause for long within a request, and no client between requests.
-fn frontend(text: &mut String, layout: &Layout) {
-    text.push_str("frontend sidecar\n    mode tcp\n");
+fn frontend(layout: &Layout) -> String {
+    let mut text = String::from("frontend sidecar\n    mode tcp\n");
     for range in &layout.open {
-        let (first, last) = (range.start(), range.end());
-        match layout.asked.bind {
-            IpAddr::V4(ip) => line(text, format_args!("    bind {ip}:{first}-{last}")),
-            IpAddr::V6(ip) => line(text, format_args!("    bind [{ip}]:{first}-{last}")),
-        }
+        let first = SocketAddr::new(layout.asked.bind, *range.start());
+        text += &format!("    bind {first}-{}\n", range.end());
     }
-    line(
-        text,
-        format_args!(
-            "    log global\n    option dontlognull\n    option clitcpka\n    timeout client 24h\n    \
-             timeout http-request 1m\n    timeout http-keep-alive 1m\n    tcp-request connection reject unless {{ dst_port,map({MAP}) -m found }}\n    \
-             tcp-request content switch-mode http if {{ dst_port,map({MAP}) -m beg h }}\n    \
-             use_backend %[dst_port,map({MAP}),regsub(^h,g)] if {{ {IS_GRPC} }}\n    \
-             use_backend %[dst_port,map({MAP})]"
-        ),
-    );
+    text + &format!(
+        "    log global\n    option dontlognull\n    option clitcpka\n    timeout client 24h\n    \
+         timeout http-request 1m\n    timeout http-keep-alive 1m\n    \
+         tcp-request connection reject unless {{ dst_port,map({MAP}) -m found }}\n    \
+         tcp-request content switch-mode http if {{ dst_port,map({MAP}) -m beg h }}\n    \
+         use_backend %[dst_port,map({MAP}),regsub(^h,g)] if {{ {IS_GRPC} }}\n    \
+         use_backend %[dst_port,map({MAP})]\n"
+    )
 }
 
-fn statistics(text: &mut String) {
-    line(
-        text,
-        format_args!(
-            "\nfrontend stats\n    mode http\n    bind 0.0.0.0:{STATISTICS_PORT}\n    \
-             timeout client 1m\n    stats enable\n    stats uri /\n    stats refresh 5s\n    \
-             http-after-response set-header Access-Control-Allow-Origin \"*\""
-        ),
-    );
-}
-
-fn pools(text: &mut String, kind: PoolKind, state: &ObservedState) {
+fn pools(kind: PoolKind, state: &ObservedState) -> String {
+    let mut text = String::new();
     for (pool, servers) in state.pools.iter().filter(|(pool, _)| pool.kind == kind) {
-        line(text, format_args!("backend {pool}"));
+        text += &format!("backend {pool}\n");
         for (name, server) in servers {
-            let Some(address) = server
-                .address
-                .filter(|_| server.state == ServerState::Ready)
-            else {
-                continue;
-            };
-            let (weight, options) = (server.weight, kind.server_options());
-            line(
-                text,
-                format_args!("    server {name} {address} weight {weight}{options}"),
-            );
+            if let (Some(address), ServerState::Ready) = (server.address, server.state) {
+                let (weight, options) = (server.weight, kind.server_options());
+                text += &format!("    server {name} {address} weight {weight}{options}\n");
+            }
         }
     }
+    text
 }
 
 /// Escapes text for HAProxy's double quotes. The settings reject blanks and control characters.
@@ -259,6 +233,7 @@ mod tests {
             has_statistics: true,
             connections: 100,
             threads: None,
+            is_silent: false,
         }
     }
 

@@ -14,17 +14,6 @@ use super::{
 /// The bit of `srv_admin_state` for maintenance by command.
 const FORCED_MAINTENANCE: u8 = 0x01;
 
-/// Reason why HAProxy's state is unknown.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::haproxy) enum StateError {
-    /// There is no response.
-    #[error(transparent)]
-    Socket(#[from] SocketError),
-    /// The response has an unexpected format. A retry is unlikely to help.
-    #[error("HAProxy answered {0:?} with {1:?}")]
-    Unknown(String, String),
-}
-
 /// Identity of a HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct WorkerIdentity {
@@ -32,6 +21,8 @@ pub(super) struct WorkerIdentity {
     pub(super) pid: u32,
     /// `description` of its configuration.
     pub(super) description: String,
+    /// Whether the worker has no connection of a client.
+    pub(super) is_idle: bool,
 }
 
 /// Result of a command.
@@ -46,7 +37,7 @@ pub(super) enum CommandOutcome {
 }
 
 /// Queries the identity of the HAProxy process.
-pub(super) async fn identity(session: &mut AdminSession) -> Result<WorkerIdentity, StateError> {
+pub(super) async fn identity(session: &mut AdminSession) -> Result<WorkerIdentity, SocketError> {
     let answer = session.send("show info").await?;
     let field = |name: &str| {
         answer.lines().find_map(|line| {
@@ -59,12 +50,13 @@ pub(super) async fn identity(session: &mut AdminSession) -> Result<WorkerIdentit
     let description = field("description").or_else(|| field("Description"));
     Ok(WorkerIdentity {
         pid,
+        is_idle: field("CurrConns") == Some("0"),
         description: description.unwrap_or_default().to_owned(),
     })
 }
 
 /// Reads HAProxy's whole state.
-pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, StateError> {
+pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, SocketError> {
     let mut observed = ObservedState::default();
     let backends = session.send("show backend").await?;
     for name in backends.lines() {
@@ -83,7 +75,7 @@ pub(super) async fn read_part(
     session: &mut AdminSession,
     observed: &mut ObservedState,
     pools: &BTreeSet<Pool>,
-) -> Result<(), StateError> {
+) -> Result<(), SocketError> {
     read_map(session, observed).await?;
     for pool in pools {
         if let Some(servers) = observed.pools.get_mut(pool) {
@@ -98,7 +90,7 @@ pub(super) async fn read_part(
 /// Returns the ServicePorts that lead to pools, by pool name, with the pools for gRPC.
 pub(in crate::haproxy) async fn ports_of_pools(
     session: &mut AdminSession,
-) -> Result<HashMap<String, u16>, StateError> {
+) -> Result<HashMap<String, u16>, SocketError> {
     let mut observed = ObservedState::default();
     read_map(session, &mut observed).await?;
     let ports = observed.ports.into_iter();
@@ -113,12 +105,12 @@ pub(in crate::haproxy) async fn ports_of_pools(
 async fn read_map(
     session: &mut AdminSession,
     observed: &mut ObservedState,
-) -> Result<(), StateError> {
+) -> Result<(), SocketError> {
     let answer = session.send(&format!("show map {MAP}")).await?;
     parse_map(&answer, observed)
 }
 
-fn parse_map(answer: &str, observed: &mut ObservedState) -> Result<(), StateError> {
+fn parse_map(answer: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
     observed.ports.clear();
     observed.strays.clear();
     for line in answer.lines().filter(|it| !it.trim().is_empty()) {
@@ -141,7 +133,7 @@ fn parse_map(answer: &str, observed: &mut ObservedState) -> Result<(), StateErro
     Ok(())
 }
 
-fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), StateError> {
+fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
     let ask = "show servers state";
     let mut lines = answer.lines();
     let version = lines.next().unwrap_or_default();
@@ -231,8 +223,8 @@ pub(super) fn outcome(command: &Command, answer: &str) -> CommandOutcome {
     }
 }
 
-fn unknown(command: &str, answer: &str) -> StateError {
-    StateError::Unknown(command.to_owned(), excerpt(answer))
+fn unknown(command: &str, answer: &str) -> SocketError {
+    SocketError::Unknown(command.to_owned(), excerpt(answer))
 }
 
 /// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown one.

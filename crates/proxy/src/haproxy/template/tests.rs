@@ -51,6 +51,7 @@ fn surroundings() -> TemplateSettings<'static> {
             threads: None,
         },
         has_keepalive_times: false,
+        has_syslog: true,
     }
 }
 

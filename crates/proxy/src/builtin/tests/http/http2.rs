@@ -82,23 +82,24 @@ async fn handover_asks_clients_to_reconnect() {
         mode: ProxyMode::Http,
         ..route("web", &[one])
     };
-    let (_routes_tx, routes_rx) = watch::channel(Arc::new(Routes {
+    let (_views_tx, views_rx) = watch::channel(View::of_routes(Routes {
         by_port: [(address.port(), Arc::new(route))].into(),
         ..Routes::default()
     }));
-    let (status_tx, mut status_rx) = watch::channel(Arc::<PlaneStatus>::default());
-    let (requests_tx, requests_rx) = mpsc::channel(1);
+    let (successor_tx, listeners_rx) = oneshot::channel();
     let succession = ListenerHandover {
         inherited: Listeners::default(),
-        requests_rx,
+        successor_tx,
+        stop: CancellationToken::new(),
     };
     let options = Options {
         limits: quick(),
         ..Options::default()
     };
     let (bind, shutdown) = (address.ip(), CancellationToken::new());
-    let plane = run_with_handover(options, bind, routes_rx, status_tx, shutdown, succession);
-    let plane = tokio::spawn(plane);
+    let plane = BuiltinPlane::new(&options, bind, Some(succession));
+    let mut status_rx = plane.status();
+    let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
     let listens = |it: &Arc<PlaneStatus>| {
         let mut ports = it.ports.values();
         ports.any(|it| it.listen == ListenState::Listening)
@@ -132,8 +133,7 @@ async fn handover_asks_clients_to_reconnect() {
         let request = Request::get("http://web/").body(Full::<Bytes>::default());
         racing.spawn(async move { sender.send_request(request.unwrap()).await });
     }
-    let (listeners_tx, listeners_rx) = oneshot::channel();
-    requests_tx.send(listeners_tx).await.unwrap();
+    shutdown.cancel();
     assert_eq!(soon("the ports", listeners_rx).await.unwrap().tcp.len(), 1);
     while let Some(answer) = soon("an answer", racing.join_next()).await {
         match answer.unwrap() {

@@ -184,11 +184,11 @@ async fn local_client_is_reported_with_the_address_of_the_host() {
     let mut rig = Rig::start(145, quick());
     let mut peer = Peer::start().await;
     let port = rig.http(&[peer.address]).await;
-    rig.routes_tx.send_modify(|routes| {
+    rig.views_tx.send_modify(|view| {
         let host = Some("10.1.0.2".parse().unwrap());
-        *routes = Arc::new(Routes {
+        *view = View::of_routes(Routes {
             host,
-            ..Routes::clone(routes)
+            ..Routes::clone(&view.routes)
         });
     });
     // The first service was routed before the host's address was known, this one after it.

@@ -1,23 +1,30 @@
-//! Errors of runtime mode, for the status and for failure counters.
+//! Errors of both modes, for the status and for failure counters.
 
-use super::{
-    layout::LayoutError, process::ProcessError, socket::SocketError, start_files::StartFileError,
-    state::StateError,
-};
+use std::{io, net::IpAddr, path::PathBuf};
+
+use tokio::time::Instant;
+
+use super::runtime::SocketError;
 
 /// Maximum number of ports in one message.
 const PORTS_NAMED_MAX: usize = 8;
 
 /// Reason why HAProxy does not serve the desired state. The agent retries after each of them.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RuntimeError {
+pub(super) enum HaproxyError {
     /// Another agent controls this HAProxy, which stays unchanged. This agent takes over when the other
     /// one ends.
     #[error("another agent controls the HAProxy of {0}")]
     Locked(String),
     /// The runtime directory cannot be used.
-    #[error("HAProxy's files: {0}")]
-    Files(#[from] StartFileError),
+    #[error("HAProxy's files: {}: {}", .0.display(), .1)]
+    Files(PathBuf, io::Error),
+    /// HAProxy serves the newest routes, but its start files have older ones.
+    #[error(transparent)]
+    Unsaved(Box<Self>),
+    /// This step of classic mode has failed. The file and HAProxy are unchanged.
+    #[error("{0}: {1}")]
+    Step(&'static str, String),
     /// HAProxy answers, but no agent made its configuration.
     #[error(
         "the HAProxy at {0} was not started by sidecar (its description is {1:?}): leaving it \
@@ -30,21 +37,33 @@ pub(super) enum RuntimeError {
     /// HAProxy ended too often, or before its first response.
     #[error("HAProxy has exited again, restarting it after a pause")]
     Pausing,
-    /// There is no address to listen on.
-    #[error(transparent)]
-    Layout(#[from] LayoutError),
-    /// HAProxy could not be started or reloaded.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
+    /// The address is not assigned to this host. The next check may find it.
+    #[error("cannot open a port on {0}: {1}")]
+    Address(IpAddr, io::Error),
+    /// The program is missing.
+    #[error("{0} cannot be started: {1} (apt-get install haproxy, or SIDECAR_HAPROXY_BINARY)")]
+    Program(String, io::Error),
+    /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps running.
+    #[error("a command for HAProxy has failed: {0}")]
+    Command(String),
+    /// HAProxy cannot be controlled over its socket.
+    #[error(
+        "runtime mode needs HAProxy 2.6 or later, and {0} is version {1}: install a later one, or set \
+         SIDECAR_HAPROXY_MODE=classic"
+    )]
+    Version(String, String),
+    /// The master kept its worker, because the new one failed for this reason.
+    #[error("HAProxy refused a reload and serves as before: {0}")]
+    Reload(String),
+    /// The master does not answer.
+    #[error("HAProxy's master: {0}")]
+    Master(SocketError),
     /// HAProxy was started, but does not answer with the expected configuration.
     #[error("HAProxy was started and does not answer: {0}")]
     Late(String),
     /// There is no response.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The response is invalid.
-    #[error(transparent)]
-    State(StateError),
     /// HAProxy rejected a command, or reported a success that had no effect.
     #[error("HAProxy did not apply {0}")]
     Refused(String),
@@ -62,32 +81,23 @@ pub(super) enum RuntimeError {
         named(.0)
     )]
     Pools(Vec<u16>),
-    /// The next reload opens more ports or adds pools. It is not due yet.
+    /// The next start or reload is not due before this time. The status stays unchanged.
     #[error("HAProxy is reloaded soon")]
-    ReloadPending,
+    Deferred(Instant),
 }
 
-impl From<StateError> for RuntimeError {
-    fn from(error: StateError) -> Self {
-        match error {
-            StateError::Socket(error) => Self::Socket(error),
-            StateError::Unknown(..) => Self::State(error),
-        }
-    }
-}
-
-impl RuntimeError {
+impl HaproxyError {
     /// Failed step, for the failure counters.
     pub(super) fn step(&self) -> &'static str {
         match self {
             Self::Locked(_) => "lock",
-            Self::Files(_) => "files",
-            Self::Foreign(..) | Self::Unreachable(_) | Self::Socket(_) | Self::State(_) => "socket",
-            Self::Pausing | Self::Layout(_) | Self::Process(_) | Self::Late(_) => "start",
+            Self::Files(..) | Self::Unsaved(_) => "files",
+            Self::Step(step, _) => step,
+            Self::Foreign(..) | Self::Unreachable(_) | Self::Socket(_) => "socket",
             Self::Refused(_) => "command",
             Self::Ports(_) => "ports",
             Self::Pools(_) => "pools",
-            Self::ReloadPending => "reload",
+            _ => "start",
         }
     }
 }

@@ -1,0 +1,93 @@
+//! The built-in proxy beside HAProxy or Envoy, for the ports that these cannot serve.
+
+use std::sync::Arc;
+
+use routes::View;
+
+use crate::plane::{NextCheck, Plane, Report};
+
+/// Passes only the [relayed](routes::Routes::relayed) routes to a proxy, and starts it with the first of them.
+#[derive(Debug)]
+pub struct Relay<P> {
+    proxy: P,
+    is_started: bool,
+    /// Number of the newest routes.
+    routes: u64,
+}
+
+impl<P> Relay<P> {
+    /// Creates a relay that has not started `proxy`.
+    pub fn new(proxy: P) -> Self {
+        Self {
+            proxy,
+            is_started: false,
+            routes: 0,
+        }
+    }
+}
+
+impl<P: Plane> Plane for Relay<P> {
+    const NAME: &'static str = P::NAME;
+    const TITLE: &'static str = P::TITLE;
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        if std::mem::replace(&mut self.routes, view.routes.number) == self.routes {
+            return None;
+        }
+        let relayed = view.routes.relayed();
+        self.is_started |= !relayed.is_empty();
+        let proxy = self.is_started.then_some(&mut self.proxy)?;
+        proxy.apply(&View::of_routes(relayed)).await
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        self.is_started.then_some(&mut self.proxy)?.check().await
+    }
+
+    async fn end(self, leaving: bool) {
+        self.proxy.end(leaving).await;
+    }
+
+    fn report(&self) -> Report {
+        let mut report = self.proxy.report();
+        if !self.is_started {
+            report.served.get_or_insert_default().routes = self.routes;
+        }
+        report
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        self.proxy.event().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use routes::Routes;
+
+    use super::*;
+    use crate::builtin::{BuiltinPlane, Options, PlaneStatus};
+
+    #[tokio::test]
+    async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
+        let proxy = BuiltinPlane::new(&Options::default(), [127, 77, 2, 1].into(), None);
+        let (status_rx, mut relay) = (proxy.status(), Relay::new(proxy));
+        let served = |relay: &Relay<BuiltinPlane>| relay.report().served.unwrap().routes;
+        let mut routes = Routes {
+            by_port: [(25_080, Arc::default())].into(),
+            number: 6,
+            ..Routes::default()
+        };
+        relay.apply(&View::of_routes(routes.clone())).await;
+        relay.check().await;
+        assert_eq!(served(&relay), 6);
+        assert_eq!(**status_rx.borrow(), PlaneStatus::default());
+        routes.udp.insert(25_514, Arc::default());
+        routes.number = 7;
+        relay.apply(&View::of_routes(routes)).await;
+        assert_eq!(served(&relay), 0);
+        relay.event().await;
+        assert_eq!(served(&relay), 7);
+        assert!(status_rx.borrow().ports.is_empty());
+    }
+}

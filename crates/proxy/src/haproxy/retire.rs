@@ -1,0 +1,104 @@
+//! End of a HAProxy that an earlier agent left behind with another data plane or mode. It would keep all ports, with old
+//! routes.
+//!
+//! The settings that named its files may be gone, and released agents leave no record of them. So the process is found
+//! by its command line. It is ended only if it runs in this network namespace, with a configuration of sidecar that
+//! listens at the bind address, and if no other agent and no `haproxy-api` controls it.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use net::{port_owner, user_file};
+use rustix::process::Pid;
+
+use super::{
+    HaproxyConfig,
+    process::{self, Process, option},
+    runtime::{LOCK_FILE, probe},
+};
+
+/// Timeout for HAProxy to close its ports, and the pause between two probes.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_PAUSE: Duration = Duration::from_millis(2);
+/// Maximum size of a configuration file, in bytes.
+const CONFIG_BYTES_MAX: u64 = 64 << 20;
+
+/// Ends such processes and blocks until their ports are free. Their connections continue. With `is_used`, the HAProxy
+/// of `config` stays.
+pub fn retire(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
+    // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has its own inode.
+    let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
+    let own_namespace = namespace(rustix::process::getpid());
+    let used = Process::new(config.clone()).pids();
+    let mut leftovers = Vec::new();
+    for pid in port_owner::processes().filter_map(|number| Pid::from_raw(number.cast_signed())) {
+        let arguments = process::arguments(pid);
+        let is_companion = arguments
+            .iter()
+            .take(2)
+            .any(|name| name.ends_with("haproxy-api"));
+        let is_candidate = option(&arguments, "-f").is_some() && !(is_used && used.contains(&pid));
+        if (is_companion || is_candidate) && namespace(pid) == own_namespace {
+            if is_companion {
+                return;
+            }
+            leftovers.extend(leftover_port(pid, &arguments, config, bind).map(|port| (pid, port)));
+        }
+    }
+    for (pid, port) in leftovers {
+        tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
+        process::finish(pid);
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while probe(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
+            std::thread::sleep(RELEASE_PAUSE);
+        }
+    }
+}
+
+/// Returns the last port of a process at the bind address, if it is a HAProxy that an agent left behind.
+fn leftover_port(
+    pid: Pid,
+    arguments: &[String],
+    config: &HaproxyConfig,
+    bind: IpAddr,
+) -> Option<u16> {
+    let dir = option(arguments, "-C");
+    let path = |name| {
+        Some(
+            dir.unwrap_or_else(|| Path::new(""))
+                .join(option(arguments, name)?),
+        )
+    };
+    let (file, pid_file) = (path("-f")?, path("-p")?);
+    if !file.is_file() || !pid_file.is_file() || !process::read_pids(&pid_file).contains(&pid) {
+        return None;
+    }
+    let content = user_file::read(&file, CONFIG_BYTES_MAX).ok()?;
+    // An operator's template has no mark.
+    let has_own_command = file == config.config_file && arguments[1..3] == ["-D", "-f"];
+    let is_ours = content.starts_with("# Made by sidecar") || has_own_command;
+    if !is_ours || dir.is_some_and(is_locked) {
+        return None;
+    }
+    content.lines().rev().find_map(|line| {
+        let address = line
+            .trim()
+            .strip_prefix("bind")?
+            .split_whitespace()
+            .next()?;
+        let (ip, ports) = address.rsplit_once(':')?;
+        let port = ports.rsplit('-').next()?.parse().ok()?;
+        (ip.trim_matches(['[', ']']).parse() == Ok(bind)).then_some(port)
+    })
+}
+
+/// Whether an agent controls the HAProxy of a runtime directory.
+fn is_locked(dir: &Path) -> bool {
+    let lock = dir.join(LOCK_FILE);
+    lock.is_file() && fs::File::open(lock).is_ok_and(|file| file.try_lock().is_err())
+}

@@ -1,0 +1,60 @@
+//! Ports in HAProxy's ranges that containers of this host publish.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    ops::RangeInclusive,
+    sync::{Arc, Mutex},
+};
+
+use catalog::Protocol;
+use routes::View;
+use tokio::sync::watch;
+
+use crate::lock;
+
+/// Ports at which HAProxy listens. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(in crate::haproxy) struct OpenPorts {
+    pub(super) open: Arc<Mutex<Vec<RangeInclusive<u16>>>>,
+    /// Those whose sockets were closed for a container. The next HAProxy process opens them again, unless a container has
+    /// them.
+    pub(super) closed: Arc<Mutex<BTreeSet<u16>>>,
+}
+
+impl OpenPorts {
+    /// Closes HAProxy's socket at a port as soon as a container may publish it. The container starts within
+    /// milliseconds, so this cannot wait for a reload, nor for the loop that may be busy with one.
+    pub(in crate::haproxy) async fn release(
+        self,
+        bind: IpAddr,
+        mut views_rx: watch::Receiver<Arc<View>>,
+    ) {
+        let mut before = BTreeSet::new();
+        views_rx.mark_changed();
+        while views_rx.changed().await.is_ok() {
+            let needed = needed_by_containers(&views_rx.borrow_and_update());
+            for port in needed.difference(&before) {
+                let is_open = lock(&self.open).iter().any(|range| range.contains(port));
+                if is_open && lock(&self.closed).insert(*port) {
+                    #[cfg(target_os = "linux")]
+                    crate::kernel::close_listener((bind, *port).into());
+                }
+            }
+            before = needed;
+        }
+    }
+}
+
+/// Ports at which HAProxy must not listen, because a container of this host publishes them, or may do so in a moment. A
+/// port with a route stays until that is known.
+pub(in crate::haproxy) fn needed_by_containers(view: &View) -> BTreeSet<u16> {
+    let published = view.host.published.iter();
+    let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    let expected = view.host.expected.iter();
+    let expected = expected.filter(|port| !view.routes.by_port.contains_key(port));
+    published
+        .map(|(_, port)| *port)
+        .chain(expected.copied())
+        .collect()
+}

@@ -1,0 +1,40 @@
+//! Detection of a syslog receiver at 127.0.0.1:514. HAProxy sends a datagram there for each request, which is wasted
+//! time without one. The kernel's tables are read, because a probe would appear in the receiver's log.
+
+use std::{fs, net::Ipv4Addr};
+
+/// Whether a UDP socket receives datagrams for 127.0.0.1:514; true if the system does not list its sockets.
+pub(super) fn has_receiver() -> bool {
+    let has = |table| fs::read_to_string(table).map(|table| lists_receiver(&table));
+    has("/proc/net/udp").unwrap_or(true) || has("/proc/net/udp6").unwrap_or(false)
+}
+
+/// The second column is the local address and port, in hexadecimal words of the host's byte order.
+fn lists_receiver(table: &str) -> bool {
+    let loopback = format!("{:08X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));
+    table
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0202"))
+        .any(|ip| ip.ends_with(&loopback) || ip.bytes().all(|digit| digit == b'0'))
+}
+
+#[cfg(all(test, target_endian = "little"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn receiver_has_port_514_of_the_loopback_address_or_of_all_addresses() {
+        for (local, receives) in [
+            ("0100007F:0202", true),
+            ("00000000:0202", true),
+            ("00000000000000000000000000000000:0202", true),
+            ("0000000000000000FFFF00000100007F:0202", true),
+            ("00000000000000000000000001000000:0202", false),
+            ("A8A8A8C0:0202", false),
+            ("0100007F:9C40", false),
+        ] {
+            let table = format!("sl local_address rem_address\n 12: {local} 0100007F:0202 07");
+            assert_eq!(lists_receiver(&table), receives, "{local}");
+        }
+    }
+}

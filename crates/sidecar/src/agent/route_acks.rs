@@ -1,0 +1,91 @@
+//! Consequences of the data planes' reports: readiness, and confirmations of routes to other hosts.
+
+use std::{sync::Arc, time::Duration};
+
+use cluster::route_ack::RoutedState;
+use proxy::plane::{Planes, Report, Served};
+use routes::View;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout},
+};
+
+use super::Agent;
+
+/// Time for the data plane to serve the first routes. After it, the agent counts as started; the data plane has
+/// logged its error by then.
+const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a data plane to apply new routes. After it, the agent is not ready. A HAProxy with thousands of services
+/// takes up to 20 s for a reload.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Agent {
+    /// Reports to the writer the catalog version that the data plane has applied, so that the writer can confirm
+    /// records to other hosts. Returns whether the data plane applies new routes in time.
+    pub(super) fn start_route_acks(
+        &self,
+        planes: &Planes,
+        routed_tx: watch::Sender<RoutedState>,
+    ) -> watch::Receiver<bool> {
+        let (is_following_tx, is_following_rx) = watch::channel(false);
+        self.spawn(confirm(planes.clone(), routed_tx, is_following_tx));
+        is_following_rx
+    }
+}
+
+/// Waits until each data plane serves these routes, or has logged why it does not.
+pub(super) async fn wait_for_first_routes(planes: &Planes, routes: u64) {
+    let has_routes = |served: &Served| served.routes >= routes || served.is_absent;
+    let is_settled =
+        |report: &Report| report.trouble.is_some() || report.served.iter().all(has_routes);
+    let mut reports_rx = planes.reports.subscribe();
+    let settled = reports_rx.wait_for(|reports| reports.values().all(is_settled));
+    // After a timeout, too: the agent itself works.
+    let _ = timeout(FIRST_ROUTES_TIMEOUT, settled).await;
+}
+
+async fn confirm(
+    mut planes: Planes,
+    routed_tx: watch::Sender<RoutedState>,
+    is_following_tx: watch::Sender<bool>,
+) -> Option<()> {
+    planes.vacated.cancelled().await;
+    let mut reports_rx = planes.reports.subscribe();
+    loop {
+        // Newer views are awaited only after this one: during constant changes, a data plane is always behind.
+        let view = planes.views_rx.borrow_and_update().clone();
+        let deadline = Instant::now() + APPLY_TIMEOUT;
+        let mut served = planes.reports.served();
+        while served.routes < view.routes.number {
+            let is_in_time = *is_following_tx.borrow() && Instant::now() < deadline;
+            send_if_changed(&is_following_tx, is_in_time || served.is_absent);
+            tokio::select! {
+                changed = reports_rx.changed() => changed.ok()?,
+                () = sleep_until(deadline), if is_in_time => {}
+            }
+            served = planes.reports.served();
+        }
+        send_if_changed(&is_following_tx, true);
+        send_if_changed(&routed_tx, routed_state(&view, served));
+        tokio::select! {
+            changed = reports_rx.changed() => changed.ok()?,
+            changed = planes.views_rx.changed() => changed.ok()?,
+        }
+    }
+}
+
+/// Returns the state to report when the data planes serve the routes of a view.
+fn routed_state(view: &View, served: Served) -> RoutedState {
+    let excluded = view.routes.excluded.iter();
+    let mut left_out = served.missing_instances;
+    left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));
+    RoutedState {
+        version: view.catalog.version,
+        unserved: Arc::new(served.missing_ports),
+        left_out: Arc::new(left_out),
+    }
+}
+
+fn send_if_changed<T: PartialEq>(values_tx: &watch::Sender<T>, value: T) {
+    values_tx.send_if_modified(|current| std::mem::replace(current, value) != *current);
+}
