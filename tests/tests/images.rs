@@ -152,8 +152,16 @@ fn the_kernel_balances(site: &Site<'_>) {
     let files = ["compose.yaml", "compose.kernel.yaml", "compose.hello.yaml"];
     site.with(&files, || {
         site.is_served(1);
-        let local = site.asks(API_PORT, "/api/v2/local");
-        assert!(local.contains("\"mechanism\": \"sockets\""), "{local}");
+        eventually("the programs are attached", STARTED, || {
+            let local = site.asks(API_PORT, "/api/v2/local");
+            let is_attached = local.contains("\"mechanism\": \"sockets\"");
+            is_attached.then_some(()).ok_or(local)
+        });
+        // For hosts with AppArmor, and for Linux 5.10.
+        let settings = site.engine.docker(&["inspect", "docker_sidecar_1"]);
+        for setting in ["apparmor=unconfined", "memlock"] {
+            assert!(settings.contains(setting), "{settings}");
+        }
     });
 }
 

@@ -260,6 +260,7 @@ fn drained_endpoint_keeps_its_connections_until_it_ends() {
     let other = target("other", "tcp", 8302, OTHER, 1);
     let mut agent = kernel(&lab, 0, &[first.clone(), second.clone(), other.clone()]).start();
     eventually("all are there", SETTLED, || {
+        serves(&agent, 2)?;
         served_by(&host, WEB, &["first", "second"])?;
         served_by(&host, OTHER, &["other"])
     });
@@ -323,6 +324,7 @@ fn connections_to_the_dead_are_cut_and_those_who_return_are_served() {
     let mut far = kernel(&lab, 1, std::slice::from_ref(&web)).start();
     let clients = [lab.host(0).clone(), container_network(&lab)];
     eventually("the service is reached", SETTLED, || {
+        serves(&near, 1)?;
         clients
             .iter()
             .try_for_each(|it| served_by(it, WEB, &["far"]))
@@ -341,6 +343,7 @@ fn connections_to_the_dead_are_cut_and_those_who_return_are_served() {
 
     change(&lab, &mut far, &[web]);
     eventually("the service is back", SETTLED, || {
+        serves(&near, 1)?;
         clients
             .iter()
             .try_for_each(|it| served_by(it, WEB, &["far"]))
@@ -403,6 +406,9 @@ fn other_address_families_and_bind_addresses_are_served_by_whoever_can() {
                 .then_some(())
                 .ok_or_else(|| format!("{} {services}", answer.status))
         });
+        let source = host.connect(at).and_then(|stream| stream.local_addr());
+        let is_direct = source.expect("a connection").ip().to_string() == advertise;
+        assert_eq!(is_direct, by_kernel == 1, "{bind}");
         agent.signal(Signal::TERM);
         agent.ends(STOPPED);
     }

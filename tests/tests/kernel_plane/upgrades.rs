@@ -113,6 +113,12 @@ fn connections_of_host_and_containers_continue_with_the_next_version() {
     let lab = Lab::new(&["near", "far"]);
     let (host, behind) = (lab.host(0), container_network(&lab));
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]));
+    eventually("the kernel has both", SETTLED, || {
+        let services = number(&site.near, "services")?;
+        (services == 2)
+            .then_some(())
+            .ok_or_else(|| services.to_string())
+    });
     let has_bpf = attached(host);
     let mut of_web = [host, &behind].map(|client| Held::to(client, WEB, "web"));
     let mut of_other = [host, &behind].map(|client| Held::to(client, OTHER, "other"));

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     os::fd::{AsFd as _, AsRawFd as _},
     path::PathBuf,
     thread,
@@ -46,13 +46,19 @@ const STORAGES: u16 = 20;
 const STORAGE: u16 = 1;
 const STORAGE_VALUE: u16 = 3;
 
-/// Whether the kernel has `CONFIG_INET_DIAG_DESTROY`. Requests the end of a socket that cannot exist: it has no port.
+/// Whether the kernel has `CONFIG_INET_DIAG_DESTROY`. Closes a socket of this process to find out.
 pub(super) fn is_supported() -> bool {
-    !is_unsupported(&sock_diag::destroy(IPV4, &[0; 48]))
+    let close_own = || {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        sock_diag::destroy_listener(listener.local_addr()?)
+    };
+    !is_unsupported(&close_own())
 }
 
+/// A kernel that also lacks `CONFIG_INET_DIAG` finds no socket.
 fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
-    matches!(outcome, Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::Unsupported)
+    use io::ErrorKind::{NotFound, Unsupported};
+    matches!(outcome, Err(NetlinkError::Refused(error)) if matches!(error.kind(), Unsupported | NotFound))
 }
 
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
@@ -177,9 +183,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_kernel_option_differs_from_a_missing_socket() {
+    fn missing_kernel_option_differs_from_a_missing_privilege() {
         let refusal = |number: Errno| Err(NetlinkError::Refused(number.into()));
         assert!(is_unsupported(&refusal(Errno::OPNOTSUPP)));
-        assert!(!is_unsupported(&refusal(Errno::NOENT)));
+        assert!(is_unsupported(&refusal(Errno::NOENT)));
+        assert!(!is_unsupported(&refusal(Errno::PERM)));
     }
 }

@@ -22,6 +22,7 @@ use super::{
     host_test::lost_hosts,
     status::{KernelState, KernelStatus, Mechanism},
 };
+use crate::plane::{NextCheck, Plane, Report, Schedule, Served};
 use routes::View;
 
 /// Interval between counter reads.
@@ -97,9 +98,6 @@ impl KernelPlane {
             detach(self.settings.gossip_port);
         }
         let trouble = Some(error.to_string());
-        if self.status.trouble != trouble {
-            warn!(trouble = %error, remedy = error.remedy(), "the built-in proxy serves all services");
-        }
         self.status = KernelStatus {
             mechanism: Mechanism::None,
             state: KernelState::Unusable,
@@ -131,9 +129,6 @@ impl KernelPlane {
             Ok(()) => (KernelState::Applied, None, None),
             Err(error) => {
                 let error = KernelError::Full(error);
-                if status.state != KernelState::Failed {
-                    warn!(trouble = %error, remedy = error.remedy(), "the kernel does not accept all services");
-                }
                 status.failures += 1;
                 status.last_error = Some(error.to_string());
                 (
@@ -160,15 +155,19 @@ impl KernelPlane {
     }
 }
 
-impl KernelPlane {
-    pub(super) async fn apply(&mut self, view: &Arc<View>) {
+impl Plane for KernelPlane {
+    const NAME: &'static str = "kernel";
+    const TITLE: &'static str = "the kernel";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         match self.view.replace(view.clone()) {
             None => self.attach(view).await,
             Some(_) => self.update(view),
         }
+        None
     }
 
-    pub(super) async fn check(&mut self) -> Option<tokio::time::Instant> {
+    async fn check(&mut self) -> NextCheck {
         let (view, now) = (self.view.clone()?, Instant::now());
         let is_lost = |balancer: &mut Balancer| !balancer.attachment.is_intact();
         if let Some(lost) = self.balancer.take_if(is_lost) {
@@ -197,13 +196,31 @@ impl KernelPlane {
         None
     }
 
-    pub(super) fn end(self, leaving: bool) {
+    async fn end(self, leaving: bool) {
         if leaving {
             detach(self.settings.gossip_port);
         }
     }
 
-    pub(super) fn status(&self) -> KernelStatus {
-        self.status.clone()
+    /// Every view counts as served: a service that the kernel rejects leaves its maps, and reaches the built-in proxy.
+    fn report(&self) -> Report {
+        let served = Served {
+            routes: self.view.as_ref().map_or(0, |view| view.routes.number),
+            ..Served::default()
+        };
+        let trouble = self.status.trouble.as_ref().zip(self.status.remedy);
+        Report {
+            served: Some(served),
+            trouble: trouble.map(|(cause, remedy)| format!("{cause}; the built-in proxy serves all services that the kernel lacks; {remedy}")),
+            detail: Arc::new(self.status.clone()),
+        }
+    }
+
+    /// The departure of this host is no reason to close connections.
+    fn schedule(&self) -> Schedule {
+        Schedule {
+            follows_departure: false,
+            ..Schedule::default()
+        }
     }
 }

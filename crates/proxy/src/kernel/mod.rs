@@ -47,42 +47,16 @@ mod tables;
 
 use std::{net::IpAddr, path::PathBuf};
 
-#[cfg(target_os = "linux")]
-use {
-    crate::builtin::PlaneStatus,
-    routes::{Routes, View},
-    std::{sync::Arc, time::Duration},
-    tokio::sync::watch,
-    tokio_util::sync::CancellationToken,
-};
-
 pub use self::status::{KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism};
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach, detach as retire},
+    attachment::{can_detach, check_requirements, detach},
     balancer::Balancer,
     driver::KernelPlane,
     error::KernelError,
     old_rules::OldRules,
     sock_diag::close_listener,
 };
-
-#[cfg(target_os = "linux")]
-/// Inputs of the driver.
-#[derive(Debug)]
-pub struct Inputs {
-    /// Catalog and all routes. The rules of an earlier agent stay in force until routing begins.
-    pub views_rx: watch::Receiver<Arc<View>>,
-    /// Routes for the built-in proxy.
-    pub builtin_routes_tx: watch::Sender<Arc<Routes>>,
-    /// Status of the built-in proxy.
-    pub builtin_status_rx: watch::Receiver<Arc<PlaneStatus>>,
-    /// Cancelled before `shutdown` when this host leaves the cluster. Rules and programs are
-    /// then removed as well.
-    pub leaving: CancellationToken,
-    /// Stops the driver.
-    pub shutdown: CancellationToken,
-}
 
 /// Static settings.
 #[derive(Debug, Clone)]
@@ -95,35 +69,4 @@ pub struct Settings {
     pub reserved_ports: Vec<u16>,
     /// Control group of the clients; by default all programs of this machine.
     pub control_group: Option<PathBuf>,
-}
-
-/// Applies the newest routes to the kernel until `shutdown`.
-#[cfg(target_os = "linux")]
-pub async fn run(
-    settings: Settings,
-    mut inputs: Inputs,
-    status_tx: watch::Sender<Arc<KernelStatus>>,
-) {
-    let mut plane = KernelPlane::new(settings);
-    let mut checks = tokio::time::interval(Duration::from_secs(1));
-    inputs.views_rx.mark_changed();
-    loop {
-        tokio::select! {
-            biased;
-            () = inputs.shutdown.cancelled() => break,
-            // Further changes announce the departure of this host and are no reason to close connections.
-            () = inputs.leaving.cancelled() => break,
-            _ = checks.tick() => { plane.check().await; }
-            Ok(()) = inputs.views_rx.changed() => {
-                let view = inputs.views_rx.borrow_and_update().clone();
-                if view.is_routing {
-                    plane.apply(&view).await;
-                    inputs.builtin_routes_tx.send_replace(view.routes.clone());
-                }
-            }
-        }
-        crate::send_if_changed(&status_tx, plane.status());
-    }
-    inputs.shutdown.cancelled().await;
-    plane.end(inputs.leaving.is_cancelled());
 }

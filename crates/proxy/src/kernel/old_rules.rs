@@ -75,6 +75,8 @@ impl OldRules {
         let drained = drained.await.unwrap_or(Ok(()));
         match drained.and_then(|()| remove_table(&table).map_err(io::Error::other)) {
             Ok(()) => info!(table, "removed the rules of an earlier version"),
+            // A reload of the firewall may have removed the table.
+            Err(_) if Self::find(self.gossip_port).is_none() => {}
             Err(error) => {
                 let remedy = format!("nft delete table inet {table}");
                 warn!(%error, remedy, "cannot remove the rules of an earlier version");

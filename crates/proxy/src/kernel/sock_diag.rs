@@ -77,6 +77,16 @@ fn accepted(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
 /// Closes the sockets of any process that listen at exactly this address, so that another process can listen there. The
 /// owner's descriptors stay, without a use.
 pub fn close_listener(address: SocketAddr) {
+    for _ in 0..LISTENERS_MAX {
+        if let Err(error) = destroy_listener(address) {
+            // The usual end: no socket is left.
+            return debug!(%address, %error, "closed the listeners of a port");
+        }
+    }
+}
+
+/// Closes one socket that listens at exactly this address.
+pub(super) fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
     let family = if address.is_ipv4() { IPV4 } else { IPV6 };
     let mut identity: Identity = [0; 48];
     identity[..2].copy_from_slice(&address.port().to_be_bytes());
@@ -84,12 +94,7 @@ pub fn close_listener(address: SocketAddr) {
     identity[SOURCE..SOURCE + ip.len()].copy_from_slice(&ip);
     // Any cookie.
     identity[COOKIE..].fill(0xff);
-    for _ in 0..LISTENERS_MAX {
-        if let Err(error) = destroy(family, &identity) {
-            // The usual end: no socket is left.
-            return debug!(%address, %error, "closed the listeners of a port");
-        }
-    }
+    destroy(family, &identity)
 }
 
 /// Returns the inodes of all listening sockets by their addresses.

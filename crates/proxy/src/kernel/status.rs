@@ -2,7 +2,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
+use routes::Routes;
 use serde::{Serialize, Serializer};
+
+use crate::{
+    plane::Detail,
+    traffic::{EndpointTraffic, Traffic},
+};
 
 /// Status of the kernel data plane in `/api/v2/local`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
@@ -43,6 +50,30 @@ pub struct KernelStatus {
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
     /// The same for UDP ports.
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
+}
+
+impl Detail for KernelStatus {
+    fn document(&self) -> Option<serde_json::Value> {
+        serde_json::to_value(self).ok()
+    }
+
+    /// The kernel reports neither latencies nor open connections.
+    fn count<'a>(&'a self, _: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        for (number, port) in self.ports.iter() {
+            for endpoint in &port.endpoints {
+                let endpoint = EndpointTraffic {
+                    address: endpoint.address,
+                    requests_total: endpoint.connections,
+                    in_flight: None,
+                    failed: None,
+                    sum_ms: None,
+                    avoided: false,
+                };
+                traffic.port(*number).add(endpoint, true);
+            }
+        }
+        Box::pin(async {})
+    }
 }
 
 /// Part of the kernel that carries the connections.

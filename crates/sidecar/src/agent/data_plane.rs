@@ -100,7 +100,7 @@ impl Agent {
                 control_group: self.config.control_group.clone(),
             };
             self.tasks
-                .spawn(proxy::kernel_reports::run(settings, planes.clone()));
+                .spawn(planes.drive(kernel::KernelPlane::new(settings)));
         }
         #[cfg(not(target_os = "linux"))]
         warn!("only Linux has BPF; the built-in proxy serves all services");
@@ -197,7 +197,7 @@ impl Agent {
                 if !matches!(kind, ProxyKind::Builtin | ProxyKind::Kernel) {
                     let keeps_relay = bind.is_some() && !routes.relayed().is_empty();
                     worker::stop_previous(port, keeps_relay).await;
-                    kernel::retire(port);
+                    kernel::detach(port);
                 }
                 // Without a data plane, HAProxy stays for a `haproxy-api`.
                 if let Some(bind) = bind {
@@ -211,7 +211,7 @@ impl Agent {
             // The kernel occupies no port, so it serves until the proxy has opened all.
             #[cfg(target_os = "linux")]
             if kind == ProxyKind::Builtin {
-                kernel::retire(port);
+                kernel::detach(port);
             }
             Some(())
         });
