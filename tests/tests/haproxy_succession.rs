@@ -143,6 +143,25 @@ fn haproxy_with_an_unmarked_configuration_ends_only_if_the_settings_name_it() {
     assert_eq!(lab.host(0).route(WEB), Route::Answer("solo".to_owned()));
 }
 
+#[test]
+fn haproxy_of_a_reload_command_continues_with_an_unknown_pid_file() {
+    let lab = Lab::new(&["solo"]);
+    let _web = Responder::on_each(&lab, 8001);
+    let haproxy = Haproxy::new(&lab, "haproxy");
+    stop(&mut start(agent(&lab, 0, "classic", &haproxy)));
+    let processes = haproxy.processes();
+    let pid_file = lab.dir().join("unused.pid").display().to_string();
+    let next = agent(&lab, 0, "classic", &haproxy)
+        .env("HAPROXY_RELOAD_COMMAND", "true")
+        .env("HAPROXY_PID_FILE", &pid_file);
+    assert_eq!(start(next).mentions("ending the HAProxy"), 0);
+    assert!(
+        processes
+            .iter()
+            .any(|pid| haproxy.processes().contains(pid))
+    );
+}
+
 /// Checks that requests cause no datagram to a closed port.
 fn is_silent(agent: &Agent) -> Result<(), String> {
     let refused = || {

@@ -11,6 +11,8 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::{HaproxyConfig, HaproxyMode, error::HaproxyError};
 
+/// Configuration file of runtime mode, in its directory.
+pub(super) const RUNTIME_FILE: &str = "current/haproxy.cfg";
 /// Maximum length of a pid file, in bytes.
 const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -26,7 +28,7 @@ impl Process {
         if config.mode == HaproxyMode::Runtime {
             // HAProxy has another working directory.
             config.dir = std::path::absolute(&config.dir).unwrap_or(config.dir);
-            config.config_file = "current/haproxy.cfg".into();
+            config.config_file = RUNTIME_FILE.into();
             config.pid_file = config.dir.join("haproxy.pid");
             (config.reload_command, config.verify_command) = (None, None);
         }

@@ -18,7 +18,7 @@ use rustix::process::Pid;
 
 use super::{
     HaproxyConfig,
-    process::{self, Process, option},
+    process::{self, Process, RUNTIME_FILE, option},
     runtime::{LOCK_FILE, probe},
 };
 
@@ -34,19 +34,25 @@ pub fn retire(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
     // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has its own inode.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
     let own_namespace = namespace(rustix::process::getpid());
-    let used = Process::new(config.clone()).pids();
+    let used = Process::new(config.clone());
     let mut leftovers = Vec::new();
-    for pid in port_owner::processes().filter_map(|number| Pid::from_raw(number.cast_signed())) {
+    // The name comes first, because reading the command line of a hung process can block.
+    let is_related = |number: &u32| {
+        let name = port_owner::process_name(*number);
+        name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
+    };
+    let related = port_owner::processes().filter(is_related);
+    let pids = related.filter_map(|number| Pid::from_raw(number.cast_signed()));
+    for pid in pids.filter(|pid| namespace(*pid) == own_namespace) {
         let arguments = process::arguments(pid);
-        let is_companion = arguments
-            .iter()
-            .take(2)
-            .any(|name| name.ends_with("haproxy-api"));
-        let is_candidate = option(&arguments, "-f").is_some() && !(is_used && used.contains(&pid));
-        if (is_companion || is_candidate) && namespace(pid) == own_namespace {
-            if is_companion {
-                return;
-            }
+        let mut command = arguments.iter().take(2);
+        if command.any(|name| name.ends_with("haproxy-api")) {
+            return;
+        }
+        // A configured reload command may control any HAProxy but that of runtime mode.
+        let is_reloaded = used.config.reload_command.is_some()
+            && option(&arguments, "-f") != Some(Path::new(RUNTIME_FILE));
+        if !(is_used && (is_reloaded || used.pids().contains(&pid))) {
             leftovers.extend(leftover_port(pid, &arguments, config, bind).map(|port| (pid, port)));
         }
     }
