@@ -16,8 +16,6 @@ use std::{
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream, task::coop};
 
-#[cfg(target_os = "linux")]
-use super::splice::{self, SpliceOutcome};
 use super::{
     connection::{KEEPALIVE_SHORT, set_keepalive, wait_for_host_loss},
     listener::Port,
@@ -141,10 +139,8 @@ pub(super) async fn copy_up_to(
                 moved(count);
                 left -= count as u64;
                 #[cfg(target_os = "linux")]
-                if count == CHUNK_BYTES
-                    && splice::transfer(from, to, &mut left, &moved).await? == SpliceOutcome::Ended
-                {
-                    break;
+                if count == CHUNK_BYTES {
+                    super::splice::transfer(from, to, &mut left, &moved).await?;
                 }
             }
         }

@@ -11,7 +11,7 @@ use std::{
     collections::HashMap,
     io::{self, IoSliceMut},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -22,15 +22,16 @@ use std::{
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket, sync::watch};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Shared,
     balance::SelectedEndpoint,
     connection::{ConnectionGuard, is_host_unreachable},
+    copy::byte_counters,
     listener::{OpenSocket, Port},
     lock,
-    opening::{Opened, PortSocket, open_with_retry},
+    opening::PortSocket,
 };
 
 /// Time without a datagram after which a session ends.
@@ -87,10 +88,45 @@ impl PortSocket for ServiceSocket {
     fn address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
+
+    fn into_open(self: Arc<Self>) -> OpenSocket {
+        OpenSocket::Udp(self)
+    }
+
+    /// Replies pass for as long as the socket is open.
+    async fn serve(
+        self: &Arc<Self>,
+        port: &Arc<Port>,
+        shared: &Arc<Shared>,
+        mut end: Pin<&mut impl Future<Output = ()>>,
+    ) {
+        let mut relay = Relay {
+            port: port.clone(),
+            shared: shared.clone(),
+            socket: self.clone(),
+            sessions: HashMap::new(),
+            checks_tx: watch::Sender::new(()),
+            batch: 0,
+        };
+        let mut memory = vec![0; BATCH * BUFFER_BYTES];
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut end => return,
+                _ = checks.tick() => relay.tidy(Instant::now()),
+                ready = self.socket.readable() => {
+                    if ready.is_err() || relay.receive(&mut memory).is_err() {
+                        tokio::time::sleep(ERROR_PAUSE).await;
+                    }
+                }
+            }
+        }
+    }
 }
 
 impl ServiceSocket {
-    fn adopt(socket: std::net::UdpSocket) -> io::Result<Self> {
+    pub(super) fn adopt(socket: std::net::UdpSocket) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         let state = UdpSocketState::new((&socket).into())?;
@@ -102,13 +138,7 @@ impl ServiceSocket {
 
     /// Returns another descriptor of the socket, for a successor. This one still sends replies.
     pub(super) fn share(&self) -> io::Result<std::net::UdpSocket> {
-        #[cfg(unix)]
-        {
-            use std::os::fd::AsFd as _;
-            Ok(self.socket.as_fd().try_clone_to_owned()?.into())
-        }
-        #[cfg(not(unix))]
-        Err(io::ErrorKind::Unsupported.into())
+        Ok(SockRef::from(&self.socket).try_clone()?.into())
     }
 
     fn reply(&self, client: Client, content: &[u8]) -> io::Result<()> {
@@ -162,69 +192,6 @@ fn enlarge_buffers(socket: &UdpSocket) {
 struct Client {
     address: SocketAddr,
     requested: Option<IpAddr>,
-}
-
-/// Opens the port, unless it is `inherited` open, and relays datagrams until `stop`. Replies pass while the socket is
-/// open.
-pub(super) async fn serve(
-    port: Arc<Port>,
-    inherited: Option<std::net::UdpSocket>,
-    shared: Arc<Shared>,
-    stop: CancellationToken,
-) {
-    let mut stopped = pin!(stop.cancelled());
-    let inherited = inherited.and_then(|socket| ServiceSocket::adopt(socket).ok());
-    let mut inherited = inherited.map(Opened::direct);
-    loop {
-        let socket = match inherited.take() {
-            Some(socket) => socket,
-            None => tokio::select! {
-                biased;
-                () = &mut stopped => return,
-                socket = open_with_retry(&port, &shared) => socket,
-            },
-        };
-        port.set_socket(Some(OpenSocket::Udp(socket.socket.clone())));
-        port.report(None, &shared);
-        let is_stopped = relay(&socket, &port, &shared, stopped.as_mut()).await;
-        port.set_socket(None);
-        if is_stopped {
-            return;
-        }
-    }
-}
-
-/// Relays the datagrams of a socket until `stopped` (`true`), or until the route requires another one (`false`).
-async fn relay(
-    opened: &Opened<ServiceSocket>,
-    port: &Arc<Port>,
-    shared: &Arc<Shared>,
-    mut stopped: Pin<&mut WaitForCancellationFuture<'_>>,
-) -> bool {
-    let mut relay = Relay {
-        port: port.clone(),
-        shared: shared.clone(),
-        socket: opened.socket.clone(),
-        sessions: HashMap::new(),
-        checks_tx: watch::Sender::new(()),
-        batch: 0,
-    };
-    let mut memory = vec![0; BATCH * BUFFER_BYTES];
-    let mut checks = tokio::time::interval(CHECK_INTERVAL);
-    while port.fits(opened.is_redirected()) {
-        tokio::select! {
-            biased;
-            () = &mut stopped => return true,
-            () = port.moved.notified() => {}
-            _ = checks.tick() => relay.tidy(Instant::now()),
-            ready = opened.socket.socket.readable() => {
-                if ready.is_err() || relay.receive(&mut memory).is_err() {
-                    tokio::time::sleep(ERROR_PAUSE).await;
-                }
-            }
-        }
-    }
-    false
 }
 
 struct Relay {
@@ -432,12 +399,7 @@ impl Link {
     fn send(&self, datagram: &[u8], port: &Port) {
         // Not by `try_send`, which does not work before the runtime has seen that the socket is writable.
         match SockRef::from(&self.socket).send(datagram) {
-            Ok(_) => {
-                let length = datagram.len() as u64;
-                port.counts.to_endpoints_bytes.fetch_add(length, Relaxed);
-                let upstream = self.endpoint.upstream();
-                upstream.sent_bytes.fetch_add(length, Relaxed);
-            }
+            Ok(length) => byte_counters(port, self.endpoint.upstream()).0.add(length),
             Err(error) if is_refusal(&error) => self.refused.cancel(),
             Err(_) => {}
         }
@@ -573,11 +535,8 @@ impl Replies {
             let socket = self.socket.upgrade();
             let reply = |it: Arc<ServiceSocket>| it.reply(self.session.client, &buffer[..length]);
             if socket.is_some_and(|it| reply(it).is_ok()) {
-                let length = length as u64;
-                let counts = &self.guard.port.counts;
-                counts.to_clients_bytes.fetch_add(length, Relaxed);
-                let upstream = link.endpoint.upstream();
-                upstream.received_bytes.fetch_add(length, Relaxed);
+                let (_, to_client) = byte_counters(&self.guard.port, link.endpoint.upstream());
+                to_client.add(length);
             }
             Ok(())
         })

@@ -1,11 +1,11 @@
-//! Listener of one ServicePort: opens the port, with retries, and accepts connections.
+//! Listener of one ServicePort: its route, its counters, and the acceptance of connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     io,
     net::SocketAddr,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{
         Arc, Mutex,
         atomic::{
@@ -23,16 +23,10 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     sync::{Notify, OwnedSemaphorePermit},
 };
-use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
 use super::{
-    EndpointStatus, ListenState, PortStatus, Shared,
-    balance::EndpointPool,
-    connection,
-    datagrams::ServiceSocket,
-    http::foreign::Protocol,
-    is_listener, lock,
-    opening::{Opened, PortSocket, open, open_with_retry},
+    EndpointStatus, ListenState, PortStatus, Shared, balance::EndpointPool, connection,
+    datagrams::ServiceSocket, http::foreign::Protocol, is_listener, lock, opening::PortSocket,
 };
 use net::repeated_failure::RepeatedFailure;
 use routes::{Listen, Route};
@@ -50,9 +44,9 @@ pub(super) struct Port {
     owner: Mutex<RouteInfo>,
     /// Notifies the listener that the route requires another socket.
     pub(super) moved: Notify,
-    listen: Mutex<ListenState>,
+    pub(super) listen: Mutex<ListenState>,
     /// Socket, while the port is open.
-    socket: Mutex<Option<OpenSocket>>,
+    pub(super) socket: Mutex<Option<OpenSocket>>,
     /// Responses that were not relayed because of a limit, for the log.
     large_responses: Mutex<RepeatedFailure>,
 }
@@ -133,10 +127,6 @@ impl Port {
         lock(&self.socket).take()
     }
 
-    pub(super) fn set_socket(&self, socket: Option<OpenSocket>) {
-        *lock(&self.socket) = socket;
-    }
-
     /// Logs that a response of `endpoint` exceeds a limit.
     pub(super) fn log_large_response(&self, endpoint: SocketAddr, limit: impl Display) {
         if lock(&self.large_responses).begins(Instant::now()) {
@@ -210,11 +200,6 @@ impl Port {
         address.is_ok_and(|address| address.port() != self.address.port())
     }
 
-    /// Sets whether clients can connect. Returns the previous state.
-    pub(super) fn set_listen_state(&self, state: ListenState) -> ListenState {
-        std::mem::replace(&mut *lock(&self.listen), state)
-    }
-
     /// Removes the route.
     pub(super) fn vacate(&self, now: Instant) {
         self.pool.replace(&BTreeMap::new());
@@ -285,107 +270,22 @@ impl Port {
     }
 }
 
-/// Opens the port, unless it is `inherited` open, and accepts connections until `stop`. The port is closed on return.
-pub(super) async fn serve(
-    port: Arc<Port>,
-    inherited: Option<std::net::TcpListener>,
-    shared: Arc<Shared>,
-    stop: CancellationToken,
-) {
-    let mut stopped = pin!(stop.cancelled());
-    let inherited = inherited.and_then(|listener| adopt(listener).ok());
-    let mut listener = match inherited {
-        Some(listener) => Opened::direct(listener),
-        None => tokio::select! {
-            biased;
-            () = &mut stopped => return,
-            listener = open_with_retry(&port, &shared) => listener,
-        },
-    };
-    loop {
-        if !port.fits(listener.is_redirected()) {
-            // The next socket opens first, so that no client is refused.
-            let next = open(&port, &shared);
-            accept_waiting(&listener, &port, &shared);
-            port.set_socket(None);
-            drop(listener);
-            listener = match next {
-                Ok(next) => next,
-                Err(_) => tokio::select! {
-                    biased;
-                    () = &mut stopped => return,
-                    next = open_with_retry(&port, &shared) => next,
-                },
-            };
-        }
-        port.set_socket(Some(OpenSocket::Tcp(listener.socket.clone())));
-        port.report(None, &shared);
-        if !accept(&listener, &port, &shared, stopped.as_mut()).await {
-            break;
-        }
-    }
-    // A successor that takes over the socket accepts the waiting connections. Without one they would be reset.
-    if port.socket().is_some() {
-        accept_waiting(&listener, &port, &shared);
-    }
-    port.set_socket(None);
-}
-
-/// Accepts connections until `stopped` (`false`), or until the route may require another socket (`true`).
-async fn accept(
-    listener: &TcpListener,
-    port: &Arc<Port>,
-    shared: &Arc<Shared>,
-    mut stopped: Pin<&mut WaitForCancellationFuture<'_>>,
-) -> bool {
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stopped => return false,
-            () = port.moved.notified() => return true,
-            accepted = listener.accept() => accepted,
-        };
-        let client = match accepted {
-            Ok((client, _)) => client,
-            Err(error) => {
-                handle_accept_error(&error, port, shared).await;
-                continue;
-            }
-        };
-        let permit = match shared.capacity.permits.clone().try_acquire_owned() {
-            Ok(permit) => Some(permit),
-            // The accepted connection waits, and the others wait in the listen queue.
-            Err(_) => tokio::select! {
-                biased;
-                // It is served all the same.
-                () = &mut stopped => None,
-                permit = wait_for_turn(port, shared) => permit,
-            },
-        };
-        connection::start(client, port, shared, permit);
-    }
-}
-
-/// Accepts the connections in the listen queue before the socket closes.
-fn accept_waiting(listener: &TcpListener, port: &Arc<Port>, shared: &Arc<Shared>) {
-    for client in waiting(listener) {
-        connection::start(client, port, shared, None);
-    }
-}
-
-/// Connections in the listen queue. Asks the kernel, because the runtime may not know of the last ones yet.
-fn waiting(listener: &TcpListener) -> impl Iterator<Item = TcpStream> {
-    let accept = move || {
+/// Accepts the connections in the listen queue before the socket closes. Asks the kernel, because the runtime may not
+/// know of the last ones yet.
+pub(super) fn accept_waiting(listener: &TcpListener, port: &Arc<Port>, shared: &Arc<Shared>) {
+    let accept = || {
         let (client, _) = SockRef::from(listener).accept().ok()?;
         client.set_nonblocking(true).ok()?;
         TcpStream::from_std(client.into()).ok()
     };
-    std::iter::from_fn(accept).take(BACKLOG as usize)
+    for client in std::iter::from_fn(accept).take(BACKLOG as usize) {
+        connection::start(client, port, shared, None);
+    }
 }
 
-fn adopt(listener: std::net::TcpListener) -> io::Result<TcpListener> {
-    listener.set_nonblocking(true)?;
-    TcpListener::from_std(listener)
+pub(super) fn adopt(listener: std::net::TcpListener) -> Option<TcpListener> {
+    listener.set_nonblocking(true).ok()?;
+    TcpListener::from_std(listener).ok()
 }
 
 impl PortSocket for TcpListener {
@@ -408,6 +308,34 @@ impl PortSocket for TcpListener {
     fn address(&self) -> io::Result<SocketAddr> {
         self.local_addr()
     }
+
+    fn into_open(self: Arc<Self>) -> OpenSocket {
+        OpenSocket::Tcp(self)
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        port: &Arc<Port>,
+        shared: &Arc<Shared>,
+        mut end: Pin<&mut impl Future<Output = ()>>,
+    ) {
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = &mut end => return,
+                accepted = self.accept() => accepted,
+            };
+            match accepted {
+                Err(error) => handle_accept_error(&error, port, shared).await,
+                // The accepted connection waits for its turn, and the others wait in the listen queue.
+                Ok((client, _)) => tokio::select! {
+                    biased;
+                    permit = wait_for_turn(port, shared) => connection::start(client, port, shared, permit),
+                    () = &mut end => return connection::start(client, port, shared, None),
+                },
+            }
+        }
+    }
 }
 
 async fn handle_accept_error(error: &io::Error, port: &Port, shared: &Shared) {
@@ -422,9 +350,12 @@ async fn handle_accept_error(error: &io::Error, port: &Port, shared: &Shared) {
     shared.wait_for_descriptor().await;
 }
 
-/// Waits until another connection has ended, and asks clients in http and ws mode to make room.
+/// Takes a permit. While none is free, asks clients in http and ws mode to make room.
 async fn wait_for_turn(port: &Port, shared: &Shared) -> Option<OwnedSemaphorePermit> {
     let capacity = &shared.capacity;
+    if let Ok(permit) = capacity.permits.clone().try_acquire_owned() {
+        return Some(permit);
+    }
     if lock(&shared.crowding).begins(Instant::now()) {
         tracing::warn!(
             address = %port.address,

@@ -395,6 +395,17 @@ impl BuiltinPlane {
         changes.into_iter().map(|(number, _)| number).collect()
     }
 
+    fn take_ports(&mut self, is_selected: impl Fn(&Port) -> bool) -> Vec<RunningListener> {
+        let selected = self
+            .ports
+            .iter()
+            .filter(|(_, open)| is_selected(&open.port));
+        let keys: Vec<PortKey> = selected.map(|(key, _)| *key).collect();
+        keys.iter()
+            .filter_map(|key| self.ports.remove(key))
+            .collect()
+    }
+
     /// Closes idle connections to endpoints.
     fn close_idle(&self) {
         for running in self.ports.values() {
@@ -404,14 +415,8 @@ impl BuiltinPlane {
 
     /// Closes ports that have been without a route for [`VACANT_HOLD`], and stale connections to endpoints.
     async fn tidy(&mut self, now: Instant) {
-        let is_over = |port: &Port| {
-            let since = port.vacant_since();
-            since.is_some_and(|since| now.saturating_duration_since(since) >= VACANT_HOLD)
-        };
-        let over = self.ports.iter().filter(|(_, it)| is_over(&it.port));
-        let over: Vec<PortKey> = over.map(|(number, _)| *number).collect();
-        let over = over.iter().filter_map(|number| self.ports.remove(number));
-        close(over.collect()).await;
+        let is_over = |since| now.saturating_duration_since(since) >= VACANT_HOLD;
+        close(self.take_ports(|port| port.vacant_since().is_some_and(is_over))).await;
         for running in self.ports.values() {
             running.port.pool.sweep(now);
         }
@@ -445,12 +450,13 @@ impl BuiltinPlane {
         let (of_task, shared, stopped) = (port.clone(), self.shared.clone(), stop.clone());
         let task = match protocol {
             Protocol::Tcp => {
-                let inherited = inherited.tcp.remove(&number);
-                tokio::spawn(listener::serve(of_task, inherited, shared, stopped))
+                let inherited = inherited.tcp.remove(&number).and_then(listener::adopt);
+                tokio::spawn(opening::serve(of_task, inherited, shared, stopped))
             }
             Protocol::Udp => {
                 let inherited = inherited.udp.remove(&number);
-                tokio::spawn(datagrams::serve(of_task, inherited, shared, stopped))
+                let inherited = inherited.and_then(|udp| datagrams::ServiceSocket::adopt(udp).ok());
+                tokio::spawn(opening::serve(of_task, inherited, shared, stopped))
             }
         };
         RunningListener { port, stop, task }
@@ -511,16 +517,10 @@ impl BuiltinPlane {
     }
 
     async fn hand_over(mut self, handover: ListenerHandover) {
-        let (redirected, running) = std::mem::take(&mut self.ports)
-            .into_iter()
-            .partition(|(_, it)| it.port.is_redirected());
-        self.ports = redirected;
-        let running: BTreeMap<PortKey, RunningListener> = running;
-        let sockets: Vec<_> = running
-            .iter()
-            .filter_map(|((_, number), it)| Some((*number, it.port.take_socket()?)))
-            .collect();
-        close(running.into_values().collect()).await;
+        let direct = self.take_ports(|port| !port.is_redirected());
+        let take = |port: &Port| Some((port.address.port(), port.take_socket()?));
+        let sockets: Vec<_> = direct.iter().filter_map(|open| take(&open.port)).collect();
+        close(direct).await;
         let mut listeners = Listeners::default();
         let mut replying = Vec::new();
         for (number, socket) in sockets {
@@ -550,7 +550,7 @@ impl BuiltinPlane {
                 if let Err(error) = lock(&shared.redirects).release() {
                     tracing::debug!(%error, "cannot end the redirections of ports");
                 }
-                close(std::mem::take(&mut self.ports).into_values().collect()).await;
+                close(self.take_ports(|_| true)).await;
             }
         }
         tokio::select! {

@@ -1,18 +1,27 @@
-//! Opens the socket of a ServicePort: at its number or, where containers and programs of this host may need that, at
+//! Life of the socket of a ServicePort, for TCP and UDP.
+//!
+//! It is open at its number or, where containers and programs of this host may need that, at
 //! another one to which packets are redirected.
 
 use std::{
     io,
     net::SocketAddr,
-    ops::Deref,
+    pin::{Pin, pin},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use catalog::Protocol;
 use routes::{Listen, PortKey};
+use tokio_util::sync::CancellationToken;
 
-use super::{ListenError, ListenState, Shared, listener::Port, lock, redirects::Redirects};
+use super::{
+    ListenError, ListenState, Shared,
+    listener::{OpenSocket, Port, accept_waiting},
+    lock,
+    redirects::Redirects,
+};
+use crate::plane::Backoff;
 
 /// First pause before a retry to open a port; doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -26,34 +35,55 @@ pub(super) trait PortSocket: Sized {
     fn open(address: SocketAddr) -> io::Result<Self>;
 
     fn address(&self) -> io::Result<SocketAddr>;
+
+    fn into_open(self: Arc<Self>) -> OpenSocket;
+
+    /// Serves clients until `end`.
+    async fn serve(
+        self: &Arc<Self>,
+        port: &Arc<Port>,
+        shared: &Arc<Shared>,
+        end: Pin<&mut impl Future<Output = ()>>,
+    );
 }
 
-/// Open socket of a ServicePort. Packets are redirected to it for as long as it exists.
-#[derive(Debug)]
-pub(super) struct Opened<S> {
-    pub(super) socket: Arc<S>,
-    redirection: Option<Redirection>,
-}
+/// Open socket of a ServicePort, with the redirection of packets to it.
+type Opened<S> = (S, Option<Redirection>);
 
-impl<S> Opened<S> {
-    /// Takes over a socket that is open at the ServicePort itself.
-    pub(super) fn direct(socket: S) -> Self {
-        Self {
-            socket: Arc::new(socket),
-            redirection: None,
+/// Opens the port, unless it is `inherited` open, and serves it until `stop`. The port is closed on return.
+pub(super) async fn serve<S: PortSocket>(
+    port: Arc<Port>,
+    inherited: Option<S>,
+    shared: Arc<Shared>,
+    stop: CancellationToken,
+) {
+    let mut next = inherited.map(|socket| (socket, None));
+    loop {
+        if next.is_none() {
+            let opening = open_with_retry(&port, &shared);
+            next = stop.run_until_cancelled(opening).await;
         }
-    }
-
-    pub(super) fn is_redirected(&self) -> bool {
-        self.redirection.is_some()
-    }
-}
-
-impl<S> Deref for Opened<S> {
-    type Target = S;
-
-    fn deref(&self) -> &S {
-        &self.socket
+        let Some((socket, redirection)) = next.take() else {
+            return;
+        };
+        let socket = Arc::new(socket);
+        *lock(&port.socket) = Some(socket.clone().into_open());
+        port.report(None, &shared);
+        let moved = async {
+            while port.fits(redirection.is_some()) {
+                port.moved.notified().await;
+            }
+        };
+        let end = async { stop.run_until_cancelled(moved).await.unwrap_or_default() };
+        socket.serve(&port, &shared, pin!(end)).await;
+        if !stop.is_cancelled() {
+            // The next socket opens first, so that no client is refused.
+            next = open(&port, &shared).ok();
+        }
+        // A successor that has taken the socket accepts the waiting connections. Without one they would be reset.
+        if let Some(OpenSocket::Tcp(listener)) = port.take_socket() {
+            accept_waiting(&listener, &port, &shared);
+        }
     }
 }
 
@@ -73,11 +103,11 @@ impl Drop for Redirection {
 }
 
 /// Opens a port as its route requires.
-pub(super) fn open<S: PortSocket>(port: &Port, shared: &Shared) -> Result<Opened<S>, ListenError> {
+fn open<S: PortSocket>(port: &Port, shared: &Shared) -> Result<Opened<S>, ListenError> {
     let address = port.address;
     let failed = |error: io::Error| ListenError::new(address, &error);
     match port.listen() {
-        Listen::Direct => S::open(address).map(Opened::direct).map_err(failed),
+        Listen::Direct => Ok((S::open(address).map_err(failed)?, None)),
         Listen::Never => Err(ListenError::used_here(address)),
         Listen::Redirected => {
             let socket = S::open(SocketAddr::new(address.ip(), 0)).map_err(failed)?;
@@ -86,38 +116,32 @@ pub(super) fn open<S: PortSocket>(port: &Port, shared: &Shared) -> Result<Opened
             let redirects = shared.redirects.clone();
             let redirected = lock(&redirects).add(port, to);
             redirected.map_err(|error| failed(io::Error::other(error)))?;
-            Ok(Opened {
-                socket: Arc::new(socket),
-                redirection: Some(Redirection { redirects, port }),
-            })
+            Ok((socket, Some(Redirection { redirects, port })))
         }
     }
 }
 
-/// Retries to open a port until that succeeds. Logs each new cause once, and the success.
-pub(super) async fn open_with_retry<S: PortSocket>(port: &Port, shared: &Shared) -> Opened<S> {
-    let mut pause = RETRY_MIN;
+/// Retries to open a port until that succeeds. Logs each new cause once.
+async fn open_with_retry<S: PortSocket>(port: &Port, shared: &Shared) -> Opened<S> {
+    let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
-        let opened = open(port, shared);
-        port.report(opened.as_ref().err(), shared);
-        if let Ok(opened) = opened {
-            return opened;
+        match open(port, shared) {
+            Ok(opened) => return opened,
+            Err(error) => port.report(Some(error), shared),
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
+            () = tokio::time::sleep_until(retries.delay()) => {}
             // The route may require another number.
-            () = port.moved.notified() => pause = RETRY_MIN,
+            () = port.moved.notified() => retries.reset(),
         }
     }
 }
 
 impl Port {
     /// Publishes and logs whether the port is open, if that is news.
-    pub(super) fn report(&self, error: Option<&ListenError>, shared: &Shared) {
-        let state = error.map_or(ListenState::Listening, |error| {
-            ListenState::Failed(error.clone())
-        });
-        let before = self.set_listen_state(state.clone());
+    fn report(&self, error: Option<ListenError>, shared: &Shared) {
+        let state = error.map_or(ListenState::Listening, ListenState::Failed);
+        let before = std::mem::replace(&mut *lock(&self.listen), state.clone());
         if before == state {
             return;
         }

@@ -6,14 +6,16 @@
 use std::{
     io::{self, ErrorKind},
     os::fd::OwnedFd,
-    sync::{
-        LazyLock, Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{LazyLock, Mutex},
 };
 
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
-use tokio::{io::Interest, net::TcpStream, task::coop};
+use tokio::{
+    io::Interest,
+    net::TcpStream,
+    sync::{Semaphore, SemaphorePermit},
+    task::coop,
+};
 
 use super::{capacity::pipes_max, copy::CopyError, lock};
 use net::descriptors;
@@ -24,17 +26,9 @@ const PIPE_BYTES: usize = 256 * 1024;
 const IDLE_MAX: usize = 32;
 
 static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
-/// Number of pipes.
-static OPEN: AtomicUsize = AtomicUsize::new(0);
-
-/// Result of a transfer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SpliceOutcome {
-    /// The sender has closed its half.
-    Ended,
-    /// The sender has no data at the moment, the requested bytes were moved, or there is no pipe.
-    Paused,
-}
+/// Permits for pipes.
+static PERMITS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(pipes_max(descriptors::limit())));
 
 /// An empty pipe.
 #[derive(Debug)]
@@ -42,27 +36,10 @@ struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
     bytes: usize,
-    _counted: PipeCount,
+    _permit: SemaphorePermit<'static>,
 }
 
-/// Counts a pipe until dropped.
-#[derive(Debug)]
-struct PipeCount;
-
-impl PipeCount {
-    fn new() -> Self {
-        OPEN.fetch_add(1, Relaxed);
-        Self
-    }
-}
-
-impl Drop for PipeCount {
-    fn drop(&mut self) {
-        OPEN.fetch_sub(1, Relaxed);
-    }
-}
-
-/// Moves bytes as long as the sender has any, and at most `left`.
+/// Moves bytes as long as the sender has any, and at most `left`. The caller's next read detects the sender's end.
 ///
 /// # Errors
 /// When one side fails.
@@ -71,17 +48,14 @@ pub(super) async fn transfer(
     to: &TcpStream,
     left: &mut u64,
     moved: impl Fn(usize),
-) -> Result<SpliceOutcome, CopyError> {
+) -> Result<(), CopyError> {
     // Without file descriptors, copying still works.
     let Ok(pipe) = Pipe::borrow() else {
-        return Ok(SpliceOutcome::Paused);
+        return Ok(());
     };
     while *left > 0 {
         let count = match pipe.fill(from, *left) {
-            Ok(0) => {
-                pipe.give_back();
-                return Ok(SpliceOutcome::Ended);
-            }
+            Ok(0) => break,
             Ok(count) => count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) => return Err(CopyError::From(error)),
@@ -92,7 +66,7 @@ pub(super) async fn transfer(
         coop::consume_budget().await;
     }
     pipe.give_back();
-    Ok(SpliceOutcome::Paused)
+    Ok(())
 }
 
 impl Pipe {
@@ -102,11 +76,7 @@ impl Pipe {
     }
 
     fn new() -> io::Result<Self> {
-        static PIPES_MAX: LazyLock<usize> = LazyLock::new(|| pipes_max(descriptors::limit()));
-        let counted = PipeCount::new();
-        if OPEN.load(Relaxed) > *PIPES_MAX {
-            return Err(ErrorKind::QuotaExceeded.into());
-        }
+        let permit = PERMITS.try_acquire().map_err(io::Error::other)?;
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // Refused when the user has many pipes; then the pipe is smaller.
         let bytes = fcntl_setpipe_size(&writer, PIPE_BYTES).unwrap_or(64 * 1024);
@@ -114,7 +84,7 @@ impl Pipe {
             reader,
             writer,
             bytes,
-            _counted: counted,
+            _permit: permit,
         })
     }
 
@@ -192,8 +162,8 @@ mod tests {
             carried.fetch_add(count as u64, Relaxed);
         };
         let mut left = u64::MAX;
-        while transfer(&from, &to, &mut left, moved).await.unwrap() == SpliceOutcome::Paused {
-            from.readable().await.unwrap();
+        while from.peek(&mut [0]).await.unwrap() > 0 {
+            transfer(&from, &to, &mut left, moved).await.unwrap();
         }
         sending.await.unwrap();
         drop(to);

@@ -29,9 +29,10 @@ use routes::{Endpoint, Route, Routes};
 const CHANGE_SETS_MAX: usize = 64;
 
 /// Type of resource, in the order in which new ones are sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Kind {
     /// `Cluster`: a service.
+    #[default]
     Cluster,
     /// `ClusterLoadAssignment`: the endpoints of the service.
     Endpoints,

@@ -31,8 +31,8 @@ use tracing::{debug, warn};
 
 use super::{
     resources::{Kind, Resource, Resources},
-    status::{Board, shortened},
-    subscription::{Outcome, Protocol, Request, Response, Subscription},
+    status::Board,
+    subscription::{Protocol, Request, Response, Subscription, shortened},
 };
 
 /// Maximum number of concurrent streams. Each Envoy has one.
@@ -194,7 +194,8 @@ impl XdsStream {
         self.resources_rx.mark_changed();
         loop {
             while let Some(response) = self.subscription.poll(Instant::now().into_std()) {
-                self.board.told(response.kind);
+                self.board
+                    .count(response.kind, |status| &mut status.responses);
                 let response = Q::response(response, &self.node);
                 if responses_tx.try_send(Ok(response)).is_err() {
                     return;
@@ -240,21 +241,19 @@ impl XdsStream {
             return;
         };
         let now = Instant::now().into_std();
-        let Outcome {
-            acked,
-            nacked,
-            rejected,
-        } = self.subscription.request(kind, request, now);
-        if acked || nacked {
-            self.board.answered(kind, acked);
+        let outcome = self.subscription.request(kind, request, now);
+        if outcome.acked {
+            self.board.count(kind, |status| &mut status.acks);
+        } else if outcome.nacked {
+            self.board.count(kind, |status| &mut status.nacks);
         }
-        if let Some(rejection) = rejected
+        if let Some(rejection) = outcome.rejected
             && self.board.should_log(&rejection)
         {
             warn!(
                 kind = kind.word(),
                 resource = &*rejection.name,
-                reason = shortened(&rejection.words),
+                reason = rejection.words,
                 "Envoy rejected a resource; the agent does not send it again until it changes, \
                  other resources are not affected"
             );

@@ -19,10 +19,11 @@ use super::{
 
 /// Maximum number of rejections that are remembered as logged.
 const LOGGED_REJECTIONS_MAX: usize = 4096;
-/// Maximum length of an Envoy's error message, in bytes.
-const WORDS_MAX: usize = 1024;
 /// Maximum number of rejected resources in the status.
 const REJECTED_MAX: usize = 1024;
+
+/// Numbers by resource type.
+type Counts = BTreeMap<&'static str, u64>;
 
 /// Status of the xDS server in `/api/v2/local`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
@@ -42,15 +43,15 @@ pub struct EnvoyStatus {
     /// Resources that at least one Envoy rejects, at most 1,024 of them.
     pub rejected: Vec<RejectedStatus>,
     /// Number of sent responses, by resource type.
-    pub responses: BTreeMap<&'static str, u64>,
+    pub responses: Counts,
     /// Number of accepted responses, by resource type.
-    pub acks: BTreeMap<&'static str, u64>,
+    pub acks: Counts,
     /// Number of rejected responses, by resource type.
-    pub nacks: BTreeMap<&'static str, u64>,
+    pub nacks: Counts,
 }
 
 /// An open stream.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct StreamStatus {
     /// Node ID of the Envoy; empty until it has sent one.
     pub node: String,
@@ -181,15 +182,12 @@ impl Board {
         let number = content.next;
         content.next += 1;
         let stream = StreamStatus {
-            node: String::new(),
             protocol: match protocol {
                 Protocol::Sotw => "sotw",
                 Protocol::Delta => "delta",
             },
-            settled: false,
             held: by_kind(|_| 0),
-            settled_at: None,
-            rejected: Vec::new(),
+            ..StreamStatus::default()
         };
         content.streams.insert(number, stream);
         Some(number)
@@ -207,33 +205,17 @@ impl Board {
         }
     }
 
-    pub(super) fn told(&self, kind: Kind) {
-        *self.lock().status.responses.entry(kind.word()).or_default() += 1;
-    }
-
-    pub(super) fn answered(&self, kind: Kind, taken: bool) {
-        let mut content = self.lock();
-        let status = &mut content.status;
-        let counts = if taken {
-            &mut status.acks
-        } else {
-            &mut status.nacks
-        };
-        *counts.entry(kind.word()).or_default() += 1;
+    /// Increments one of the counters by resource type.
+    pub(super) fn count(&self, kind: Kind, counter: fn(&mut EnvoyStatus) -> &mut Counts) {
+        let status = &mut self.lock().status;
+        *counter(status).entry(kind.word()).or_default() += 1;
     }
 
     pub(super) fn progressed(&self, number: u64, subscription: &Subscription) {
         let settled = subscription.is_settled();
         let settled_at = subscription.settled_at();
         let held = by_kind(|kind| subscription.held(kind));
-        let rejected = subscription
-            .rejections()
-            .take(REJECTED_MAX)
-            .map(|it| Rejection {
-                words: shortened(&it.words).to_owned(),
-                ..it
-            });
-        let rejected = rejected.collect();
+        let rejected = subscription.rejections().take(REJECTED_MAX).collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
             (stream.settled, stream.held, stream.rejected) = (settled, held, rejected);
@@ -249,16 +231,10 @@ impl Board {
         if content.told.len() >= LOGGED_REJECTIONS_MAX {
             content.told.clear();
         }
-        let words = shortened(&rejection.words).to_owned();
-        let said = (rejection.version.clone(), words);
+        let said = (rejection.version.clone(), rejection.words.clone());
         let key = (rejection.kind, rejection.name.clone());
         content.told.insert(key, said.clone()) != Some(said)
     }
-}
-
-/// Truncates an Envoy's error message.
-pub(super) fn shortened(words: &str) -> &str {
-    &words[..words.floor_char_boundary(WORDS_MAX)]
 }
 
 fn by_kind<T>(value: impl Fn(Kind) -> T) -> BTreeMap<&'static str, T> {

@@ -26,6 +26,8 @@ use xxhash_rust::xxh3::Xxh3;
 use self::kind_state::{ClientState, KindState, ResourceChange};
 use super::resources::{Kind, Resource, Resources, grpc_cluster_of, listener_of, port_of};
 
+/// Maximum length of an Envoy's error message, in bytes.
+const WORDS_MAX: usize = 1024;
 /// Maximum time that a change waits for its dependencies.
 pub const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -438,6 +440,11 @@ impl Subscription {
             removed,
         }
     }
+}
+
+/// Truncates an Envoy's error message.
+pub(super) fn shortened(words: &str) -> &str {
+    &words[..words.floor_char_boundary(WORDS_MAX)]
 }
 
 #[cfg(test)]

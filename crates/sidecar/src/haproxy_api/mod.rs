@@ -59,6 +59,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     info!(address = %settings.http_bind, "listening");
     let shutdown = CancellationToken::new();
     let tasks = TaskTracker::new();
+    // Tasks that have nothing to finish at the end.
+    let mut sources = tokio::task::JoinSet::new();
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
@@ -87,26 +89,15 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             Some(_) => Duration::ZERO,
             None => REFETCH_INTERVAL,
         };
-        tasks.spawn(fetch(
-            source,
-            api.clone(),
-            refetch_rx,
-            every,
-            shutdown.clone(),
-        ));
+        sources.spawn(fetch(source, api.clone(), refetch_rx, every));
         let _ = refetch_tx.try_send(());
     }
     if let Some(authority) = settings.follow.clone() {
-        let (end, silence) = (shutdown.clone(), source::WATCH_IDLE_MAX);
-        tasks.spawn(source::watch(client, authority, silence, refetch_tx, end));
+        let silence = source::WATCH_IDLE_MAX;
+        sources.spawn(source::watch(client, authority, silence, refetch_tx));
     }
+    sources.spawn(publish_views(api.clone(), changes_rx, views_tx));
 
-    tasks.spawn(publish_views(
-        api.clone(),
-        changes_rx,
-        views_tx,
-        shutdown.clone(),
-    ));
     let bind = bind_ip(settings.bind_ip, "HAProxy");
     let reserved = vec![settings.http_bind.port()];
     tasks.spawn(planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)));
@@ -132,23 +123,19 @@ async fn fetch(
     api: Api,
     mut refetch_rx: mpsc::Receiver<()>,
     every: Duration,
-    shutdown: CancellationToken,
 ) {
-    let refetch = async {
-        while refetch_rx.recv().await.is_some() {
-            loop {
-                let before = api.mirror().accepted_count;
-                let document = source.fetch_with_retry(|| api.mirror().alive_count()).await;
-                if api.mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
-                    break;
-                }
+    while refetch_rx.recv().await.is_some() {
+        loop {
+            let before = api.mirror().accepted_count;
+            let document = source.fetch_with_retry(|| api.mirror().alive_count()).await;
+            if api.mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
+                break;
             }
-            // In a full queue, the same notification is already pending.
-            let _ = api.changes_tx.try_send(());
-            tokio::time::sleep(every).await;
         }
-    };
-    shutdown.run_until_cancelled(refetch).await;
+        // In a full queue, the same notification is already pending.
+        let _ = api.changes_tx.try_send(());
+        tokio::time::sleep(every).await;
+    }
 }
 
 /// Publishes each new state with its routes. HAProxy stays unchanged until the first one.
@@ -156,10 +143,9 @@ async fn publish_views(
     api: Api,
     mut changes_rx: mpsc::Receiver<()>,
     views_tx: watch::Sender<Arc<View>>,
-    shutdown: CancellationToken,
 ) {
     let mut deriver = RouteDeriver::of_host_at(Ipv4Addr::UNSPECIFIED.into());
-    while let Some(Some(())) = shutdown.run_until_cancelled(changes_rx.recv()).await {
+    while changes_rx.recv().await.is_some() {
         if let Some(snapshot) = api.mirror().snapshot() {
             views_tx.send_replace(Arc::new(View {
                 routes: deriver.derive(&snapshot, &LocalHost::default()),

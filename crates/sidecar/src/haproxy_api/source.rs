@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::mirror::StateDocument;
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
+use proxy::plane::Backoff;
 
 /// Fetch timeout, as in the original.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ impl StateClient {
         &mut self,
         known: impl Fn() -> Option<usize>,
     ) -> StateDocument {
-        let mut retry_delay = RETRY_DELAYS.0;
+        let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
         let mut last_warning = String::new();
         loop {
             match self.fetch(known()).await {
@@ -136,12 +136,11 @@ impl StateClient {
                         last_warning = text;
                     }
                     if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
-                        retry_delay = RETRY_DELAYS.0;
+                        retries.reset();
                     }
                 }
             }
-            tokio::time::sleep(retry_delay).await;
-            retry_delay = (retry_delay * 2).min(RETRY_DELAYS.1);
+            tokio::time::sleep_until(retries.delay()).await;
         }
     }
 }
@@ -169,42 +168,37 @@ pub(super) async fn watch(
     authority: String,
     idle_max: Duration,
     refetch_tx: mpsc::Sender<()>,
-    shutdown: CancellationToken,
 ) {
     let url = format!("http://{authority}/watch");
     let shown = without_credentials(&url);
-    let mut retry_delay = RETRY_DELAYS.0;
+    let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
     let mut last_warning = String::new();
-    let follow = async {
-        loop {
-            let trouble = match client.open(&url, FETCH_TIMEOUT).await {
-                Ok(answer) if answer.status != 200 => format!("status {}", answer.status),
-                Ok(mut answer) => {
-                    info!(url = shown, "following");
-                    retry_delay = RETRY_DELAYS.0;
-                    last_warning.clear();
-                    loop {
-                        // In a full queue, the same notification is already pending.
-                        let _ = refetch_tx.try_send(());
-                        match timeout(idle_max, answer.next()).await {
-                            Ok(Ok(Some(_))) => {}
-                            Ok(Ok(None)) => break "the agent closed it".to_owned(),
-                            Ok(Err(error)) => break error.to_string(),
-                            Err(_) => break format!("silent for {idle_max:?}"),
-                        }
+    loop {
+        let trouble = match client.open(&url, FETCH_TIMEOUT).await {
+            Ok(answer) if answer.status != 200 => format!("status {}", answer.status),
+            Ok(mut answer) => {
+                info!(url = shown, "following");
+                retries.reset();
+                last_warning.clear();
+                loop {
+                    // In a full queue, the same notification is already pending.
+                    let _ = refetch_tx.try_send(());
+                    match timeout(idle_max, answer.next()).await {
+                        Ok(Ok(Some(_))) => {}
+                        Ok(Ok(None)) => break "the agent closed it".to_owned(),
+                        Ok(Err(error)) => break error.to_string(),
+                        Err(_) => break format!("silent for {idle_max:?}"),
                     }
                 }
-                Err(error) => error.to_string(),
-            };
-            if trouble != last_warning {
-                warn!(url = shown, "the watch has ended, retrying: {trouble}");
-                last_warning = trouble;
             }
-            tokio::time::sleep(retry_delay).await;
-            retry_delay = (retry_delay * 2).min(RETRY_DELAYS.1);
+            Err(error) => error.to_string(),
+        };
+        if trouble != last_warning {
+            warn!(url = shown, "the watch has ended, retrying: {trouble}");
+            last_warning = trouble;
         }
-    };
-    shutdown.run_until_cancelled(follow).await;
+        tokio::time::sleep_until(retries.delay()).await;
+    }
 }
 
 #[cfg(test)]
@@ -241,15 +235,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let authority = listener.local_addr().unwrap().to_string();
         let (refetch_tx, mut refetch_rx) = mpsc::channel(1);
-        let shutdown = CancellationToken::new();
         let silence = Duration::from_millis(50);
-        let watching = tokio::spawn(watch(
-            client(),
-            authority,
-            silence,
-            refetch_tx,
-            shutdown.clone(),
-        ));
+        let watching = tokio::spawn(watch(client(), authority, silence, refetch_tx));
         let mut held = Vec::new();
         for _ in 0..3 {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -262,8 +249,7 @@ mod tests {
             // The connection stays open, so only the read timeout ends the watch.
             held.push(stream);
         }
-        shutdown.cancel();
-        watching.await.unwrap();
+        watching.abort();
     }
 
     /// Starts a server that sends these statuses and bodies, one connection each.

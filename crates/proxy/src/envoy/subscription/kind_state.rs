@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Protocol, Rejection, Request, WAIT_MAX};
+use super::{Protocol, Rejection, Request, WAIT_MAX, shortened};
 use crate::envoy::resources::{Kind, Resource, Resources};
 
 /// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
@@ -50,7 +50,7 @@ pub(super) struct RejectedResource {
 }
 
 /// State of one resource type.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KindState {
     kind: Kind,
     pub(super) is_subscribed: bool,
@@ -81,19 +81,7 @@ impl KindState {
     pub(super) fn new(kind: Kind) -> Self {
         Self {
             kind,
-            is_subscribed: false,
-            wildcard: false,
-            had_names: false,
-            names: BTreeSet::new(),
-            held: BTreeMap::new(),
-            uncertain: BTreeSet::new(),
-            dirty: BTreeSet::new(),
-            awaits_response: false,
-            is_answered: false,
-            pending: None,
-            refused: BTreeMap::new(),
-            trials: VecDeque::new(),
-            waiting: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -299,7 +287,7 @@ impl KindState {
                 kind: self.kind,
                 name: name.clone(),
                 version: resource.version.clone(),
-                words: words.to_owned(),
+                words: shortened(words).to_owned(),
             };
             let refused = RejectedResource {
                 what: what.clone(),
