@@ -61,7 +61,7 @@ impl HaproxyPools {
 
 impl HaproxyConfig {
     /// Returns the admin socket. That of classic mode is beside the pid file, as in Go Sidecar.
-    pub(super) fn admin_socket(&self) -> PathBuf {
+    pub fn admin_socket(&self) -> PathBuf {
         match self.mode {
             HaproxyMode::Classic => self.pid_file.with_file_name("haproxy_stats.sock"),
             HaproxyMode::Runtime => self.dir.join("admin.sock"),

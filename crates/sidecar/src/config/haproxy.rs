@@ -149,8 +149,12 @@ mod tests {
         assert_eq!(haproxy.mode, HaproxyMode::Runtime);
         assert_eq!(haproxy.config_file, PathBuf::from("/etc/haproxy.cfg"));
         assert_eq!(haproxy.pid_file, PathBuf::from("/var/run/haproxy.pid"));
+        let classic = HaproxyConfig {
+            mode: HaproxyMode::Classic,
+            ..haproxy.clone()
+        };
         assert_eq!(
-            haproxy.classic_socket(),
+            classic.admin_socket(),
             PathBuf::from("/var/run/haproxy_stats.sock")
         );
         assert_eq!(
