@@ -2,23 +2,24 @@
 //! by their first bytes.
 //!
 //! Requests received over HTTP/1.1 go to endpoints over HTTP/1.1 ([`h1`]). Requests received over HTTP/2 go to an
-//! endpoint in the version that it supports ([`h2`]).
+//! endpoint in the version that it supports ([`h2`]). Both implement the client's and the endpoint's side of one
+//! [`exchange`].
 //!
 //! Connections of other protocols are relayed as in tcp mode ([`foreign`]).
 
 mod access;
 mod date;
 mod error;
+mod exchange;
 mod fields;
 pub(super) mod foreign;
 pub(super) mod h1;
 pub(super) mod h2;
 mod headers;
-mod host_watch;
-mod progress;
 mod retry;
 mod stream;
 mod timer;
+mod upload;
 
 use std::{
     future::poll_fn,

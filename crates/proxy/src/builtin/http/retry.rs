@@ -14,13 +14,9 @@ use std::{
 
 use tokio::net::TcpStream;
 
-use super::{access::AccessRecord, error::ProxyError, h1::HeadError};
+use super::{error::ProxyError, h1::HeadError};
 use crate::builtin::{
-    Shared,
-    balance::SelectedEndpoint,
-    connection::{self, is_host_unreachable},
-    listener::Port,
-    upstream::Upstream,
+    Shared, balance::SelectedEndpoint, connection, listener::Port, upstream::Upstream,
 };
 
 /// Reason why an attempt produced no response.
@@ -28,6 +24,8 @@ use crate::builtin::{
 pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
+    /// The connection takes no more requests, and has not processed this one. Another one to the same endpoint may.
+    Stale,
     /// Nothing was sent: the request has waited so long for its turn, and an endpoint is to be selected again.
     Delayed(Duration),
     /// The connection ended after part of the request may have been sent.
@@ -38,22 +36,9 @@ pub(super) enum AttemptError {
     Final(ProxyError),
 }
 
-impl AttemptError {
-    /// Failure for the result of a read or write after part of the request was sent.
-    pub(super) fn of(outcome: io::Result<usize>) -> Self {
-        match outcome {
-            Err(error) if is_host_unreachable(&error) => Self::Vanished,
-            _ => Self::Lost,
-        }
-    }
-
-    /// Adjusts the failure for a client that has closed its half of the connection: an endpoint that then closes its
-    /// own half has not lost the request.
-    pub(super) fn of_client(self, has_ended: bool) -> Self {
-        match self {
-            Self::Lost if has_ended => Self::Final(ProxyError::ClientGone),
-            failure => failure,
-        }
+impl From<ProxyError> for AttemptError {
+    fn from(error: ProxyError) -> Self {
+        Self::Final(error)
     }
 }
 
@@ -64,8 +49,6 @@ pub(super) struct Attempt<'a> {
     pub(super) shared: &'a Shared,
     pub(super) selected: SelectedEndpoint,
     pub(super) begun: Instant,
-    /// Number of the attempt, starting at 1.
-    number: usize,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
     pub(super) is_repeatable: bool,
     /// Whether the request goes to another endpoint if this one loses it.
@@ -86,37 +69,15 @@ impl Attempt<'_> {
         connection::dial(&self.selected, self.port, self.shared, unheard_max).await
     }
 
-    /// Records the head of a response. Returns its time.
-    pub(super) fn record_response(
-        &self,
-        status: u16,
-        record: &mut Option<Box<AccessRecord>>,
-    ) -> Instant {
-        self.port.protocol.record_http();
-        let now = Instant::now();
-        let after = now.saturating_duration_since(self.begun);
-        self.upstream().record_response(status, after, now);
-        if let Some(record) = record {
-            record.record_response(status, Some(self.selected.address()), self.number);
-        }
-        now
-    }
-
     /// Records a failure on an HTTP/1.1 connection, which was opened for the request if it `is_fresh`.
-    ///
-    /// # Errors
-    /// The failure, unless the request is to be sent on another connection to the same endpoint.
-    pub(super) fn record_failure(
-        &self,
-        failure: AttemptError,
-        is_fresh: bool,
-    ) -> Result<(), AttemptError> {
+    /// Returns the failure of the attempt.
+    pub(super) fn record_failure(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
         let pool = &self.port.pool;
         match failure {
             // The connection was closed while idle, which does not count against the endpoint.
             AttemptError::Unsent if !is_fresh => {
                 self.upstream().h1_pool.clear();
-                return Ok(());
+                return AttemptError::Stale;
             }
             AttemptError::Final(ProxyError::ResponseTooLarge) => {
                 self.port
@@ -130,14 +91,14 @@ impl Attempt<'_> {
             }
             _ => {}
         }
-        Err(failure)
+        failure
     }
 }
 
 /// Attempts to send one request.
 #[derive(Debug)]
 pub(super) struct Attempts<'a> {
-    port: &'a Port,
+    pub(super) port: &'a Port,
     shared: &'a Shared,
     started: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
@@ -212,7 +173,6 @@ impl<'a> Attempts<'a> {
             shared: self.shared,
             selected,
             begun: self.now,
-            number: self.count,
             is_repeatable: self.is_repeatable,
             may_repeat: self.is_repeatable && !self.is_last_resort,
         })
@@ -228,7 +188,7 @@ impl<'a> Attempts<'a> {
         failure: AttemptError,
     ) -> Result<(), ProxyError> {
         match failure {
-            AttemptError::Unsent => self.tried.push(upstream.address),
+            AttemptError::Unsent | AttemptError::Stale => self.tried.push(upstream.address),
             AttemptError::Delayed(waited) => {
                 self.started += waited;
                 self.count -= 1;

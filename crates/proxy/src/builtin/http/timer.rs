@@ -3,28 +3,30 @@
 //! request should.
 
 use std::{
+    ops::DerefMut,
     pin::Pin,
     task::{Context, Poll},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use tokio::time::{Sleep, sleep_until};
+use tokio::time::{Sleep, sleep};
 
-/// Timer of a connection.
-#[derive(Debug, Default)]
-pub(super) struct Timer {
-    sleep: Option<Pin<Box<Sleep>>>,
+/// Timer on the heap for a connection, or pinned in the task of an HTTP/2 stream.
+#[derive(Debug)]
+pub(super) struct Timer<P = Box<Sleep>>(pub(super) Pin<P>);
+
+/// Sleep for a timer without a deadline. The runtime learns of it only with the first deadline.
+pub(super) fn unset() -> Sleep {
+    sleep(Duration::MAX)
 }
 
-impl Timer {
+impl<P: DerefMut<Target = Sleep>> Timer<P> {
     /// Returns ready when `deadline` has passed; never without one. Wakes the caller's task at that time.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Instant>) -> Poll<()> {
         let Some(deadline) = deadline.map(tokio::time::Instant::from_std) else {
             return Poll::Pending;
         };
-        let sleep = self
-            .sleep
-            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        let sleep = &mut self.0;
         while deadline < sleep.deadline() || sleep.as_mut().poll(cx).is_ready() {
             // A timer that is set to a past time wakes the task, which would then be polled again and again.
             if deadline <= tokio::time::Instant::now() {
@@ -38,14 +40,14 @@ impl Timer {
 
 #[cfg(test)]
 mod tests {
-    use std::{future::poll_fn, time::Duration};
+    use std::future::poll_fn;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn earlier_and_later_deadlines_are_met() {
         let start = tokio::time::Instant::now();
-        let mut timer = Timer::default();
+        let mut timer = Timer(Box::pin(unset()));
         for seconds in [60, 90, 91, 5, 100, 30] {
             let begun = tokio::time::Instant::now();
             let deadline = begun + Duration::from_secs(seconds);

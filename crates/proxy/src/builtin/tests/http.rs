@@ -1,5 +1,6 @@
 //! Tests of HTTP mode with clients and endpoints that are scripted byte by byte.
 
+mod bridge;
 mod foreign;
 mod framing;
 pub(super) mod http2;

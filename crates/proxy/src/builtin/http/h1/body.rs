@@ -3,20 +3,15 @@
 use std::{
     future::poll_fn,
     io::{self, ErrorKind},
-    pin::Pin,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    task::{Poll, ready},
-};
-
-use tokio::{
-    io::AsyncWrite as _,
-    net::tcp::{ReadHalf, WriteHalf},
+    sync::atomic::Ordering::Relaxed,
+    task::{Context, Poll, ready},
 };
 
 use super::{
     buffer::{BUFFER_BYTES, ReadBuffer},
-    chunks::{BodyEncoding, ChunkError, ChunkedDecoder, parse_trailers, write_chunk_size},
+    chunks::{BodyEncoding, ChunkError, ChunkedDecoder, parse_trailers},
     head::Framing,
+    socket::{Reader, Writer},
 };
 use crate::builtin::{
     connection,
@@ -40,33 +35,6 @@ enum Remaining {
     Length(u64),
     Chunks(ChunkedDecoder),
     UntilEnd,
-}
-
-/// Reason why a body could not be relayed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum BodyError {
-    #[error("its sender closed the connection early: {0}")]
-    Sender(io::Error),
-    #[error("its sender does not say where it ends: {0}")]
-    Malformed(#[from] ChunkError),
-    #[error("its receiver has closed the connection: {0}")]
-    Receiver(io::Error),
-}
-
-impl From<CopyError> for BodyError {
-    fn from(error: CopyError) -> Self {
-        match error {
-            CopyError::From(error) => Self::Sender(error),
-            CopyError::To(error) => Self::Receiver(error),
-        }
-    }
-}
-
-/// Counters of the bytes read and written.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RelayCounters<'a> {
-    pub(super) read: &'a AtomicU64,
-    pub(super) written: &'a AtomicU64,
 }
 
 impl BodyRelay {
@@ -120,18 +88,59 @@ impl BodyRelay {
             }
             Remaining::UntilEnd => {
                 let count = bytes.len();
-                if count > 0 && self.form != BodyEncoding::Plain {
-                    write_chunk_size(out, count as u64);
-                    out.extend_from_slice(bytes);
-                    out.extend_from_slice(b"\r\n");
-                } else {
-                    out.extend_from_slice(bytes);
-                }
+                self.form.write_data(out, bytes);
                 read_buffer.consume(count);
                 self.data_bytes += count as u64;
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::advance`], but waits for input if there is none.
+    pub(super) fn poll_advance(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut Reader<'_>,
+        out: &mut Vec<u8>,
+    ) -> Poll<io::Result<()>> {
+        if from.buffer.is_empty() && ready!(from.poll_fill(cx, true))? == 0 {
+            return Poll::Ready(self.end(out));
+        }
+        Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
+    }
+
+    /// Relays the body to its end, after the bytes in `out`, which is empty then.
+    ///
+    /// # Errors
+    /// When it breaks off.
+    pub(super) async fn relay(
+        &mut self,
+        from: &mut Reader<'_>,
+        to: &Writer<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), CopyError> {
+        loop {
+            to.write(out).await.map_err(CopyError::To)?;
+            out.clear();
+            if self.is_over() {
+                return Ok(());
+            }
+            let Some(most) = self.unparsed_bytes().filter(|_| from.buffer.is_empty()) else {
+                let advancing = poll_fn(|cx| self.poll_advance(cx, from, out));
+                advancing.await.map_err(CopyError::From)?;
+                continue;
+            };
+            let moved = |count: usize| {
+                from.counter.fetch_add(count as u64, Relaxed);
+                to.counter.fetch_add(count as u64, Relaxed);
+            };
+            connection::acknowledge(from.half.as_ref());
+            let count = copy::copy_up_to(from.half.as_ref(), to.half.as_ref(), most, moved).await?;
+            self.moved(count);
+            if count < most {
+                self.end(out).map_err(CopyError::From)?;
+            }
+        }
     }
 
     fn moved(&mut self, count: u64) {
@@ -145,21 +154,20 @@ impl BodyRelay {
     }
 
     /// Trailers, for a receiver that gets them separately.
-    pub(super) fn trailers(&self) -> Option<Vec<httparse::Header<'_>>> {
-        let fields = parse_trailers(&self.trailers);
-        (!fields.is_empty()).then_some(fields)
+    pub(super) fn trailers(&self) -> Vec<httparse::Header<'_>> {
+        parse_trailers(&self.trailers)
     }
 
-    /// Handles the end of the sender's half. Returns whether it is the end of the body.
-    pub(super) fn end(&mut self, out: &mut Vec<u8>) -> bool {
+    /// Handles the end of the sender's half, which is an error unless it is the end of the body.
+    fn end(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         if !matches!(self.left, Remaining::UntilEnd) {
-            return false;
+            return Err(ErrorKind::UnexpectedEof.into());
         }
         if self.form != BodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n\r\n");
         }
         self.left = Remaining::Nothing;
-        true
+        Ok(())
     }
 
     /// Number of bytes that can be moved without parsing, if that is worthwhile.
@@ -170,71 +178,4 @@ impl BodyRelay {
             _ => None,
         }
     }
-}
-
-/// Relays a body to its end, after the bytes in `out`.
-///
-/// # Errors
-/// When it breaks off.
-pub(super) async fn relay_body(
-    transfer: &mut BodyRelay,
-    read_buffer: &mut ReadBuffer,
-    from: &mut ReadHalf<'_>,
-    to: &mut WriteHalf<'_>,
-    out: &mut Vec<u8>,
-    counters: RelayCounters<'_>,
-) -> Result<(), BodyError> {
-    loop {
-        write(to, out, counters.written)
-            .await
-            .map_err(BodyError::Receiver)?;
-        out.clear();
-        if transfer.is_over() {
-            return Ok(());
-        }
-        if let Some(most) = transfer.unparsed_bytes().filter(|_| read_buffer.is_empty()) {
-            let moved = |count: usize| {
-                counters.read.fetch_add(count as u64, Relaxed);
-                counters.written.fetch_add(count as u64, Relaxed);
-            };
-            let (from, to) = ((*from).as_ref(), (*to).as_ref());
-            connection::acknowledge(from);
-            let count = copy::copy_up_to(from, to, most, moved).await?;
-            transfer.moved(count);
-            if count < most && !transfer.end(out) {
-                return Err(BodyError::Sender(ErrorKind::UnexpectedEof.into()));
-            }
-            continue;
-        }
-        let read = poll_fn(|cx| read_buffer.poll_rest(cx, from)).await;
-        let count = read.map_err(BodyError::Sender)?;
-        if count == 0 && !transfer.end(out) {
-            return Err(BodyError::Sender(ErrorKind::UnexpectedEof.into()));
-        }
-        counters.read.fetch_add(count as u64, Relaxed);
-        transfer.advance(read_buffer, out)?;
-    }
-}
-
-/// Writes all bytes.
-///
-/// # Errors
-/// When the receiver is gone.
-pub(super) async fn write(
-    to: &mut WriteHalf<'_>,
-    mut bytes: &[u8],
-    counter: &AtomicU64,
-) -> io::Result<()> {
-    poll_fn(|cx| {
-        while !bytes.is_empty() {
-            let count = ready!(Pin::new(&mut *to).poll_write(cx, bytes))?;
-            if count == 0 {
-                return Poll::Ready(Err(ErrorKind::WriteZero.into()));
-            }
-            counter.fetch_add(count as u64, Relaxed);
-            bytes = &bytes[count..];
-        }
-        Poll::Ready(Ok(()))
-    })
-    .await
 }

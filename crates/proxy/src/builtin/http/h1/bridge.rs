@@ -1,170 +1,103 @@
-//! Forwards requests received over HTTP/2 to endpoints that support only HTTP/1.1.
+//! Translation between HTTP/2 clients and endpoints that support only HTTP/1.1.
 
 use std::{
     future::poll_fn,
+    io,
     pin::pin,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    task::Poll,
+    task::{Context, Poll, ready},
     time::Instant,
 };
 
-use bytes::Bytes;
-use futures_util::future::FutureExt as _;
-use h2::{Reason, SendStream};
 use hyper::{
     HeaderMap, Method, Response, StatusCode, Version,
     header::{self, HeaderName, HeaderValue},
     http::{request, response},
 };
-use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 use super::{
     super::{
         error::ProxyError,
+        exchange::Exchange,
         fields::{Field, authenticates_connection},
         h2::{
-            body::{self, BodyPart, BodySource, H2BodyError, ReplayableBody},
-            exchange::H2Request,
+            body::{self, BodyPart, BodySource, H2Body},
+            client::{H2Client, H2Request},
         },
-        host_watch::HostWatch,
-        progress::Progress,
         retry::{Attempt, AttemptError},
-        timer::Timer,
+        upload::{Progress, Upload},
     },
-    body::{BodyRelay, write},
-    buffer::{ReadBuffer, WriteBuffer},
-    chunks::{BodyEncoding, write_chunk_size},
-    head::{Framing, write_field},
-    pool::{H1Connection, KeepAlive, Login},
+    body::BodyRelay,
+    buffer::WriteBuffer,
+    chunks::BodyEncoding,
+    endpoint::H1Endpoint,
+    head::{Framing, Parsed, write_field},
+    pool::{H1Connection, KeepAlive},
     request::TE_TRAILERS,
     response::{ParsedHead, parse_head},
+    socket::{Reader, Writer},
 };
-use crate::builtin::connection;
+use crate::builtin::copy::CopyError;
 
 /// Response head, with the framing of its body.
-struct Head {
+pub(in super::super) struct Head {
     parts: response::Parts,
-    is_interim: bool,
     framing: Framing,
     keep_alive: Option<KeepAlive>,
 }
 
-/// Sends a request to an endpoint and relays the response.
+/// Sends a request on an HTTP/1.1 connection, and relays the response.
 ///
 /// # Errors
 /// When the endpoint does not respond.
-pub(in super::super) async fn send_request(
+pub(in super::super) async fn forward(
+    client: &mut H2Client<'_>,
+    request: &mut H2Request,
+    exchange: &mut Exchange<'_>,
     attempt: &Attempt<'_>,
-    pending: &mut H2Request,
 ) -> Result<(), AttemptError> {
-    loop {
-        let link = H1Connection::open(attempt, Instant::now(), None).await?;
-        let is_fresh = link.is_fresh;
-        match send_request_on(link, attempt, pending).await {
-            Ok(()) => return Ok(()),
-            Err(AttemptError::Unsent) if !pending.upload.rewind() => {
-                return Err(AttemptError::Final(ProxyError::ConnectionTerminated));
-            }
-            Err(failure) => attempt.record_failure(failure, is_fresh)?,
-        }
-    }
-}
-
-async fn send_request_on(
-    mut link: H1Connection,
-    attempt: &Attempt<'_>,
-    pending: &mut H2Request,
-) -> Result<(), AttemptError> {
-    let upstream = attempt.upstream();
-    if !pending.upload.is_empty {
-        // The endpoint may read slowly.
-        connection::set_user_timeout(&link.stream, None);
-    }
+    let mut link = H1Connection::open(attempt, Instant::now(), None).await?;
+    let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
     // The client's requests share their connections, so its login lasts for one request.
-    let login = is_login(&pending.head.headers).then(|| Login::new(upstream));
-    link.login = login.as_ref().map(|login| login.number);
+    let _login = is_login(&request.head.headers).then(|| link.log_in(attempt.upstream()));
+    let progress = Progress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
-    let form = write_request(&pending.head, pending.upload.is_empty, &mut out);
-    let is_head = pending.head.method == Method::HEAD;
-    let progress = Progress::default();
-    let sent = AtomicU64::new(0);
-    let (mut from, mut to) = link.stream.split();
-    let uploading = async {
-        let counters = (&sent, &upstream.sent_bytes);
-        let outcome = send(&mut out, &mut pending.upload, form, &mut to, counters).await;
-        progress.end(outcome.is_ok());
-        outcome
-    };
+    let form = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
-        let mut uploading = pin!(uploading.fuse());
-        let (read_buffer, mut known) = (&mut link.read_buffer, 0);
-        let client = &mut pending.client;
-        let mut host_watch = HostWatch::new(attempt.may_repeat, attempt.begun);
-        let mut timer = Timer::default();
-        let head = client.await_head(&progress, uploading.as_mut(), |cx, client| {
-            loop {
-                let head = read_buffer.parse_head(&mut known, |bytes| {
-                    parse_head(bytes, is_head, |head| to_http2(&head))
-                });
-                match head {
-                    Ok(Some(head)) if head.is_interim => {
-                        client.interim(head.parts);
-                        continue;
-                    }
-                    Ok(Some(head)) => {
-                        host_watch.end(from.as_ref(), &attempt.shared.limits);
-                        return Poll::Ready(Ok(head));
-                    }
-                    Ok(None) => {}
-                    Err(error) => {
-                        tracing::debug!(endpoint = %upstream.address, %error, "an answer is none");
-                        let error = ProxyError::of_response(error);
-                        return Poll::Ready(Err(AttemptError::Final(error)));
-                    }
-                }
-                let Poll::Ready(read) = read_buffer.poll_fill(cx, &mut from) else {
-                    // The host watch has its own timer, apart from that of the response.
-                    let _ = host_watch.poll(cx, &mut timer, from.as_ref());
-                    return Poll::Pending;
-                };
-                match read {
-                    Ok(count @ 1..) => {
-                        upstream.received_bytes.fetch_add(count as u64, Relaxed);
-                    }
-                    _ if sent.load(Relaxed) == 0 => return Poll::Ready(Err(AttemptError::Unsent)),
-                    lost => return Poll::Ready(Err(AttemptError::of(lost))),
-                }
-            }
-        });
-        let head = head.await?;
+        let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
+        let sending = pin!(async { progress.end(send_body(&mut request.body, form, &to).await) });
+        let mut upload = Upload::new(sending, &progress);
+        let waiting =
+            exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
+        let head = waiting.await.map_err(failed)?;
         if head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
             // Not requested by any client: HTTP/2 has no upgrade.
-            return Err(AttemptError::Final(ProxyError::ConnectionTerminated));
+            return Err(failed(ProxyError::ConnectionTerminated.into()));
         }
-        let mut transfer = BodyRelay::new(head.framing, BodyEncoding::Plain);
-        let is_over = transfer.is_over();
-        let mut to_client = client.begin(attempt, head.parts, is_over)?;
-        if !is_over {
-            let received = &upstream.received_bytes;
-            let passing = relay_response(
-                &mut transfer,
-                read_buffer,
-                &mut from,
-                &mut to_client,
-                received,
-            );
-            let outcome = body::beside(uploading, passing).await;
-            let is_whole = outcome.is_ok();
-            client.end(outcome, transfer.data_bytes, &mut to_client);
-            if !is_whole {
-                return Ok(());
-            }
-        }
-        head.keep_alive.filter(|_| progress.is_whole())
+        let mut body = ResponseBody {
+            from: endpoint.from,
+            relay: BodyRelay::new(head.framing, BodyEncoding::Plain),
+        };
+        let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
+        let is_whole = relaying.await;
+        head.keep_alive.filter(|_| is_whole)
     };
-    connection::set_user_timeout(&link.stream, Some(attempt.shared.limits.unheard_max));
-    link.finish(keep_alive, Instant::now(), upstream);
+    link.finish(keep_alive, &progress, Instant::now(), attempt);
     Ok(())
+}
+
+/// Parses the head of a response. An informational one goes to the client and yields `None`.
+pub(in super::super) fn read_head(bytes: &[u8], client: &mut H2Client<'_>) -> Parsed<Option<Head>> {
+    parse_head(bytes, client.is_head, |head| {
+        if head.is_interim() {
+            client.send_interim(to_http2(&head));
+            return None;
+        }
+        Some(Head {
+            parts: to_http2(&head),
+            framing: head.framing,
+            keep_alive: head.keep_alive,
+        })
+    })
 }
 
 /// Returns whether credentials authenticate the connection to the endpoint.
@@ -176,7 +109,7 @@ fn is_login(fields: &HeaderMap) -> bool {
 
 /// Writes the head for an endpoint. Returns the encoding of the body.
 fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> BodyEncoding {
-    let path = head.uri.path_and_query().map_or("/", |it| it.as_str());
+    let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
     for part in [head.method.as_str(), " ", path, " HTTP/1.1\r\n"] {
         out.extend_from_slice(part.as_bytes());
     }
@@ -204,62 +137,42 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
     form
 }
 
-/// Sends the bytes in `out`, which are also counted in `head`, and then the body.
+/// Sends the body of a request.
 ///
 /// # Errors
 /// When either side breaks off.
-async fn send(
-    out: &mut WriteBuffer,
-    upload: &mut ReplayableBody,
+async fn send_body(
+    body: &mut H2Body,
     form: BodyEncoding,
-    to: &mut WriteHalf<'_>,
-    (head, all): (&AtomicU64, &AtomicU64),
-) -> Result<(), H2BodyError> {
-    let is_chunked = form != BodyEncoding::Plain;
-    let mut is_over = upload.is_empty;
-    let mut written = write(to, out, head).await;
-    all.fetch_add(head.load(Relaxed), Relaxed);
-    loop {
-        written.map_err(|_| H2BodyError::Receiver(Reason::CANCEL.into()))?;
-        out.clear();
-        if is_over {
-            return Ok(());
-        }
-        let piece = poll_fn(|cx| upload.poll_part(cx)).await;
-        let trailers = match piece.map_err(H2BodyError::Sender)? {
+    to: &Writer<'_>,
+) -> Result<(), CopyError> {
+    let mut is_over = body.is_empty();
+    while !is_over {
+        let part = poll_fn(|cx| body.poll_part(cx)).await;
+        let mut out = WriteBuffer::new();
+        let mut trailers = HeaderMap::new();
+        match part.map_err(CopyError::From)? {
             BodyPart::Data { bytes, is_last } => {
+                form.write_data(&mut out, &bytes);
                 is_over = is_last;
-                if is_chunked && !bytes.is_empty() {
-                    write_chunk_size(out, bytes.len() as u64);
-                    out.extend_from_slice(&bytes);
-                    out.extend_from_slice(b"\r\n");
-                } else {
-                    out.extend_from_slice(&bytes);
-                }
-                HeaderMap::new()
             }
-            BodyPart::Trailers(trailers) => {
-                is_over = true;
-                trailers
-            }
-            BodyPart::End => {
-                is_over = true;
-                HeaderMap::new()
-            }
-        };
-        if is_over && is_chunked {
+            BodyPart::Trailers(fields) => (trailers, is_over) = (fields, true),
+        }
+        if is_over && form != BodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n");
             for (name, value) in &trailers {
-                write_field(out, name.as_str(), value.as_bytes());
+                write_field(&mut out, name.as_str(), value.as_bytes());
             }
             out.extend_from_slice(b"\r\n");
         }
-        written = body::relay(upload, write(to, out, all)).await;
+        let written = body::relay(body, to.write(&out)).await;
+        written.map_err(CopyError::To)?;
     }
+    Ok(())
 }
 
 /// Converts a head to HTTP/2, with the connection-specific fields still in it.
-fn to_http2(head: &ParsedHead<'_>) -> Head {
+fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
     let mut parts = Response::new(()).into_parts().0;
     parts.status = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
     parts.version = if head.is_1_1 {
@@ -277,12 +190,7 @@ fn to_http2(head: &ParsedHead<'_>) -> Head {
     if let Some(length) = head.facts.length.filter(|_| is_framed) {
         parts.headers.insert(header::CONTENT_LENGTH, length.into());
     }
-    Head {
-        parts,
-        is_interim: head.is_interim(),
-        framing: head.framing,
-        keep_alive: head.keep_alive,
-    }
+    parts
 }
 
 /// Adds a parsed field. A field that is invalid in HTTP/2 is dropped.
@@ -294,51 +202,35 @@ fn append(fields: &mut HeaderMap, field: &httparse::Header<'_>) {
     }
 }
 
-/// Relays the body of a response.
-///
-/// # Errors
-/// When either side breaks off.
-async fn relay_response(
-    transfer: &mut BodyRelay,
-    read_buffer: &mut ReadBuffer,
-    from: &mut ReadHalf<'_>,
-    to: &mut SendStream<Bytes>,
-    received: &AtomicU64,
-) -> Result<(), H2BodyError> {
-    let broken = || H2BodyError::Sender(Reason::INTERNAL_ERROR.into());
-    loop {
+/// Body of a response, without its framing.
+struct ResponseBody<'a> {
+    from: Reader<'a>,
+    relay: BodyRelay,
+}
+
+impl BodySource for ResponseBody<'_> {
+    fn is_empty(&self) -> bool {
+        self.relay.is_over()
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.relay.data_bytes
+    }
+
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>> {
+        if self.relay.is_over() {
+            let mut trailers = HeaderMap::new();
+            for field in &self.relay.trailers() {
+                append(&mut trailers, field);
+            }
+            return Poll::Ready(Ok(BodyPart::Trailers(trailers)));
+        }
         let mut out = Vec::new();
-        transfer
-            .advance(read_buffer, &mut out)
-            .map_err(|_| broken())?;
-        if !transfer.is_over() && out.is_empty() {
-            let read = poll_fn(|cx| {
-                if to.poll_reset(cx).is_ready() {
-                    return Poll::Ready(Err(H2BodyError::Receiver(Reason::CANCEL.into())));
-                }
-                read_buffer.poll_rest(cx, from).map_err(|_| broken())
-            });
-            let count = read.await?;
-            received.fetch_add(count as u64, Relaxed);
-            if count == 0 && !transfer.end(&mut out) {
-                return Err(broken());
-            }
-            if count > 0 {
-                continue;
-            }
+        while out.is_empty() && !self.relay.is_over() {
+            ready!(self.relay.poll_advance(cx, &mut self.from, &mut out))?;
         }
-        let is_over = transfer.is_over();
-        let trailers = transfer.trailers().filter(|_| is_over);
-        body::write(to, out.into(), is_over && trailers.is_none()).await?;
-        if let Some(trailers) = trailers {
-            let mut fields = HeaderMap::new();
-            for field in &trailers {
-                append(&mut fields, field);
-            }
-            return to.send_trailers(fields).map_err(H2BodyError::Receiver);
-        }
-        if is_over {
-            return Ok(());
-        }
+        let is_last = self.relay.is_over() && self.relay.trailers().is_empty();
+        let bytes = out.into();
+        Poll::Ready(Ok(BodyPart::Data { bytes, is_last }))
     }
 }

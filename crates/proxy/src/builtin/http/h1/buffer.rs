@@ -14,8 +14,7 @@ use tokio::{
     net::tcp::ReadHalf,
 };
 
-use super::head::{HeadError, check_length, may_contain_end};
-use crate::builtin::connection;
+use super::head::{HeadError, Parsed, check_length, may_contain_end};
 
 /// Size of one read, in bytes. Only a longer head makes a buffer grow.
 pub(super) const BUFFER_BYTES: usize = 16 * 1024;
@@ -59,7 +58,7 @@ impl ReadBuffer {
     pub(super) fn parse_head<T>(
         &mut self,
         known: &mut usize,
-        parse: impl FnOnce(&[u8]) -> Result<Option<(usize, T)>, HeadError>,
+        parse: impl FnOnce(&[u8]) -> Parsed<T>,
     ) -> Result<Option<T>, HeadError> {
         let bytes = self.bytes();
         let examined = std::mem::replace(known, bytes.len());
@@ -88,32 +87,7 @@ impl ReadBuffer {
 
     /// Reads more bytes and returns their number, 0 at the end of the stream. Unconsumed bytes are kept, so the
     /// caller must limit their amount.
-    pub(super) fn poll_fill(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: &mut ReadHalf<'_>,
-    ) -> Poll<io::Result<usize>> {
-        // Unconsumed bytes are the beginning of a head.
-        if !self.is_empty() {
-            return self.poll_rest(cx, from);
-        }
-        self.poll_read(cx, from)
-    }
-
-    /// Like [`Self::poll_fill`], for the rest of a message: its sender need not wait for an acknowledgement.
-    pub(super) fn poll_rest(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: &mut ReadHalf<'_>,
-    ) -> Poll<io::Result<usize>> {
-        let polled = self.poll_read(cx, from);
-        if polled.is_pending() {
-            connection::acknowledge((*from).as_ref());
-        }
-        polled
-    }
-
-    fn poll_read(
+    pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         from: &mut ReadHalf<'_>,

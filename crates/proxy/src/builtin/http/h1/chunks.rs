@@ -23,6 +23,19 @@ pub(super) enum BodyEncoding {
     Plain,
 }
 
+impl BodyEncoding {
+    /// Writes a part of the data.
+    pub(super) fn write_data(self, out: &mut Vec<u8>, data: &[u8]) {
+        // An empty chunk would end the body.
+        if self == Self::Plain || data.is_empty() {
+            return out.extend_from_slice(data);
+        }
+        write_chunk_size(out, data.len() as u64);
+        out.extend_from_slice(data);
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
 /// Reason why the input is not a valid chunked body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ChunkError {
@@ -212,7 +225,7 @@ impl ChunkedDecoder {
 }
 
 /// Writes the size line before the data of a chunk.
-pub(super) fn write_chunk_size(out: &mut Vec<u8>, size: u64) {
+fn write_chunk_size(out: &mut Vec<u8>, size: u64) {
     // Writing to a vector cannot fail.
     let _ = write!(out, "{size:x}\r\n");
 }

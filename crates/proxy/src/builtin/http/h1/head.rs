@@ -20,6 +20,9 @@ const FIELDS_MAX: usize = 1000;
 /// Number of fields for which there is room on the stack. Nearly all heads have fewer.
 const FIELDS_USUAL: usize = 100;
 
+/// Length and meaning of a head; `None` while it is incomplete.
+pub(in super::super) type Parsed<T> = Result<Option<(usize, T)>, HeadError>;
+
 /// Reason for rejecting a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(in super::super) enum HeadError {

@@ -5,11 +5,9 @@
 //! a buffer of the thread, and its head is written anew into another, with the received part of the body.
 //!
 //! - [`request`], [`response`], [`head`], [`chunks`]: parsing and encoding; pure.
-//! - [`exchange`]: one request, from its head to the end of its response; [`response_head`]: the head of the response;
-//!   [`upload`]: a request with a body that does not arrive at once.
-//! - [`bridge`]: requests received over HTTP/2.
-//! - [`body`]: bodies that do not arrive at once. [`pool`]: idle connections to endpoints. [`departure`]: clients
-//!   that disconnect early.
+//! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2 clients.
+//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing. [`pool`]: idle
+//!   connections to endpoints.
 //!
 //! hyper is not used, since it cannot relay informational responses or report that a client has disconnected. With
 //! hyper on both sides a request took a third more processor time, and 9,700 idle clients 73 MB instead of 26. A head
@@ -20,22 +18,19 @@ mod body;
 pub(super) mod bridge;
 mod buffer;
 mod chunks;
-mod departure;
-mod exchange;
+mod client;
+mod endpoint;
 mod head;
 pub(in crate::builtin) mod pool;
 mod request;
 mod response;
-mod response_head;
+mod socket;
 #[cfg(test)]
 pub(super) mod tests;
-mod upload;
 
 use std::{
     future::poll_fn,
     net::SocketAddr,
-    pin::Pin,
-    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll},
     time::Instant,
 };
@@ -45,15 +40,23 @@ use tokio::net::TcpStream;
 
 #[cfg(test)]
 pub(in crate::builtin) use self::buffer::lent;
-pub(super) use self::head::HeadError;
+pub(super) use self::head::{HeadError, Parsed};
 use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
     chunks::BodyEncoding,
     pool::Login,
     request::Request,
+    socket::{Reader, Writer},
 };
-use super::{PREFACE, access::AccessRecord, error::ProxyError, foreign, timer::Timer};
+use super::{
+    PREFACE,
+    access::AccessRecord,
+    boxed_cold,
+    error::ProxyError,
+    foreign,
+    timer::{self, Timer},
+};
 use crate::builtin::{Shared, listener::Port};
 
 /// End of the exchange with a client, which determines how its connection is closed.
@@ -81,6 +84,16 @@ enum NextStep {
     End(End),
 }
 
+impl NextStep {
+    fn after_response(keeps_client: bool, now: Instant) -> Self {
+        if keeps_client {
+            Self::Request(now)
+        } else {
+            Self::End(End::Linger)
+        }
+    }
+}
+
 /// Connection of a client, with its state.
 #[derive(Debug)]
 struct ClientConnection<'a> {
@@ -105,8 +118,8 @@ struct PendingRequest {
     out: WriteBuffer,
     /// Remainder of the body.
     body: BodyRelay,
-    /// Whether the received part of the body is invalid.
-    is_body_bad: bool,
+    /// Reason why the request goes to no endpoint.
+    refusal: Option<ProxyError>,
     record: Option<Box<AccessRecord>>,
     started: Instant,
 }
@@ -125,14 +138,14 @@ pub(super) async fn serve_connection(
     shared: &Shared,
     is_new: bool,
 ) -> End {
-    let mut it = ClientConnection {
+    let mut connection = ClientConnection {
         client,
         address,
         name: shared.client_address(address.ip(), port).to_string().into(),
         port,
         shared,
         read_buffer: ReadBuffer::default(),
-        timer: Timer::default(),
+        timer: Timer(Box::pin(timer::unset())),
         login: None,
         may_wait: is_new,
     };
@@ -140,9 +153,11 @@ pub(super) async fn serve_connection(
     let mut is_first = true;
     loop {
         let mut known = 0;
-        let next = match poll_fn(|cx| it.poll_request(cx, &mut since, is_first, &mut known)).await {
-            Ok(pending) => boxed(it.handle_request(pending)),
-            Err(read_error) => boxed(it.finish(read_error)),
+        let reading = poll_fn(|cx| connection.poll_request(cx, &mut since, is_first, &mut known));
+        // Boxed, so that a client that waits for its next request takes no memory for answering one.
+        let next = match reading.await {
+            Ok(pending) => boxed_cold(connection.handle_request(pending)),
+            Err(read_error) => boxed_cold(connection.finish(read_error)),
         };
         is_first = false;
         match next.await {
@@ -150,13 +165,6 @@ pub(super) async fn serve_connection(
             NextStep::End(end) => return end,
         }
     }
-}
-
-/// Boxed, so that a client that waits for its next request takes no memory for answering one.
-fn boxed<'a>(
-    work: impl Future<Output = NextStep> + Send + 'a,
-) -> Pin<Box<dyn Future<Output = NextStep> + Send + 'a>> {
-    Box::pin(work)
 }
 
 impl ClientConnection<'_> {
@@ -168,19 +176,24 @@ impl ClientConnection<'_> {
         };
         if let ProxyError::Malformed(error) = error {
             tracing::debug!(port = self.port.address.port(), client = %self.address, %error,
-                "a client's request is none");
+                "malformed request");
         }
         self.port.counts.count_generated_response(error.status());
         let text = error.text("");
         let mut out = WriteBuffer::new();
         response::write_error_head(&mut out, true, error, text.len(), false);
         out.extend_from_slice(text.as_bytes());
-        let (_, mut to) = self.client.split();
-        let counter = &self.port.counts.to_clients_bytes;
-        NextStep::End(match body::write(&mut to, &out, counter).await {
+        let (_, to) = self.split();
+        NextStep::End(match to.write(&out).await {
             Ok(()) => End::Linger,
             Err(_) => End::Reset,
         })
+    }
+
+    fn split(&mut self) -> (Reader<'_>, Writer<'_>) {
+        let counts = &self.port.counts;
+        let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
+        socket::split(self.client, &mut self.read_buffer, received, sent)
     }
 
     /// Waits for a request. Its first `known` bytes were examined before. `since` is the time at which the client
@@ -213,12 +226,10 @@ impl ClientConnection<'_> {
                     }
                 }
             }
-            let (mut from, _) = self.client.split();
             let is_idle = self.read_buffer.is_empty() && !is_first;
-            let end = match self.read_buffer.poll_fill(cx, &mut from) {
-                Poll::Ready(Ok(count @ 1..)) => {
-                    let counts = &self.port.counts;
-                    counts.to_endpoints_bytes.fetch_add(count as u64, Relaxed);
+            let (mut from, _) = self.split();
+            let end = match from.poll_fill(cx, false) {
+                Poll::Ready(Ok(1..)) => {
                     is_begun |= is_idle;
                     continue;
                 }
@@ -302,12 +313,13 @@ impl ClientConnection<'_> {
             with_trailers: true,
         };
         let mut body = BodyRelay::new(request.framing, form);
-        let is_body_bad = body.advance(&mut self.read_buffer, &mut out).is_err();
+        let advanced = body.advance(&mut self.read_buffer, &mut out);
+        let body_error = advanced.err().map(|_| ProxyError::ClientBroken);
         Ok(Some(PendingRequest {
             request,
             out,
             body,
-            is_body_bad,
+            refusal: request.refusal.map(ProxyError::Refused).or(body_error),
             record,
             started,
         }))

@@ -20,10 +20,12 @@ use super::{
     super::{
         boxed_cold,
         retry::{Attempt, AttemptError},
+        upload::Progress,
     },
     buffer::ReadBuffer,
+    socket::{self, Reader, Writer},
 };
-use crate::builtin::{lock, upstream::Upstream};
+use crate::builtin::{connection, lock, upstream::Upstream};
 
 /// Maximum number of idle connections to one endpoint.
 const IDLE_MAX: usize = 1024;
@@ -47,8 +49,6 @@ pub(super) struct H1Connection {
     pub(super) read_buffer: ReadBuffer,
     /// Whether it was opened for the current request.
     pub(super) is_fresh: bool,
-    /// Whether the proxy has closed its half.
-    pub(super) is_ended: bool,
     /// Login by which a client has authenticated the connection.
     pub(super) login: Option<u64>,
 }
@@ -58,17 +58,7 @@ pub(super) struct H1Connection {
 #[derive(Debug)]
 pub(super) struct Login {
     pub(super) upstream: Arc<Upstream>,
-    pub(super) number: u64,
-}
-
-impl Login {
-    pub(super) fn new(upstream: &Arc<Upstream>) -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        Self {
-            upstream: upstream.clone(),
-            number: COUNT.fetch_add(1, Relaxed),
-        }
-    }
+    number: u64,
 }
 
 impl Drop for Login {
@@ -122,7 +112,6 @@ impl H1Connection {
             stream,
             read_buffer: ReadBuffer::default(),
             is_fresh: true,
-            is_ended: false,
             login: None,
         }
     }
@@ -152,9 +141,33 @@ impl H1Connection {
         stream.map(Self::fresh).map_err(|_| AttemptError::Unsent)
     }
 
+    /// Reserves the connection for the client that authenticates it.
+    pub(super) fn log_in(&mut self, upstream: &Arc<Upstream>) -> Login {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let (upstream, number) = (upstream.clone(), COUNT.fetch_add(1, Relaxed));
+        self.login = Some(number);
+        Login { upstream, number }
+    }
+
+    pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
+        let (received, sent) = (&upstream.received_bytes, &upstream.sent_bytes);
+        socket::split(&mut self.stream, &mut self.read_buffer, received, sent)
+    }
+
     /// Returns the connection to the pool after the response, if it can be reused.
-    pub(super) fn finish(self, keep_alive: Option<KeepAlive>, now: Instant, upstream: &Upstream) {
-        if let Some(keep_alive) = keep_alive.filter(|_| !self.is_ended) {
+    pub(super) fn finish(
+        self,
+        keep_alive: Option<KeepAlive>,
+        progress: &Progress,
+        now: Instant,
+        attempt: &Attempt<'_>,
+    ) {
+        if progress.has_body && progress.is_whole() {
+            connection::set_user_timeout(&self.stream, Some(attempt.shared.limits.unheard_max));
+        }
+        let is_reusable = progress.is_whole() && !progress.is_half_closed.load(Relaxed);
+        if let Some(keep_alive) = keep_alive.filter(|_| is_reusable) {
+            let upstream = attempt.upstream();
             upstream.h1_pool.put(self, keep_alive, now, upstream);
         }
     }

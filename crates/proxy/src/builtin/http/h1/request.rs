@@ -9,7 +9,7 @@ use super::{
         fields::{Field, VIA_1_0, VIA_1_1, counts_hops, is_idempotent},
         headers::{Refusal, RequestTarget},
     },
-    head::{Framing, HeadError, HeadInfo, check_length, with_room, write_field, write_number},
+    head::{Framing, HeadInfo, Parsed, check_length, with_room, write_field, write_number},
 };
 
 /// TE applies to one connection, so Connection has to name it (RFC 9110, 10.1.4).
@@ -54,7 +54,7 @@ pub(super) fn read(
     server: SocketAddr,
     out: &mut Vec<u8>,
     mut note: impl FnMut(Line<'_>),
-) -> Result<Option<(usize, Request)>, HeadError> {
+) -> Parsed<Request> {
     with_room(|room, kinds| {
         let mut head = httparse::Request::new(&mut []);
         let length = match head.parse_with_uninit_headers(bytes, room)? {

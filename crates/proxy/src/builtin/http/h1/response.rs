@@ -9,7 +9,9 @@ use super::{
         fields::{Field, VIA_1_0, VIA_1_1},
     },
     chunks::BodyEncoding,
-    head::{Framing, HeadError, HeadInfo, check_length, with_room, write_field, write_number},
+    head::{
+        Framing, HeadError, HeadInfo, Parsed, check_length, with_room, write_field, write_number,
+    },
     pool::KeepAlive,
     request::Request,
 };
@@ -67,7 +69,7 @@ pub(super) fn parse_head<T>(
     bytes: &[u8],
     is_head: bool,
     mut take: impl FnMut(ParsedHead<'_>) -> T,
-) -> Result<Option<(usize, T)>, HeadError> {
+) -> Parsed<T> {
     with_room(|room, kinds| {
         let mut head = httparse::Response::new(&mut []);
         let parsed = httparse::ParserConfig::default()
@@ -125,7 +127,7 @@ pub(super) fn read(
     request: &Request,
     is_last: bool,
     out: &mut Vec<u8>,
-) -> Result<Option<(usize, ResponseMessage)>, HeadError> {
+) -> Parsed<ResponseMessage> {
     parse_head(bytes, request.is_head, |head| {
         if head.is_interim() {
             return ResponseMessage::Interim(if request.is_1_1 {

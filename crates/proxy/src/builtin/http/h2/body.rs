@@ -3,13 +3,16 @@
 
 use std::{
     future::poll_fn,
-    pin::{Pin, pin},
+    io,
+    pin::pin,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
 use hyper::HeaderMap;
+
+use crate::builtin::copy::CopyError;
 
 /// Maximum number of bytes of a request body that are kept.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;
@@ -21,74 +24,102 @@ pub(in super::super) enum BodyPart {
     Data { bytes: Bytes, is_last: bool },
     /// Trailers, which end the body.
     Trailers(HeaderMap),
-    /// End of the body.
-    End,
 }
 
-/// Reason why a body could not be relayed.
-#[derive(Debug, thiserror::Error)]
-pub(in super::super) enum H2BodyError {
-    #[error("its sender closed the connection early: {0}")]
-    Sender(h2::Error),
-    #[error("its receiver has closed the connection: {0}")]
-    Receiver(h2::Error),
-}
-
-/// Source of a body.
+/// Body that an HTTP/2 peer sends or receives.
 pub(in super::super) trait BodySource {
-    /// Next part of the body; [`BodyPart::End`] after the last one.
-    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, h2::Error>>;
+    /// Returns whether the message ends with its head. Valid before the first part is taken.
+    fn is_empty(&self) -> bool;
 
-    /// Joins the data that has arrived.
-    fn join_received(&mut self, cx: &mut Context<'_>);
+    /// Bytes of data so far.
+    fn received_bytes(&self) -> u64;
+
+    /// Next part of a body that has not ended.
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>>;
+
+    /// Joins the frames that have arrived, if the source has frames.
+    fn join_received(&mut self, _: &mut Context<'_>) {}
 }
 
 /// Body of a request or response.
 #[derive(Debug)]
 pub(in super::super) struct H2Body {
     from: RecvStream,
+    is_empty: bool,
     /// Data that arrived while the latest part was being relayed. The window of the stream limits it.
     joined: BytesMut,
     /// Size of the latest part. The sender may continue once that part was relayed.
     taken: usize,
-    /// Bytes received so far.
-    pub(in super::super) bytes: u64,
+    received_bytes: u64,
+    /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
+    kept: Option<Vec<BodyPart>>,
+    /// Number of kept parts that were sent to the current endpoint.
+    given: usize,
 }
 
 impl H2Body {
-    pub(in super::super) fn new(from: RecvStream) -> Self {
+    pub(super) fn new(from: RecvStream, is_request: bool) -> Self {
         Self {
+            is_empty: from.is_end_stream(),
             from,
             joined: BytesMut::new(),
             taken: 0,
-            bytes: 0,
+            received_bytes: 0,
+            kept: is_request.then(Vec::new),
+            given: 0,
         }
     }
-}
 
-impl BodySource for H2Body {
-    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, h2::Error>> {
+    /// Restarts the body for another endpoint. Returns whether that is possible.
+    pub(super) fn rewind(&mut self) -> bool {
+        self.given = 0;
+        self.kept.is_some()
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, h2::Error>> {
         let taken = std::mem::take(&mut self.taken);
         if taken > 0 {
             self.from.flow_control().release_capacity(taken)?;
         }
-        let joined = std::mem::take(&mut self.joined).freeze();
-        let data = if joined.is_empty() {
-            ready!(self.from.poll_data(cx))
+        let (bytes, is_last) = if !self.joined.is_empty() {
+            let joined = std::mem::take(&mut self.joined);
+            (joined.freeze(), self.from.is_end_stream())
+        } else if let Some(data) = ready!(self.from.poll_data(cx)) {
+            (data?, self.from.is_end_stream())
+        } else if let Some(trailers) = ready!(self.from.poll_trailers(cx))? {
+            return Poll::Ready(Ok(BodyPart::Trailers(trailers)));
         } else {
-            Some(Ok(joined))
+            (Bytes::new(), true)
         };
-        Poll::Ready(match data {
-            Some(Ok(bytes)) => {
-                self.taken = bytes.len();
-                self.bytes += bytes.len() as u64;
-                let is_last = self.from.is_end_stream();
-                Ok(BodyPart::Data { bytes, is_last })
-            }
-            Some(Err(error)) => Err(error),
-            None => ready!(self.from.poll_trailers(cx))
-                .map(|trailers| trailers.map_or(BodyPart::End, BodyPart::Trailers)),
-        })
+        self.taken = bytes.len();
+        self.received_bytes += bytes.len() as u64;
+        Poll::Ready(Ok(BodyPart::Data { bytes, is_last }))
+    }
+}
+
+impl BodySource for H2Body {
+    fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.received_bytes
+    }
+
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>> {
+        if let Some(part) = self.kept.as_ref().and_then(|kept| kept.get(self.given)) {
+            self.given += 1;
+            return Poll::Ready(Ok(part.clone()));
+        }
+        let part = ready!(self.poll_receive(cx)).map_err(io::Error::other)?;
+        if self.received_bytes > REPLAY_BYTES_MAX as u64 {
+            self.kept = None;
+        }
+        if let Some(kept) = &mut self.kept {
+            kept.push(part.clone());
+            self.given += 1;
+        }
+        Poll::Ready(Ok(part))
     }
 
     fn join_received(&mut self, cx: &mut Context<'_>) {
@@ -96,57 +127,6 @@ impl BodySource for H2Body {
         while let Poll::Ready(Some(Ok(bytes))) = self.from.poll_data(cx) {
             self.joined.extend_from_slice(&bytes);
         }
-    }
-}
-
-/// Body of a request.
-#[derive(Debug)]
-pub(in super::super) struct ReplayableBody {
-    body: H2Body,
-    pub(in super::super) is_empty: bool,
-    /// Parts received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
-    kept: Option<Vec<BodyPart>>,
-    /// Number of parts sent to the current endpoint.
-    given: usize,
-}
-
-impl ReplayableBody {
-    pub(in super::super) fn new(from: RecvStream) -> Self {
-        Self {
-            is_empty: from.is_end_stream(),
-            body: H2Body::new(from),
-            kept: Some(Vec::new()),
-            given: 0,
-        }
-    }
-
-    /// Restarts the body for another endpoint. Returns whether that is possible.
-    pub(in super::super) fn rewind(&mut self) -> bool {
-        self.given = 0;
-        self.kept.is_some()
-    }
-}
-
-impl BodySource for ReplayableBody {
-    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, h2::Error>> {
-        let kept = self.kept.as_ref().and_then(|kept| kept.get(self.given));
-        if let Some(piece) = kept {
-            self.given += 1;
-            return Poll::Ready(Ok(piece.clone()));
-        }
-        let piece = ready!(self.body.poll_part(cx))?;
-        if self.body.bytes > REPLAY_BYTES_MAX as u64 {
-            self.kept = None;
-        }
-        if let Some(kept) = &mut self.kept {
-            kept.push(piece.clone());
-            self.given += 1;
-        }
-        Poll::Ready(Ok(piece))
-    }
-
-    fn join_received(&mut self, cx: &mut Context<'_>) {
-        self.body.join_received(cx);
     }
 }
 
@@ -172,71 +152,52 @@ pub(in super::super) async fn relay<T>(
 ///
 /// # Errors
 /// When either side breaks off.
-pub(in super::super) async fn send(
+pub(super) async fn send(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,
-) -> Result<(), H2BodyError> {
-    loop {
-        let piece = poll_fn(|cx| {
-            if let Poll::Ready(reset) = to.poll_reset(cx) {
-                let error = reset.map_or_else(|error| error, h2::Error::from);
-                return Poll::Ready(Err(H2BodyError::Receiver(error)));
+) -> Result<(), CopyError> {
+    let mut is_over = source.is_empty();
+    while !is_over {
+        let part = poll_fn(|cx| {
+            if to.poll_reset(cx).is_ready() {
+                return Poll::Ready(Err(CopyError::To(io::ErrorKind::ConnectionReset.into())));
             }
-            source.poll_part(cx).map_err(H2BodyError::Sender)
+            source.poll_part(cx).map_err(CopyError::From)
         });
-        let outcome = match piece.await? {
+        let sent;
+        (sent, is_over) = match part.await? {
             BodyPart::Data { bytes, is_last } => {
-                relay(source, write(to, bytes, is_last)).await?;
-                if !is_last {
-                    continue;
-                }
-                Ok(())
+                (relay(source, write(to, bytes, is_last)).await, is_last)
             }
-            BodyPart::Trailers(trailers) => to.send_trailers(trailers),
-            BodyPart::End => to.send_data(Bytes::new(), true),
+            BodyPart::Trailers(trailers) => (to.send_trailers(trailers), true),
         };
-        return outcome.map_err(H2BodyError::Receiver);
+        sent.map_err(|error| CopyError::To(io::Error::other(error)))?;
     }
-}
-
-/// Runs `work` to its end while the upload of a request body continues.
-pub(in super::super) async fn beside<T>(
-    mut uploading: Pin<&mut impl Future<Output = Result<(), H2BodyError>>>,
-    work: impl Future<Output = T>,
-) -> T {
-    let mut work = pin!(work);
-    poll_fn(|cx| {
-        // A client that breaks off here is also detected by `work`.
-        let _ = uploading.as_mut().poll(cx);
-        work.as_mut().poll(cx)
-    })
-    .await
+    Ok(())
 }
 
 /// Sends bytes as soon as the receiver accepts them.
 ///
 /// # Errors
 /// When the receiver is gone.
-pub(in super::super) async fn write(
+pub(super) async fn write(
     to: &mut SendStream<Bytes>,
     mut bytes: Bytes,
     is_last: bool,
-) -> Result<(), H2BodyError> {
+) -> Result<(), h2::Error> {
     loop {
         to.reserve_capacity(bytes.len());
         let mut room = to.capacity();
         if room == 0 && !bytes.is_empty() {
-            room = match poll_fn(|cx| to.poll_capacity(cx)).await {
-                Some(room) => room.map_err(H2BodyError::Receiver)?,
-                None => return Err(H2BodyError::Receiver(h2::Reason::CANCEL.into())),
-            };
+            let granted = poll_fn(|cx| to.poll_capacity(cx)).await;
+            room = granted.ok_or(h2::Reason::CANCEL)??;
         }
         let piece = bytes.split_to(room.min(bytes.len()));
         let is_over = bytes.is_empty();
         let is_end = is_last && is_over;
         // Receivers count empty frames as an attack.
         if !piece.is_empty() || is_end {
-            to.send_data(piece, is_end).map_err(H2BodyError::Receiver)?;
+            to.send_data(piece, is_end)?;
         }
         if is_over {
             return Ok(());

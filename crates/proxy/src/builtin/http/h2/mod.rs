@@ -1,11 +1,11 @@
 //! HTTP/2 without TLS from clients, as used by gRPC. The crate `h2` reads and writes frames.
 //!
-//! - [`exchange`]: one request, sent to an endpoint in the HTTP version that it supports; [`body`]: bodies in
-//!   transit.
+//! - [`client`], [`endpoint`]: the two sides of an exchange; [`body`]: bodies in transit.
 //! - [`pool`]: connections to endpoints that also support HTTP/2.
 
 pub(super) mod body;
-pub(super) mod exchange;
+pub(super) mod client;
+mod endpoint;
 pub(in crate::builtin) mod pool;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::{exchange::H2Exchange, pool::H2Client};
+use self::{client::ClientConnection, pool::LinkOwner};
 use super::{
     HEAD_BYTES_MAX, headers,
     stream::{ByteCounter, CountedStream},
@@ -90,12 +90,12 @@ pub(super) async fn serve(
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
         return;
     };
-    let exchange = Arc::new(H2Exchange {
+    let client = Arc::new(ClientConnection {
         port: port.clone(),
         shared: shared.clone(),
         client: address.ip(),
         name: headers::address_value(shared.client_address(address.ip(), port)),
-        links: Arc::new(H2Client::default()),
+        links: Arc::new(LinkOwner::default()),
     });
     // The streams end with the connection.
     let mut streams = JoinSet::new();
@@ -109,7 +109,7 @@ pub(super) async fn serve(
             biased;
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, respond))) => {
-                    streams.spawn(exchange.clone().handle_request(request, respond));
+                    streams.spawn(client.clone().handle_request(request, respond));
                     if shared.is_crowded() && !std::mem::replace(&mut is_retiring, true) {
                         connection.graceful_shutdown();
                     }

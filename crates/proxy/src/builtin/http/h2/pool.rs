@@ -51,7 +51,7 @@ const SETTINGS: u8 = 4;
 
 /// Client that owns connections.
 #[derive(Debug, Default)]
-pub(in super::super) struct H2Client {
+pub(in super::super) struct LinkOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
     turn: tokio::sync::Mutex<()>,
     /// Locked while a request uses the HTTP/1.1 connection that the client's own permit includes.
@@ -61,7 +61,7 @@ pub(in super::super) struct H2Client {
 /// Permit for an HTTP/1.1 connection to an endpoint: the client's own, or a further one.
 pub(super) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
-impl H2Client {
+impl LinkOwner {
     /// Waits until a request of the client may use an HTTP/1.1 connection. The client's own permit serves its requests
     /// one after the other even if no further permit is free.
     pub(super) async fn acquire_h1(&self, capacity: &Capacity) -> H1Permit {
@@ -91,7 +91,7 @@ struct H2Connection {
     sender: SendRequest<Bytes>,
     /// Requests in flight.
     requests: Arc<AtomicUsize>,
-    client: Weak<H2Client>,
+    client: Weak<LinkOwner>,
     used: Instant,
 }
 
@@ -135,7 +135,7 @@ impl H2Pool {
     /// When the endpoint cannot be connected to.
     pub(super) async fn open(
         &self,
-        client: &Arc<H2Client>,
+        client: &Arc<LinkOwner>,
         upstream: &Arc<Upstream>,
         dial: impl Future<Output = io::Result<TcpStream>>,
     ) -> io::Result<Option<ReservedStream>> {
@@ -172,7 +172,7 @@ impl H2Pool {
     }
 
     /// Returns the result if it needs no new connection: an open one, or `Some(None)` for an endpoint without HTTP/2.
-    fn known(&self, client: &Arc<H2Client>) -> Option<Option<ReservedStream>> {
+    fn known(&self, client: &Arc<LinkOwner>) -> Option<Option<ReservedStream>> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         if state.http1_only_until.is_some_and(|until| now < until) {

@@ -51,7 +51,7 @@ async fn endpoint(streams: u32) -> (SocketAddr, mpsc::Receiver<Call>) {
     (address, calls_rx)
 }
 
-async fn client(rig: &Rig, port: u16) -> SendRequest<Bytes> {
+pub(super) async fn client(rig: &Rig, port: u16) -> SendRequest<Bytes> {
     let stream = rig.connect(port).await;
     let mut builder = h2::client::Builder::new();
     // The limit for small messages is tested in the proxy, not in this client.
@@ -62,7 +62,7 @@ async fn client(rig: &Rig, port: u16) -> SendRequest<Bytes> {
 }
 
 /// Starts a gRPC call without a body.
-fn call(sender: &mut SendRequest<Bytes>) -> ResponseFuture {
+pub(super) fn call(sender: &mut SendRequest<Bytes>) -> ResponseFuture {
     let request = Request::post("http://web/svc/Watch");
     let request = request.header(header::CONTENT_TYPE, "application/grpc");
     sender
@@ -75,7 +75,7 @@ async fn next(calls_rx: &mut mpsc::Receiver<Call>) -> Call {
     soon("a call", calls_rx.recv()).await.unwrap()
 }
 
-async fn read(body: &mut RecvStream) -> Vec<u8> {
+pub(super) async fn read(body: &mut RecvStream) -> Vec<u8> {
     let mut text = Vec::new();
     while let Some(bytes) = soon("the body", body.data()).await {
         let bytes = bytes.unwrap();
@@ -429,4 +429,31 @@ async fn continue_response_is_relayed_from_http1_and_http2() {
     assert_eq!(read(&mut body).await, b"ok");
     let trailers = soon("trailers", body.trailers()).await.unwrap().unwrap();
     assert_eq!(trailers["x-sum"], "7");
+}
+
+#[tokio::test]
+async fn endpoint_that_refuses_every_stream_is_tried_four_times() {
+    let mut rig = Rig::start(184, quick());
+    let (address, mut calls_rx) = endpoint(10).await;
+    let port = rig.http(&[address]).await;
+    let response = call(&mut client(&rig, port).await);
+    for _ in 0..4 {
+        let mut call = next(&mut calls_rx).await;
+        call.respond.send_reset(Reason::REFUSED_STREAM);
+    }
+    assert_eq!(soon("a response", response).await.unwrap().status(), 503);
+}
+
+#[tokio::test]
+async fn reset_in_a_response_body_keeps_its_code() {
+    let mut rig = Rig::start(185, quick());
+    let (address, mut calls_rx) = endpoint(10).await;
+    let port = rig.http(&[address]).await;
+    let response = call(&mut client(&rig, port).await);
+    let mut respond = next(&mut calls_rx).await.respond;
+    let mut stream = respond.send_response(Response::new(()), false).unwrap();
+    let mut body = soon("a response", response).await.unwrap().into_body();
+    stream.send_reset(Reason::ENHANCE_YOUR_CALM);
+    let error = soon("the reset", body.data()).await.unwrap().unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::ENHANCE_YOUR_CALM));
 }

@@ -1,0 +1,210 @@
+//! One request in any version of HTTP: its attempts, the wait for the response, and the entry in the access log.
+//!
+//! [`Exchange::run`] selects endpoints. For each, the [`Client`] opens a connection and starts an [`Upload`],
+//! [`Exchange::await_head`] waits for the [`Endpoint`], and the client gets the response while the upload continues.
+//! An attempt can fail only until the client has the head of the response; after that, its transfer is broken off.
+//!
+//! Messages have no common representation: between two peers of one version nothing is converted or allocated.
+
+use std::{
+    future::poll_fn,
+    sync::atomic::Ordering::Relaxed,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use tokio::time::Sleep;
+
+use super::{
+    access::AccessRecord,
+    boxed_cold,
+    error::ProxyError,
+    h1::Parsed,
+    retry::{Attempt, AttemptError, Attempts},
+    timer::Timer,
+    upload::Upload,
+};
+use crate::builtin::connection::HOST_WATCH_DELAY;
+
+/// Maximum number of connections to one endpoint that may be stale before the request goes to another endpoint.
+const LINKS_TRIED_MAX: usize = 4;
+
+/// The client's side of an exchange: the receiver of the response.
+pub(super) trait Client: Send {
+    /// The request. It is a value of its own, since it is uploaded while the client receives.
+    type Request: Send;
+    /// Head of a response from an HTTP/1.1 endpoint, prepared for this client.
+    type Head;
+
+    /// Sends the request on one connection to the endpoint, and relays the response.
+    fn attempt(
+        &mut self,
+        request: &mut Self::Request,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> impl Future<Output = Result<(), AttemptError>> + Send;
+
+    /// Returns ready when the client can take the next head, and an error when it is gone.
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
+
+    /// Parses a head from an HTTP/1.1 endpoint; an informational one is relayed and yields `None`. The final one may
+    /// be written over the request in `out`. It `is_early` if the endpoint does not have the whole request.
+    fn read_head(
+        &mut self,
+        bytes: &[u8],
+        is_early: bool,
+        out: &mut Vec<u8>,
+    ) -> Parsed<Option<Self::Head>>;
+
+    /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client is gone.
+    fn send_error(
+        &mut self,
+        request: &mut Self::Request,
+        error: ProxyError,
+        message: String,
+    ) -> impl Future<Output = Option<usize>> + Send;
+}
+
+/// The endpoint's side of an attempt: the source of the response for a client `C`.
+pub(super) trait Endpoint<C> {
+    /// Head of the final response.
+    type Head;
+    /// Whether the connection carries other requests, too. Its host is then watched for their sake. Otherwise it is
+    /// watched only if another endpoint can serve the request: a short interruption of the network must not end it.
+    const IS_SHARED: bool;
+
+    /// Returns ready once the connection has taken the head of the request.
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
+
+    /// Waits for the next head. An informational one goes to the client and yields `None`.
+    fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut C,
+    ) -> Poll<Result<Option<Self::Head>, AttemptError>>;
+
+    /// Watches the host from the first call on. If it has vanished, this returns ready or the connection fails.
+    fn poll_host(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+}
+
+/// State of a request that outlasts its attempts.
+#[derive(Debug)]
+pub(super) struct Exchange<'a> {
+    pub(super) attempts: Attempts<'a>,
+    /// Reason why the request goes to no endpoint.
+    pub(super) refusal: Option<ProxyError>,
+    /// Zero is no limit.
+    pub(super) response_timeout: Duration,
+    pub(super) timer: Timer<&'a mut Sleep>,
+    pub(super) record: Option<Box<AccessRecord>>,
+}
+
+impl Exchange<'_> {
+    /// Responds to a request, with an endpoint's response or an error.
+    pub(super) async fn run<C: Client>(&mut self, client: &mut C, request: &mut C::Request) {
+        self.attempts.port.counts.requests.fetch_add(1, Relaxed);
+        let error = loop {
+            let attempt = match self.refusal.map_or_else(|| self.attempts.next(), Err) {
+                Ok(attempt) => attempt,
+                Err(error) => break error,
+            };
+            let mut links_tried = 1;
+            let failure = loop {
+                match client.attempt(request, self, &attempt).await {
+                    Ok(()) => return,
+                    Err(AttemptError::Stale) if links_tried < LINKS_TRIED_MAX => links_tried += 1,
+                    Err(failure) => break failure,
+                }
+            };
+            if let Err(error) = self.attempts.failed(attempt.upstream(), failure) {
+                break error;
+            }
+        };
+        if matches!(error, ProxyError::ClientGone | ProxyError::StreamReset(_)) {
+            return;
+        }
+        let port = self.attempts.port;
+        port.counts.count_generated_response(error.status());
+        if let Some(record) = &mut self.record {
+            record.record_response(error.status().as_u16(), None, self.attempts.count);
+        }
+        let message = error.text(&port.service());
+        if let Some(bytes) = boxed_cold(client.send_error(request, error, message)).await {
+            self.record_body(bytes as u64, true);
+        }
+    }
+
+    /// Sends a request from `now` on, and waits for the head of its final response.
+    ///
+    /// # Errors
+    /// When the endpoint fails or is late, its host vanishes, or the client leaves.
+    pub(super) fn await_head<C: Client, E: Endpoint<C>>(
+        &mut self,
+        attempt: &Attempt<'_>,
+        client: &mut C,
+        endpoint: &mut E,
+        upload: &mut Upload<'_>,
+        now: Instant,
+    ) -> impl Future<Output = Result<E::Head, AttemptError>> {
+        let mut waiting_since = Some(now);
+        poll_fn(move |cx| {
+            let mut is_client_ready = client.poll_ready(cx)?.is_ready();
+            if endpoint.poll_sent(cx)?.is_ready() {
+                let head = upload.poll_beside(cx, |cx| {
+                    while is_client_ready {
+                        if let Some(head) = ready!(endpoint.poll_head(cx, client))? {
+                            return Poll::Ready(Ok(head));
+                        }
+                        is_client_ready = client.poll_ready(cx)?.is_ready();
+                    }
+                    Poll::Pending
+                });
+                // The endpoint is not late while its informational response waits for the client.
+                if head.is_ready() || !is_client_ready {
+                    return head;
+                }
+                // A client may pause its upload for any time.
+                let has_ended = upload.progress.has_ended();
+                waiting_since = has_ended.then(|| waiting_since.unwrap_or_else(Instant::now));
+            }
+            let limit = self.response_timeout;
+            let deadline = waiting_since
+                .filter(|_| !limit.is_zero())
+                .map(|since| since + limit);
+            // Most responses arrive before the watch begins, and cost nothing.
+            let watch_from = now + HOST_WATCH_DELAY;
+            if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {
+                ready!(self.timer.poll(cx, Some(watch_from)));
+                if endpoint.poll_host(cx).is_ready() {
+                    return Poll::Ready(Err(AttemptError::Vanished));
+                }
+            }
+            ready!(self.timer.poll(cx, deadline));
+            Poll::Ready(Err(ProxyError::ResponseTimeout.into()))
+        })
+    }
+
+    /// Records the head of an endpoint's response. Returns its time.
+    pub(super) fn record_head(&mut self, attempt: &Attempt<'_>, status: u16) -> Instant {
+        attempt.port.protocol.record_http();
+        let now = Instant::now();
+        let after = now.saturating_duration_since(attempt.begun);
+        attempt.upstream().record_response(status, after, now);
+        if let Some(record) = &mut self.record {
+            record.record_response(
+                status,
+                Some(attempt.selected.address()),
+                self.attempts.count,
+            );
+        }
+        now
+    }
+
+    /// Records the end of a response, after so many bytes of its body.
+    pub(super) fn record_body(&mut self, bytes: u64, is_whole: bool) {
+        if let Some(record) = &mut self.record {
+            record.bytes = bytes;
+            record.is_whole = is_whole;
+        }
+    }
+}

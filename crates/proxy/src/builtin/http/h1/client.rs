@@ -1,0 +1,329 @@
+//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints in the same version.
+//!
+//! A request and a response that each arrive at once take the fast path; all other work is boxed.
+
+use std::{
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    pin::pin,
+    sync::atomic::Ordering::Relaxed,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use super::{
+    super::{
+        LINGER_MAX, boxed_cold,
+        error::ProxyError,
+        exchange::{Client, Exchange},
+        retry::{Attempt, AttemptError, Attempts},
+        timer::Timer,
+        upload::{Progress, Upload},
+    },
+    ClientConnection, End, NextStep, Parsed, PendingRequest,
+    body::BodyRelay,
+    buffer::{BUFFER_BYTES, WriteBuffer},
+    endpoint::H1Endpoint,
+    head::Framing,
+    pool::{H1Connection, Login},
+    request::Request,
+    response::{self, Response, ResponseMessage},
+    socket::{self, Reader, Writer},
+};
+use crate::builtin::{Shared, connection, copy};
+
+/// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
+/// finished sending still gets responses that arrive soon, even from endpoints that would abort their work.
+const EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
+
+impl ClientConnection<'_> {
+    /// Responds to a request, with an endpoint's response or an error.
+    pub(super) fn handle_request(
+        &mut self,
+        pending: PendingRequest,
+    ) -> impl Future<Output = NextStep> {
+        let (head, body, counts) = (pending.request, pending.body, &self.port.counts);
+        let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
+        let mut exchange = Exchange {
+            attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
+            refusal: pending.refusal,
+            response_timeout: self.shared.limits.response_timeout,
+            timer: Timer(self.timer.0.as_mut()),
+            record: pending.record,
+        };
+        exchange.attempts.bound = self.login.as_ref().map(|login| login.upstream.clone());
+        let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
+        let (from, to) = socket::split(self.client, &mut self.read_buffer, received, sent);
+        let mut request = H1Request {
+            out: pending.out,
+            rest: RequestRest { from, body },
+        };
+        let mut client = H1Client {
+            to,
+            address: &self.address,
+            shared: self.shared,
+            login: &mut self.login,
+            head,
+            interim: Vec::new(),
+            next: NextStep::End(End::Reset),
+        };
+        async move {
+            exchange.run(&mut client, &mut request).await;
+            client.next
+        }
+    }
+}
+
+/// Client that waits for a response.
+struct H1Client<'a> {
+    to: Writer<'a>,
+    address: &'a SocketAddr,
+    shared: &'a Shared,
+    login: &'a mut Option<Login>,
+    head: Request,
+    /// Unsent bytes of an informational response.
+    interim: Vec<u8>,
+    /// A reset until the response is complete.
+    next: NextStep,
+}
+
+struct H1Request<'a> {
+    /// First the beginning of the request for the endpoint, then the response for the client.
+    out: WriteBuffer,
+    rest: RequestRest<'a>,
+}
+
+/// Input that follows the beginning of a request: the rest of its body, and the end of the connection.
+struct RequestRest<'a> {
+    from: Reader<'a>,
+    body: BodyRelay,
+}
+
+/// Response that has arrived completely.
+struct Received {
+    head: Response,
+    body_bytes: u64,
+    at: Instant,
+}
+
+impl<'a> Client for H1Client<'a> {
+    type Request = H1Request<'a>;
+    type Head = Response;
+
+    async fn attempt(
+        &mut self,
+        request: &mut H1Request<'a>,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> Result<(), AttemptError> {
+        let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
+        if link.login.is_none() {
+            // A former login has ended with its connection.
+            let is_login = self.head.authenticates_connection;
+            *self.login = is_login.then(|| link.log_in(attempt.upstream()));
+        }
+        let progress = Progress::new(!request.rest.body.is_over());
+        let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
+        let response = match receiving.await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(()),
+            Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
+        };
+        if response.head.status == 101 {
+            let tunnel = boxed_cold(self.tunnel(&mut link, request, exchange, attempt));
+            if let Err(error) = tunnel.await {
+                tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.address(), %error,
+                    "an upgraded connection broke");
+                connection::reset(link.stream);
+            }
+            return Ok(());
+        }
+        // The connection is in the pool before the client can send its next request.
+        link.finish(response.head.keep_alive, &progress, response.at, attempt);
+        if self.to.write(&request.out).await.is_ok() {
+            exchange.record_body(response.body_bytes, true);
+            self.next = NextStep::after_response(response.head.keeps_client, response.at);
+        }
+        Ok(())
+    }
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        if !self.interim.is_empty() {
+            let (to, mut sent) = (self.to.half.as_ref(), 0);
+            let written = socket::poll_write(cx, to, &self.interim, &mut sent, self.to.counter);
+            self.interim.drain(..sent);
+            ready!(written).map_err(|_| ProxyError::ClientGone)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn read_head(
+        &mut self,
+        bytes: &[u8],
+        is_early: bool,
+        out: &mut Vec<u8>,
+    ) -> Parsed<Option<Response>> {
+        // While the request body is incomplete, the start of the next request is unknown.
+        let is_last = is_early || self.shared.ends_connections();
+        let parsed = response::read(bytes, &self.head, is_last, out)?;
+        Ok(parsed.map(|(length, message)| match message {
+            ResponseMessage::Response(response) => (length, Some(response)),
+            ResponseMessage::Interim(interim) => {
+                self.interim = interim;
+                (length, None)
+            }
+        }))
+    }
+
+    async fn send_error(
+        &mut self,
+        request: &mut H1Request<'a>,
+        error: ProxyError,
+        message: String,
+    ) -> Option<usize> {
+        let keeps_client = self.head.keeps_alive
+            && request.rest.body.is_over()
+            && !error.is_client_error()
+            && !self.shared.ends_connections();
+        let out = &mut request.out;
+        out.clear();
+        response::write_error_head(out, self.head.is_1_1, error, message.len(), keeps_client);
+        let body = if self.head.is_head { "" } else { &message };
+        out.extend_from_slice(body.as_bytes());
+        self.to.write(out).await.ok()?;
+        self.next = NextStep::after_response(keeps_client, Instant::now());
+        Some(body.len())
+    }
+}
+
+impl H1Client<'_> {
+    /// Sends the request and receives the response. One that arrives at once is left in the buffer of the request; any
+    /// other is relayed. Returns `None` if it broke off.
+    async fn receive(
+        &mut self,
+        link: &mut H1Connection,
+        request: &mut H1Request<'_>,
+        progress: &Progress,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> Result<Option<Received>, AttemptError> {
+        // Without `100 Continue` the client sends no more.
+        let awaits_continue = self.head.expects_continue && request.rest.body.data_bytes == 0;
+        let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
+        let sending = pin!(async {
+            if progress.has_body {
+                return boxed_cold(request.rest.send(&to, progress, attempt)).await;
+            }
+            request.rest.forward_departure(&to, progress).await
+        });
+        let mut upload = Upload::new(sending, progress);
+        let waiting = exchange.await_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
+        let head = waiting.await?;
+        let mut at = exchange.record_head(attempt, head.status);
+        if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
+            return Err(ProxyError::ConnectionTerminated.into());
+        }
+        let mut body = BodyRelay::new(head.framing, head.form);
+        if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {
+            tracing::debug!(endpoint = %attempt.selected.address(), %error, "malformed response body");
+            return Err(ProxyError::ConnectionTerminated.into());
+        }
+        if !body.is_over() || !progress.is_whole() {
+            let mut download = Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out));
+            let relayed = upload.beside(download.as_mut()).await;
+            drop(download);
+            if let Err(error) = relayed {
+                tracing::debug!(port = attempt.port.address.port(), client = %self.address,
+                    endpoint = %attempt.selected.address(), %error, "incomplete response body");
+                exchange.record_body(body.data_bytes, false);
+                return Ok(None);
+            }
+            // The endpoint may need the rest all the same, and the client may not read before it has sent it.
+            let expects_rest = !progress.is_whole() && !awaits_continue;
+            if expects_rest && copy::shutdown_write(self.to.half.as_ref()).is_ok() {
+                let rest = poll_fn(|cx| upload.poll_end(cx));
+                // Data that cannot be sent by then is useless.
+                let _ = boxed_cold(tokio::time::timeout(LINGER_MAX, rest)).await;
+            }
+            at = Instant::now();
+        }
+        Ok(Some(Received {
+            head,
+            body_bytes: body.data_bytes,
+            at,
+        }))
+    }
+
+    /// Relays bytes in both directions after an endpoint has accepted a protocol upgrade.
+    async fn tunnel(
+        &mut self,
+        link: &mut H1Connection,
+        request: &mut H1Request<'_>,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> io::Result<()> {
+        connection::set_socket_options(&link.stream, None);
+        self.to.write(&request.out).await?;
+        exchange.record_body(0, true);
+        exchange.record = None;
+        let (from, to) = link.split(attempt.upstream());
+        for (early, to) in [(from.buffer, &self.to), (request.rest.from.buffer, &to)] {
+            to.write(early.bytes()).await?;
+            early.consume(early.bytes().len());
+        }
+        let client = self.to.half.as_ref();
+        copy::copy_bidirectional(client, &link.stream, attempt.port, attempt.upstream()).await?;
+        self.next = NextStep::End(End::Closed);
+        Ok(())
+    }
+}
+
+impl RequestRest<'_> {
+    /// Sends the rest of the body, and then watches the client. The connection to the endpoint has no timeout, so this
+    /// also fails when the endpoint has left the routes and its host is gone.
+    async fn send(
+        &mut self,
+        to: &Writer<'_>,
+        progress: &Progress,
+        attempt: &Attempt<'_>,
+    ) -> Result<(), AttemptError> {
+        let local = to.half.local_addr().map_err(|_| AttemptError::Lost)?;
+        let sending = async {
+            let mut out = WriteBuffer::new();
+            progress.end(self.body.relay(&mut self.from, to, &mut out).await)?;
+            drop(out);
+            if progress.is_whole() {
+                self.forward_departure(to, progress).await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            Err(failure) = sending => Err(failure),
+            () = connection::wait_for_host_loss(local, attempt.upstream()) => Err(AttemptError::Vanished),
+        }
+    }
+
+    /// Forwards the end of the client's half: the endpoint should learn of it, as it would without a proxy. Requests
+    /// that arrive early stay in the read buffer, and the watch ends when that is full.
+    ///
+    /// # Errors
+    /// When the client has reset the connection.
+    async fn forward_departure(
+        &mut self,
+        to: &Writer<'_>,
+        progress: &Progress,
+    ) -> Result<(), AttemptError> {
+        while self.from.buffer.bytes().len() < BUFFER_BYTES {
+            let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
+            if reading.await.map_err(|_| ProxyError::ClientGone)? == 0 {
+                boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
+                progress.is_half_closed.store(true, Relaxed);
+                copy::shutdown_write(to.half.as_ref()).map_err(|_| ProxyError::ClientGone)?;
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! The endpoint's side of an exchange over HTTP/1.1, for clients of all versions.
+
+use std::{
+    io::ErrorKind::{BrokenPipe, ConnectionReset},
+    sync::atomic::Ordering::Relaxed,
+    task::{Context, Poll, ready},
+};
+
+use super::{
+    super::{
+        error::ProxyError,
+        exchange::{Client, Endpoint},
+        retry::{Attempt, AttemptError},
+        upload::Progress,
+    },
+    pool::H1Connection,
+    socket::{self, Reader, Writer},
+};
+use crate::builtin::connection::{self, is_host_unreachable};
+
+/// Connection to an endpoint during one attempt.
+#[derive(Debug)]
+pub(super) struct H1Endpoint<'a> {
+    attempt: &'a Attempt<'a>,
+    progress: &'a Progress,
+    pub(super) from: Reader<'a>,
+    /// Beginning of the request, until the head of the final response has arrived.
+    pub(super) out: &'a mut Vec<u8>,
+    /// Number of bytes of `out` that were sent.
+    sent: usize,
+    /// Number of bytes of the next head that were examined.
+    examined: usize,
+    is_watched: bool,
+}
+
+impl<'a> H1Endpoint<'a> {
+    /// Prepares a connection for the request that begins with `out`. The writer is for the upload.
+    pub(super) fn new(
+        link: &'a mut H1Connection,
+        attempt: &'a Attempt<'a>,
+        out: &'a mut Vec<u8>,
+        progress: &'a Progress,
+    ) -> (Self, Writer<'a>) {
+        if progress.has_body {
+            // The endpoint may read slowly.
+            connection::set_user_timeout(&link.stream, None);
+        }
+        let (from, to) = link.split(attempt.upstream());
+        let endpoint = Self {
+            attempt,
+            progress,
+            from,
+            out,
+            sent: 0,
+            examined: 0,
+            is_watched: false,
+        };
+        (endpoint, to)
+    }
+}
+
+impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
+    type Head = C::Head;
+    const IS_SHARED: bool = false;
+
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        let (to, counter) = (self.from.half.as_ref(), &self.attempt.upstream().sent_bytes);
+        let written = ready!(socket::poll_write(
+            cx,
+            to,
+            self.out,
+            &mut self.sent,
+            counter
+        ));
+        Poll::Ready(match written {
+            Err(_) if self.sent == 0 => Err(AttemptError::Unsent),
+            Err(error) if is_host_unreachable(&error) => Err(AttemptError::Vanished),
+            // An endpoint that has closed the connection may have responded with the reason.
+            Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => Ok(()),
+            written => written.map_err(|_| AttemptError::Lost),
+        })
+    }
+
+    fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut C,
+    ) -> Poll<Result<Option<C::Head>, AttemptError>> {
+        let failure = loop {
+            let parsed = self.from.buffer.parse_head(&mut self.examined, |bytes| {
+                client.read_head(bytes, !self.progress.is_whole(), self.out)
+            });
+            match parsed {
+                Ok(None) => {}
+                Ok(Some(head)) => {
+                    if head.is_some() && self.is_watched {
+                        let unheard_max = self.attempt.shared.limits.unheard_max;
+                        connection::set_socket_options(self.from.half.as_ref(), Some(unheard_max));
+                    }
+                    return Poll::Ready(Ok(head));
+                }
+                Err(error) => {
+                    let endpoint = self.attempt.selected.address();
+                    tracing::debug!(%endpoint, %error, "malformed response head");
+                    break ProxyError::of_response(error).into();
+                }
+            }
+            match ready!(self.from.poll_fill(cx, false)) {
+                Ok(1..) => {}
+                Err(error) if is_host_unreachable(&error) => break AttemptError::Vanished,
+                // An endpoint that closes its half after the client has not lost the request.
+                _ if self.progress.is_half_closed.load(Relaxed) => {
+                    break ProxyError::ClientGone.into();
+                }
+                _ => break AttemptError::Lost,
+            }
+        };
+        Poll::Ready(Err(failure))
+    }
+
+    /// Leaves the watch to the kernel, which makes the connection fail.
+    fn poll_host(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        if !std::mem::replace(&mut self.is_watched, true) {
+            connection::watch_host(self.from.half.as_ref());
+        }
+        Poll::Pending
+    }
+}

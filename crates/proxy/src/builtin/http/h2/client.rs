@@ -1,0 +1,226 @@
+//! The client's side of an exchange over HTTP/2. Its requests go to endpoints in the version that they support.
+
+use std::{
+    future::poll_fn,
+    net::IpAddr,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::future::FutureExt as _;
+use h2::{Reason, RecvStream, server::SendResponse};
+use hyper::{
+    Method, Request, Response,
+    header::{self, HeaderValue},
+    http::{request, response},
+};
+
+use super::{
+    super::{
+        access::AccessRecord,
+        error::ProxyError,
+        exchange::{Client, Exchange},
+        fields::is_idempotent,
+        h1::{Parsed, bridge},
+        headers,
+        retry::{Attempt, AttemptError, Attempts},
+        timer::{self, Timer},
+        upload::Upload,
+    },
+    body::{self, BodySource, H2Body},
+    endpoint,
+    pool::{H1Permit, LinkOwner},
+};
+use crate::builtin::{
+    Shared,
+    copy::CopyError,
+    listener::{CrowdedPort, Port},
+};
+
+/// Common state of the requests on one client connection.
+#[derive(Debug)]
+pub(super) struct ClientConnection {
+    pub(super) port: Arc<Port>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) client: IpAddr,
+    /// Client address that endpoints receive.
+    pub(super) name: HeaderValue,
+    pub(super) links: Arc<LinkOwner>,
+}
+
+/// Request of a client.
+#[derive(Debug)]
+pub(in super::super) struct H2Request {
+    pub(in super::super) head: request::Parts,
+    pub(in super::super) body: H2Body,
+}
+
+/// Client that waits for a response.
+#[derive(Debug)]
+pub(in super::super) struct H2Client<'a> {
+    pub(super) respond: SendResponse<Bytes>,
+    links: &'a Arc<LinkOwner>,
+    permit: Option<H1Permit>,
+    pub(in super::super) is_head: bool,
+    pub(super) is_grpc: bool,
+}
+
+impl ClientConnection {
+    /// Responds to a request, with an endpoint's response or an error.
+    pub(super) async fn handle_request(
+        self: Arc<Self>,
+        request: Request<RecvStream>,
+        respond: SendResponse<Bytes>,
+    ) {
+        let started = Instant::now();
+        let (head, body) = request.into_parts();
+        let body = H2Body::new(body, true);
+        let mut request = H2Request { head, body };
+        let head = &mut request.head;
+        let record = self.shared.access_log.as_ref().map(|log| {
+            let path = head.uri.path_and_query().map_or("", |path| path.as_str());
+            let request_line = ("HTTP/2.0", head.method.as_str(), path);
+            AccessRecord::begin(log, &self.port, self.client, request_line, started)
+        });
+        let refusal = headers::prepare_request(head, &self.name, self.port.address).err();
+        let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
+        let sleep = pin!(timer::unset());
+        let mut exchange = Exchange {
+            attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
+            refusal: refusal.map(ProxyError::Refused),
+            response_timeout: self.shared.limits.response_timeout,
+            timer: Timer(sleep),
+            record,
+        };
+        let kind = head.headers.get(header::CONTENT_TYPE);
+        let mut client = H2Client {
+            respond,
+            links: &self.links,
+            permit: None,
+            is_head: head.method == Method::HEAD,
+            is_grpc: kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")),
+        };
+        if client.is_grpc {
+            // A subscription may take any time to begin its response.
+            exchange.response_timeout = Duration::ZERO;
+        }
+        exchange.run(&mut client, &mut request).await;
+    }
+}
+
+impl Client for H2Client<'_> {
+    type Request = H2Request;
+    type Head = bridge::Head;
+
+    async fn attempt(
+        &mut self,
+        request: &mut H2Request,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> Result<(), AttemptError> {
+        let upstream = attempt.upstream();
+        let opening = upstream.h2_pool.open(self.links, upstream, attempt.dial());
+        let Some(link) = opening.await.map_err(|_| AttemptError::Unsent)? else {
+            if self.permit.is_none() {
+                self.acquire_h1(attempt.shared).await?;
+            }
+            return bridge::forward(self, request, exchange, attempt).await;
+        };
+        self.permit = None;
+        match endpoint::forward(link, self, request, exchange, attempt).await {
+            Err(AttemptError::Stale) if !request.body.rewind() => {
+                Err(ProxyError::ConnectionTerminated.into())
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        Poll::Ready(match self.respond.poll_reset(cx) {
+            Poll::Ready(_) => Err(ProxyError::ClientGone.into()),
+            Poll::Pending => Ok(()),
+        })
+    }
+
+    fn read_head(&mut self, bytes: &[u8], _: bool, _: &mut Vec<u8>) -> Parsed<Option<Self::Head>> {
+        bridge::read_head(bytes, self)
+    }
+
+    async fn send_error(
+        &mut self,
+        _: &mut H2Request,
+        error: ProxyError,
+        message: String,
+    ) -> Option<usize> {
+        self.permit = None;
+        let sent = self.respond.send_response(error.response(), self.is_head);
+        let (mut to, length) = (sent.ok()?, message.len());
+        if self.is_head {
+            return Some(0);
+        }
+        body::write(&mut to, message.into(), true).await.ok()?;
+        Some(length)
+    }
+}
+
+impl H2Client<'_> {
+    /// Relays an informational response.
+    pub(in super::super) fn send_interim(&mut self, head: response::Parts) {
+        // The final response detects a client that is gone.
+        let _ = self.respond.send_informational(prepared(head));
+    }
+
+    /// Relays the final response. Returns whether it is complete.
+    pub(in super::super) async fn send_response(
+        &mut self,
+        head: response::Parts,
+        body: &mut impl BodySource,
+        upload: &mut Upload<'_>,
+        exchange: &mut Exchange<'_>,
+        attempt: &Attempt<'_>,
+    ) -> bool {
+        exchange.record_head(attempt, head.status.as_u16());
+        let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
+            return false;
+        };
+        let outcome = upload.beside(pin!(body::send(body, &mut to))).await;
+        exchange.record_body(body.received_bytes(), outcome.is_ok());
+        if let Err(CopyError::From(error)) = &outcome {
+            // A transfer that broke on one side must not look complete on the other.
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            let reason = cause.and_then(h2::Error::reason);
+            to.send_reset(reason.unwrap_or(Reason::INTERNAL_ERROR));
+        }
+        outcome.is_ok()
+    }
+
+    /// Acquires a permit for an HTTP/1.1 connection.
+    ///
+    /// # Errors
+    /// When the request had to wait, since another endpoint may be the better one now, or the client has cancelled it.
+    async fn acquire_h1(&mut self, shared: &Shared) -> Result<(), AttemptError> {
+        let mut acquiring = pin!(self.links.acquire_h1(&shared.capacity));
+        self.permit = acquiring.as_mut().now_or_never();
+        if self.permit.is_some() {
+            return Ok(());
+        }
+        let started = Instant::now();
+        let is_full = shared.capacity.permits.available_permits() == 0;
+        let _waiting = is_full.then(|| CrowdedPort::new(&shared.crowded_ports));
+        self.permit = tokio::select! {
+            biased;
+            _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),
+            acquired = acquiring => Some(acquired),
+        };
+        Err(AttemptError::Delayed(started.elapsed()))
+    }
+}
+
+/// Converts an endpoint's head to the client's.
+fn prepared(mut head: response::Parts) -> Response<()> {
+    headers::prepare_response(&mut head);
+    Response::from_parts(head, ())
+}

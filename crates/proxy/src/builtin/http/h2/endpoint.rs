@@ -1,0 +1,147 @@
+//! The endpoint's side of an exchange over HTTP/2, for clients of the same version.
+
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::atomic::Ordering::Relaxed,
+    task::{Context, Poll},
+    time::Instant,
+};
+
+use h2::{Reason, RecvStream, client::ResponseFuture};
+use hyper::{Request, Response, Uri, Version, header, http::request};
+
+use super::{
+    super::{
+        error::ProxyError,
+        exchange::{Endpoint, Exchange},
+        retry::{Attempt, AttemptError},
+        upload::{Progress, Upload},
+    },
+    body::{self, BodySource as _, H2Body},
+    client::{H2Client, H2Request},
+    pool::ReservedStream,
+};
+
+/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`, `RESOURCE_EXHAUSTED`,
+/// `PERMISSION_DENIED`). The other codes are errors of the instance.
+const GRPC_STATUSES: [Reason; 3] = [
+    Reason::CANCEL,
+    Reason::ENHANCE_YOUR_CALM,
+    Reason::INADEQUATE_SECURITY,
+];
+
+/// Sends a request on a new stream, and relays the response.
+///
+/// # Errors
+/// When the endpoint does not respond.
+pub(super) async fn forward(
+    mut link: ReservedStream,
+    client: &mut H2Client<'_>,
+    request: &mut H2Request,
+    exchange: &mut Exchange<'_>,
+    attempt: &Attempt<'_>,
+) -> Result<(), AttemptError> {
+    let ready = poll_fn(|cx| link.sender.poll_ready(cx)).await;
+    let head = to_http2(&request.head).ok_or(ProxyError::ConnectionTerminated)?;
+    let progress = Progress::new(!request.body.is_empty());
+    let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
+    let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
+    let sending = pin!(async { progress.end(body::send(&mut request.body, &mut to).await) });
+    let mut upload = Upload::new(sending, &progress);
+    // The test of the host ends with the wait, since other requests queue for it.
+    let (head, body) = {
+        let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
+        let host_loss = pin!(lose_host(attempt, received_bytes));
+        let mut endpoint = H2Endpoint {
+            attempt,
+            response,
+            host_loss,
+        };
+        let waiting =
+            exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
+        waiting.await?.into_parts()
+    };
+    let mut body = H2Body::new(body, false);
+    let relaying = client.send_response(head, &mut body, &mut upload, exchange, attempt);
+    relaying.await;
+    Ok(())
+}
+
+/// Stream to an endpoint during one attempt.
+struct H2Endpoint<'a> {
+    attempt: &'a Attempt<'a>,
+    response: ResponseFuture,
+    host_loss: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
+}
+
+impl Endpoint<H2Client<'_>> for H2Endpoint<'_> {
+    type Head = Response<RecvStream>;
+    const IS_SHARED: bool = true;
+
+    /// The connection has taken the head with the new stream.
+    fn poll_sent(&mut self, _: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut H2Client<'_>,
+    ) -> Poll<Result<Option<Self::Head>, AttemptError>> {
+        if let Poll::Ready(Some(Ok(interim))) = self.response.poll_informational(cx) {
+            client.send_interim(interim.into_parts().0);
+            return Poll::Ready(Ok(None));
+        }
+        let polled = Pin::new(&mut self.response).poll(cx);
+        polled.map_ok(Some).map_err(|error| {
+            let endpoint = self.attempt.selected.address();
+            tracing::debug!(%endpoint, %error, "an HTTP/2 request broke");
+            match error.reason().filter(|_| error.is_remote()) {
+                // The endpoint has not processed the request: it closes the connection, or is overloaded.
+                Some(_) if error.is_go_away() => AttemptError::Stale,
+                Some(Reason::REFUSED_STREAM) => AttemptError::Stale,
+                Some(reason) if client.is_grpc && GRPC_STATUSES.contains(&reason) => {
+                    client.respond.send_reset(reason);
+                    ProxyError::StreamReset(reason).into()
+                }
+                _ => AttemptError::Lost,
+            }
+        })
+    }
+
+    fn poll_host(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.host_loss.as_mut().poll(cx)
+    }
+}
+
+/// Completes when the endpoint's host does not respond, for a request that another endpoint can serve. The other
+/// requests on the connection continue, as the interruption may be short; new ones go to other endpoints.
+async fn lose_host(attempt: &Attempt<'_>, received_bytes: u64) {
+    let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
+    // Any data since the request was sent shows that the host is alive.
+    let is_quiet = upstream.received_bytes.load(Relaxed) == received_bytes;
+    let limit = attempt.shared.limits.connect_timeout;
+    if is_quiet && upstream.is_host_silent(limit).await {
+        pool.record_host_failure(&attempt.selected, Instant::now());
+        upstream.h2_pool.close();
+        if attempt.may_repeat {
+            return;
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Converts a request to HTTP/2, with scheme and authority in its target.
+fn to_http2(head: &request::Parts) -> Option<Request<()>> {
+    let mut head = head.clone();
+    let host = head.headers.remove(header::HOST)?;
+    head.uri = Uri::builder()
+        .scheme("http")
+        .authority(host.as_bytes())
+        .path_and_query(head.uri.path_and_query()?.clone())
+        .build()
+        .ok()?;
+    head.version = Version::HTTP_2;
+    Some(Request::from_parts(head, ()))
+}

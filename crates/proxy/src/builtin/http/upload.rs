@@ -1,0 +1,126 @@
+//! The direction from the client to the endpoint, after the head of the request. It runs beside the response: an
+//! endpoint may respond before it has the whole request, and a client may leave at any time.
+
+use std::{
+    future::poll_fn,
+    io,
+    pin::Pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    task::{Context, Poll},
+};
+
+use super::{error::ProxyError, retry::AttemptError};
+use crate::builtin::copy::CopyError;
+
+/// Future that sends the body, and fails when the attempt has to end.
+type Sending<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
+
+/// Upload of one attempt.
+pub(super) struct Upload<'a> {
+    /// `None` once it has completed.
+    sending: Option<Sending<'a>>,
+    pub(super) progress: &'a Progress,
+}
+
+impl<'a> Upload<'a> {
+    /// `sending` reports to `progress`.
+    pub(super) fn new(sending: Sending<'a>, progress: &'a Progress) -> Self {
+        let sending = Some(sending);
+        Self { sending, progress }
+    }
+
+    /// Polls the upload and `work`. The body has priority; after it, work that is ready costs no look at the client.
+    pub(super) fn poll_beside<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
+    ) -> Poll<Result<T, AttemptError>> {
+        let had_ended = self.progress.has_ended();
+        if !had_ended {
+            self.advance(cx)?;
+        }
+        let polled = work(cx);
+        if had_ended && polled.is_pending() {
+            self.advance(cx)?;
+        }
+        polled
+    }
+
+    /// Runs `download`, which relays the body of the response, while the upload continues.
+    ///
+    /// # Errors
+    /// When either direction breaks off.
+    pub(super) async fn beside(
+        &mut self,
+        mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
+    ) -> Result<(), CopyError> {
+        let both = poll_fn(|cx| self.poll_beside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
+        both.await.map_err(|failure| match failure {
+            AttemptError::Vanished => CopyError::From(io::ErrorKind::TimedOut.into()),
+            _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
+        })?
+    }
+
+    /// Returns ready when the rest of the body is sent, or cannot be.
+    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.advance(cx).is_ok() && !self.progress.has_ended() {
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
+    fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
+        if let Some(sending) = &mut self.sending
+            && let Poll::Ready(outcome) = sending.as_mut().poll(cx)
+        {
+            self.sending = None;
+            return outcome;
+        }
+        Ok(())
+    }
+}
+
+/// Progress of an upload. One task uses it; the flags are atomic so that the task can change its thread.
+#[derive(Debug)]
+pub(super) struct Progress {
+    /// Whether a body, or the rest of one, follows the head.
+    pub(super) has_body: bool,
+    has_ended: AtomicBool,
+    is_whole: AtomicBool,
+    /// Whether the end of the client's half of the connection was forwarded to the endpoint.
+    pub(super) is_half_closed: AtomicBool,
+}
+
+impl Progress {
+    pub(super) fn new(has_body: bool) -> Self {
+        Self {
+            has_body,
+            has_ended: AtomicBool::new(!has_body),
+            is_whole: AtomicBool::new(!has_body),
+            is_half_closed: AtomicBool::new(false),
+        }
+    }
+
+    /// Records the end of the body.
+    ///
+    /// # Errors
+    /// When the client has broken it off. An endpoint that accepts no more data may still respond with the reason.
+    pub(super) fn end(&self, outcome: Result<(), CopyError>) -> Result<(), AttemptError> {
+        self.has_ended.store(true, Relaxed);
+        self.is_whole.store(outcome.is_ok(), Relaxed);
+        match outcome {
+            Err(CopyError::From(_)) => Err(ProxyError::ClientBroken.into()),
+            Ok(()) | Err(CopyError::To(_)) => Ok(()),
+        }
+    }
+
+    /// Returns whether the endpoint has all of the body, or accepts no more.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended.load(Relaxed)
+    }
+
+    /// Returns whether the endpoint has all of the body.
+    pub(super) fn is_whole(&self) -> bool {
+        self.is_whole.load(Relaxed)
+    }
+}
