@@ -59,8 +59,8 @@ fn status() -> LocalStatus {
         address: "10.0.0.1:80".parse().unwrap(),
         turns: 1,
         connections: 1,
-        packets: Some(1),
-        bytes: Some(1),
+        packets: None,
+        bytes: None,
     };
     let port = KernelPort {
         service: "db".into(),
@@ -148,8 +148,10 @@ fn table(text: &str) -> String {
             let labels = labels.strip_prefix("_bucket").unwrap_or(labels);
             (labels.is_empty() || labels.starts_with('{')).then_some(labels)
         });
-        let sample = sample.unwrap_or_else(|| panic!("{name} has no sample"));
+        let is_retired = help.starts_with("Has no samples");
+        assert_eq!(sample.is_none(), is_retired, "samples of {name}");
         let labels: Vec<&str> = sample
+            .unwrap_or_default()
             .split([',', '{', '}'])
             .filter_map(|label| Some(label.split_once('=')?.0))
             .filter(|label| *label != "le")
