@@ -353,6 +353,7 @@ impl RuntimeMode {
             );
         }
         self.set_layout(layout);
+        self.ports.opened.notify_one();
         ControlFlow::Continue(())
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use catalog::Protocol;
 use routes::View;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::lock;
 
@@ -20,6 +20,8 @@ pub(in crate::haproxy) struct OpenPorts {
     /// Those whose sockets were closed for a container. The next HAProxy process opens them again, unless a container has
     /// them.
     pub(super) closed: Arc<Mutex<BTreeSet<u16>>>,
+    /// Notified after a start or reload, during which a container may have been created.
+    pub(super) opened: Arc<Notify>,
 }
 
 impl OpenPorts {
@@ -31,8 +33,7 @@ impl OpenPorts {
         mut views_rx: watch::Receiver<Arc<View>>,
     ) {
         let mut before = BTreeSet::new();
-        views_rx.mark_changed();
-        while views_rx.changed().await.is_ok() {
+        loop {
             let needed = needed_by_containers(&views_rx.borrow_and_update());
             for port in needed.difference(&before) {
                 let is_open = lock(&self.open).iter().any(|range| range.contains(port));
@@ -41,7 +42,10 @@ impl OpenPorts {
                     crate::kernel::close_listener((bind, *port).into());
                 }
             }
-            before = needed;
+            before = tokio::select! {
+                Ok(()) = views_rx.changed() => needed,
+                () = self.opened.notified() => BTreeSet::new(),
+            };
         }
     }
 }
@@ -57,4 +61,30 @@ pub(in crate::haproxy) fn needed_by_containers(view: &View) -> BTreeSet<u16> {
         .map(|(_, port)| *port)
         .chain(expected.copied())
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_that_a_container_publishes_during_a_start_is_closed_after_it() {
+        let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut view = View::empty("here", "lab");
+        Arc::make_mut(&mut view.host)
+            .published
+            .insert((Protocol::Tcp, address.port()));
+        let (_views_tx, views_rx) = watch::channel(Arc::new(view));
+        let ports = OpenPorts::default();
+        let mut release = std::pin::pin!(ports.clone().release(address.ip(), views_rx));
+        assert_eq!(release.as_mut().now_or_never(), None);
+        assert!(lock(&ports.closed).is_empty());
+        lock(&ports.open).push(address.port()..=address.port());
+        ports.opened.notify_one();
+        assert_eq!(release.now_or_never(), None);
+        assert!(lock(&ports.closed).contains(&address.port()));
+    }
 }
