@@ -140,7 +140,7 @@ impl SettingsFile {
         match &settings {
             Ok(_) => info!(%file, "service settings for Envoy loaded"),
             Err(error) => {
-                warn!(%file, error, "invalid service settings for Envoy; keeping the previous ones")
+                warn!(%file, error, "invalid service settings for Envoy; keeping the previous ones");
             }
         }
         settings.ok()

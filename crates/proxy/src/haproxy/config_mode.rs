@@ -197,7 +197,7 @@ async fn install(process: &Process, file: &ConfigFile, content: &str) -> Result<
         match process.start(&["-x", &socket]).await {
             Ok(()) => return Ok(()),
             Err(error) => {
-                debug!(%error, "HAProxy cannot take over the listeners; it opens its own")
+                debug!(%error, "HAProxy cannot take over the listeners; it opens its own");
             }
         }
     }

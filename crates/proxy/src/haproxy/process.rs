@@ -113,10 +113,10 @@ impl Process {
 pub(super) fn finish(pid: Pid) {
     match kill_process(pid, Signal::USR1) {
         Ok(()) => {
-            tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one")
+            tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
         }
         Err(error) => {
-            tracing::warn!(%pid, %error, "cannot end HAProxy; run kill -USR1 {pid} as root")
+            tracing::warn!(%pid, %error, "cannot end HAProxy; run kill -USR1 {pid} as root");
         }
     }
 }

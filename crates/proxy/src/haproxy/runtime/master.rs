@@ -69,7 +69,7 @@ impl Process {
             match send_to_master(&socket, "reload", START_TIMEOUT).await {
                 // The master executes its program again after a start and a reload, and listens later.
                 Err(error) if error.is_absence() && Instant::now() < deadline => {
-                    sleep(READY_PAUSE).await
+                    sleep(READY_PAUSE).await;
                 }
                 response => break response.map_err(HaproxyError::Master)?,
             }
