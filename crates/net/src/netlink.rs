@@ -11,11 +11,9 @@ pub use netlink_sys::{Socket, protocols};
 
 /// Length of a message header.
 pub const HEAD_BYTES: usize = 16;
-/// `NLM_F_REQUEST`, `_ACK`, `_ECHO`, `_REPLACE`, `_EXCL`, `_DUMP`, `_CREATE` and `_APPEND`.
+/// `NLM_F_REQUEST`, `_ACK`, `_EXCL`, `_DUMP`, `_CREATE` and `_APPEND`.
 pub const REQUEST: u16 = 0x1;
 pub const ACK: u16 = 0x4;
-pub const ECHO: u16 = 0x8;
-pub const REPLACE: u16 = 0x100;
 pub const EXCLUSIVE: u16 = 0x200;
 pub const DUMP: u16 = 0x300;
 pub const CREATE: u16 = 0x400;

@@ -24,10 +24,6 @@ impl<'a> AttributeWriter<'a> {
         self.bytes(kind, &value.to_be_bytes());
     }
 
-    pub fn long(&mut self, kind: u16, value: u64) {
-        self.bytes(kind, &value.to_be_bytes());
-    }
-
     /// Writes a NUL-terminated string.
     pub fn text(&mut self, kind: u16, value: &str) {
         self.attribute(kind, |it| {
@@ -79,10 +75,6 @@ impl<'a> AttributeReader<'a> {
         Some(u32::from_be_bytes(self.value(kind)?.try_into().ok()?))
     }
 
-    pub fn long(&self, kind: u16) -> Option<u64> {
-        Some(u64::from_be_bytes(self.value(kind)?.try_into().ok()?))
-    }
-
     pub fn text(&self, kind: u16) -> Option<&'a str> {
         let bytes = self.value(kind)?;
         let text = std::str::from_utf8(bytes).ok()?;
@@ -114,7 +106,7 @@ mod tests {
         attributes.text(1, "inet");
         attributes.number(2, 0x0102_0304);
         attributes.nested(3, |it| {
-            it.long(1, 7);
+            it.number(1, 7);
             it.bytes(2, &[9]);
         });
         assert_eq!(bytes.len() % 4, 0);
@@ -124,7 +116,7 @@ mod tests {
         assert_eq!(parse.text(1), Some("inet"));
         assert_eq!(parse.number(2), Some(0x0102_0304));
         let inner = parse.within(3).unwrap();
-        assert_eq!((inner.long(1), inner.value(2)), (Some(7), Some(&[9][..])));
+        assert_eq!((inner.number(1), inner.value(2)), (Some(7), Some(&[9][..])));
         assert_eq!(parse.value(4), None);
     }
 
