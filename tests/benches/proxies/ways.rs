@@ -3,7 +3,6 @@
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,
-    process::{Command, Stdio},
     time::Duration,
 };
 

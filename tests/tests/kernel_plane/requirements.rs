@@ -91,7 +91,7 @@ fn programs_are_attached_to_a_control_group_that_is_made_again() {
     let remove = || {
         eventually("the group is removed", SETTLED, || {
             fs::remove_dir(&group).map_err(|error| error.to_string())
-        })
+        });
     };
     // A connection to the built-in proxy has the bind address as its source.
     let client = format!(
@@ -101,7 +101,7 @@ fn programs_are_attached_to_a_control_group_that_is_made_again() {
         eventually("the connection is a direct one", SETTLED, || {
             let source = host.try_said(&["sh", "-c", &client])?;
             (source == host.ip.to_string()).then_some(()).ok_or(source)
-        })
+        });
     };
     create();
     let mut agent = kernel(&lab, 0, &[target("web", "tcp", 8300, WEB, 1)])

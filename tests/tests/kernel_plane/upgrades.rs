@@ -56,7 +56,7 @@ fn old_rules_are_removed(plane: &str, has_bpf: bool) {
     let host = lab.host(0);
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]).without("SIDECAR_CGROUP"));
     if table(host).is_err() {
-        println!("the earlier build makes no table");
+        // The earlier build makes no table.
         let rules = lab.write("old.nft", OLD_RULES).display().to_string();
         host.said(&["nft", "-f", &rules]);
     }
@@ -68,7 +68,7 @@ fn old_rules_are_removed(plane: &str, has_bpf: bool) {
             &host.control_group().display().to_string(),
         );
     }
-    let requests = under_load(host, &[WEB; 4], || {
+    under_load(host, &[WEB; 4], || {
         // The second agent finds a table without rules for new connections.
         for _ in 0..2 {
             replace(&mut site.near, &sidecar());
@@ -89,7 +89,6 @@ fn old_rules_are_removed(plane: &str, has_bpf: bool) {
         });
         new.goes_on("web");
     });
-    println!("{requests} requests, none failed");
     assert_eq!(attached(host), has_bpf);
 }
 
