@@ -58,6 +58,11 @@ fn it_starts_restarts_revives_and_stops_the_agent() {
         });
         assert_ne!(property("MainPID"), before);
     }
+    // The default limit of systemd is five starts in ten seconds.
+    assert_eq!(property("StartLimitIntervalUSec"), "0");
+    for _ in 0..6 {
+        systemctl(&["restart", "sidecar"]);
+    }
     systemctl(&["reload", "sidecar"]);
 
     // The watchdog detects a frozen agent and restarts it.
