@@ -233,3 +233,19 @@ fn an_engine_that_is_gone_for_longer_than_the_hold_takes_its_services_along() {
     engine.start_again();
     eventually("it is back with the engine", STARTED, || served(&agents));
 }
+
+#[test]
+fn hold_expires_for_an_agent_that_restarts_during_the_outage() {
+    let lab = Lab::new(&["dock", "consumer"]);
+    let engine = Engine::start_with(&lab, lab.host(0), "container\n", &["--live-restore"]);
+    let mut agents = agents(&lab, &engine, "1h");
+    serve(&engine, &[]);
+    eventually("the container is served", STARTED, || served(&agents));
+    engine.stop();
+    agents[0].set("SIDECAR_DOCKER_HOLD", "8s");
+    agents[0].restart();
+    goes_on_serving("the instance is held", 2, &agents);
+    eventually("the hold expires", BACK, || closed(&agents));
+    engine.start_again();
+    eventually("the instance returns", BACK, || served(&agents));
+}

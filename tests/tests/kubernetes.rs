@@ -549,3 +549,27 @@ fn pods_without_a_way_to_them_are_explained() {
     }
     assert!(!said.contains("docker"), "{said}");
 }
+
+#[test]
+fn hold_expires_for_an_agent_that_restarts_during_the_outage() {
+    let lab = Lab::new(&["node-a", "control"]);
+    let api = KubeApi::start(lab.host(1), 8080);
+    api.node("node-a", &lab.host(0).ip.to_string());
+    api.service("default", "web", SERVICE_PORT, NODE_PORT);
+    let _port = open_node_port(lab.host(0));
+    api.pod(&KubePod::new("web-0", "node-a", "web"));
+    let mut agent = follower(&lab, 0, &api)
+        .env("SIDECAR_KUBERNETES_HOLD", "8s")
+        .start();
+    let peer = AgentBuilder::new(&lab, 1).start();
+    let pod_is = |status| peer.expect_instances("web", &[("node-a", status)]);
+    eventually("the peer has the pod", BACK, || pod_is(Status::Alive));
+    api.fail(10_000, Fault::Answer("503-aggregated"));
+    agent.restart();
+    throughout("the pod is held", Duration::from_secs(2), || {
+        pod_is(Status::Alive)
+    });
+    eventually("the hold expires", BACK, || pod_is(Status::Tombstone));
+    api.fail_no_more();
+    eventually("the pod returns", 2 * BACK, || pod_is(Status::Alive));
+}

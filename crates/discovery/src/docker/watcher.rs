@@ -90,6 +90,8 @@ pub(super) struct DockerWatcher {
     is_summary_logged: bool,
     /// Time at which the engine was lost; `None` while it is reachable.
     lost_at: Option<Instant>,
+    /// Whether the hold has expired since then.
+    is_expired: bool,
     restart: Restart,
 }
 
@@ -115,6 +117,7 @@ impl DockerWatcher {
             resync_at: now,
             is_summary_logged: false,
             lost_at: None,
+            is_expired: false,
             restart: Restart::None,
         }
     }
@@ -153,7 +156,7 @@ impl DockerWatcher {
             {
                 return;
             }
-            let held = hold.filter(|_| !self.announced.is_empty());
+            let held = hold.filter(|_| !self.is_expired);
             let left = held.map(|hold| hold.saturating_sub(lost_at.elapsed()));
             if self.retries_at_once(&error) {
                 backoff = BACKOFF_MIN;
@@ -165,14 +168,14 @@ impl DockerWatcher {
 
     /// Removes the instances of an engine that was unreachable for too long.
     async fn expire_instances(&mut self) -> Result<(), SessionEnd> {
-        if self.announced.is_empty() {
+        if std::mem::replace(&mut self.is_expired, true) {
             return Ok(());
         }
-        self.report.expired(self.announced.len());
-        for id in std::mem::take(&mut self.announced).into_keys() {
-            self.send(SourceEvent::Delete { id }).await?;
-        }
-        Ok(())
+        self.report
+            .expired(std::mem::take(&mut self.announced).len());
+        // An empty listing also ends the instances of the previous agent, which the cluster holds.
+        self.send(SourceEvent::Init).await?;
+        self.send(SourceEvent::InitDone).await
     }
 
     /// Runs a session, from the subscription to the failure that ends it.
@@ -183,6 +186,7 @@ impl DockerWatcher {
         let mut stream = self.client.events(since).await?;
         self.resync().await?;
         self.lost_at = None;
+        self.is_expired = false;
         self.restart = Restart::None;
         self.report.reachable(self.announced.len());
         self.listed_at = Some(Instant::now());

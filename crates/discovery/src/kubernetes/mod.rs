@@ -251,8 +251,10 @@ impl KubernetesSource {
 
     /// Time at which the instances of an unreachable server expire.
     fn hold_expires_at(&self) -> Option<Instant> {
-        let is_held = !self.is_expired && self.store.is_synced();
-        self.lost_at.filter(|_| is_held)?.checked_add(self.hold?)
+        // Also before the first listing: the cluster holds the instances of the previous agent.
+        self.lost_at
+            .filter(|_| !self.is_expired)?
+            .checked_add(self.hold?)
     }
 
     async fn expire_instances(&mut self) -> Result<(), ReceiverClosed> {
