@@ -16,7 +16,7 @@ use std::{
 
 use catalog::{Now, Timestamp};
 
-use super::clock::ClockOffset;
+use super::clock::{ClockOffset, TOLERANCE};
 
 /// Identity of an instance: host and ID.
 pub type InstanceKey = (String, String);
@@ -31,6 +31,8 @@ const ROUNDS_MAX: u8 = 6;
 /// A drain from a previous run ends if its instance is not found within this time: a container
 /// engine may start long after the agent.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time after the start for peers or NTP to correct the clock. Until then a stored drain that seems long over stays.
+const CLOCK_SETTLES_WITHIN: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of the wall clock: the monotonic one stops in suspend.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -64,6 +66,27 @@ struct ActiveDrain {
     check_at: Option<Instant>,
     /// Time limit for finding the instance; `None` once it was found.
     unclaimed_until: Option<Instant>,
+    /// Set for a stored drain: its end is by the clock of the previous agent, and this agent's may be wrong until then.
+    clock_settles_at: Option<Instant>,
+}
+
+impl ActiveDrain {
+    /// Time to wait for the end, if the drain has one.
+    fn remaining(&self, now: Now) -> Option<Duration> {
+        let until = self.until?;
+        Some(match self.clock_settles_at {
+            Some(at) if now.wall.since(until) > TOLERANCE => {
+                at.saturating_duration_since(now.monotonic)
+            }
+            _ => until.since(now.wall),
+        })
+    }
+
+    fn schedule_check(&mut self, now: Now) {
+        self.check_at = self
+            .remaining(now)
+            .map(|time| now.monotonic + time.min(WALL_CLOCK_CHECK_INTERVAL));
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -100,6 +123,7 @@ impl Drains {
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
                 drain.unclaimed_until = Some(now.monotonic + UNCLAIMED_TIMEOUT);
+                drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLES_WITHIN);
             }
         }
         drains.changed = false;
@@ -129,17 +153,26 @@ impl Drains {
     /// Starts a drain, or replaces its end.
     pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Now) {
         self.returns.remove(&key);
-        let drain = ActiveDrain {
+        let mut drain = ActiveDrain {
             until,
-            check_at: until.map(|until| check_at(until, now)),
+            check_at: None,
             unclaimed_until: None,
+            clock_settles_at: None,
         };
+        drain.schedule_check(now);
         self.active.insert(key, drain);
         self.changed = true;
     }
 
-    /// Reports that the instance was found.
+    /// Reports that the instance was found, possibly under a new name of this host.
     pub(super) fn claim(&mut self, key: &InstanceKey) {
+        let mut unclaimed = self.active.extract_if(.., |(host, id), drain| {
+            drain.unclaimed_until.is_some() && *id == key.1 && *host != key.0
+        });
+        if let Some((_, drain)) = unclaimed.next() {
+            self.active.insert(key.clone(), drain);
+            self.changed = true;
+        }
         if let Some(drain) = self.active.get_mut(key) {
             drain.unclaimed_until = None;
         }
@@ -197,7 +230,7 @@ impl Drains {
     /// step.
     pub(super) fn due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
-            drain.until.is_some_and(|until| until <= now.wall)
+            drain.remaining(now) == Some(Duration::ZERO)
                 || drain.unclaimed_until.is_some_and(|at| at <= now.monotonic)
         };
         let over = self.active.iter().filter(|(_, drain)| is_over(drain));
@@ -206,7 +239,7 @@ impl Drains {
             self.end(key);
         }
         for drain in self.active.values_mut() {
-            drain.check_at = drain.until.map(|until| check_at(until, now));
+            drain.schedule_check(now);
         }
         let mut steps = Vec::new();
         for (key, entry) in &mut self.returns {
@@ -227,19 +260,15 @@ impl Drains {
     }
 
     /// Adjusts the ends of drains to a changed clock: a drain for ten minutes still lasts ten
-    /// minutes.
+    /// minutes. Stored ends stay, as they are not by that clock.
     pub(super) fn time_moved(&mut self, moved: ClockOffset) {
         for drain in self.active.values_mut() {
-            if let Some(until) = &mut drain.until {
+            if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {
                 *until = moved.translate(*until);
                 self.changed = true;
             }
         }
     }
-}
-
-fn check_at(until: Timestamp, now: Now) -> Instant {
-    now.monotonic + until.since(now.wall).min(WALL_CLOCK_CHECK_INTERVAL)
 }
 
 #[cfg(test)]
@@ -323,5 +352,46 @@ mod tests {
         assert_eq!(waits, [1, 2, 4, 8, 16, 16]);
         drains.start(key("1"), None, now(0));
         assert!(drains.step(&key("1"), now(0)), "another return");
+    }
+
+    #[test]
+    fn drain_survives_a_new_host_name() {
+        let kept = Drain {
+            hostname: "localhost".into(),
+            id: "1".into(),
+            until: None,
+        };
+        let mut drains = Drains::new(Some(vec![kept]), now(100));
+        drains.claim(&key("1"));
+        assert!(drains.has(&key("1")));
+        assert_eq!((drains.list().len(), drains.next_deadline()), (1, None));
+    }
+
+    #[test]
+    fn stored_drain_keeps_its_end_if_the_clock_is_wrong_at_boot() {
+        let kept = Drain {
+            hostname: "me".into(),
+            id: "1".into(),
+            until: Some(now(23_600).wall),
+        };
+        for wrong in [38_000, 2_000] {
+            let boot = Now {
+                wall: now(wrong).wall,
+                ..now(20_000)
+            };
+            let mut clock = crate::clock::ClusterClock::default();
+            clock.read(boot, 1);
+            let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
+            drains.claim(&key("1"));
+            assert_eq!(drains.due(boot).0, []);
+            drains.time_moved(clock.read(now(20_005), 1).moved.unwrap());
+            assert_eq!(drains.due(now(23_599)).0, []);
+            assert_eq!(drains.due(now(23_600)).0, [key("1")]);
+        }
+        // The host was really off for hours.
+        let mut drains = Drains::new(Some(vec![kept]), now(38_000));
+        assert_eq!(drains.due(now(38_119)).0, []);
+        assert_eq!(drains.next_deadline(), Some(now(38_120).monotonic));
+        assert_eq!(drains.due(now(38_120)).0, [key("1")]);
     }
 }

@@ -47,7 +47,7 @@ const PENDING_ACK_LIFESPAN: Duration = Duration::from_secs(10);
 pub struct Applied {
     /// Hosts that have confirmed.
     pub confirmed: Vec<Confirmation>,
-    /// Hosts that have not answered in time. For a record of this host, also those that have left meanwhile.
+    /// Hosts that have not answered in time.
     pub unconfirmed: Vec<String>,
     /// Members that cannot be asked: they are not agents, or of a version without the request.
     pub not_asked: Vec<String>,
@@ -378,19 +378,9 @@ impl RouteAcks {
             _ => BURST_REQUESTS_MAX,
         };
         for (number, inquiry) in &mut self.inquiries {
-            let left: Vec<String> = inquiry
+            inquiry
                 .unanswered
-                .keys()
-                .filter(|name| !snapshot.members.contains_key(name.as_str()))
-                .cloned()
-                .collect();
-            for name in left {
-                inquiry.unanswered.remove(&name);
-                // The answer to a drain lists them.
-                if matches!(inquiry.subject, Subject::OwnRecord(_)) {
-                    inquiry.applied.unconfirmed.push(name);
-                }
-            }
+                .retain(|name, _| snapshot.members.contains_key(name.as_str()));
             if !inquiry.is_asked {
                 let expected = match &inquiry.subject {
                     Subject::OwnRecord(id) => settled(id).map(|(key, stamp)| {
@@ -719,12 +709,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_for_routes_does_not_need_hosts_that_die_meanwhile() {
+    fn hosts_that_die_meanwhile_are_not_awaited() {
         let routing = Subject::Routing(Routing {
             records: [].into(),
             is_routed: true,
         });
-        for (subject, unconfirmed) in [(routing, &[][..]), (own("1"), &["h002"][..])] {
+        for subject in [routing, own("1")] {
             let mut snapshot = cluster(3);
             let now = Instant::now();
             let mut route_acks = RouteAcks::default();
@@ -740,7 +730,7 @@ mod tests {
             let [AckOutput::Done { applied, .. }] = &outputs[..] else {
                 panic!("{outputs:?}")
             };
-            assert_eq!(applied.unconfirmed, unconfirmed);
+            assert_eq!(applied.unconfirmed, [""; 0]);
         }
     }
 
