@@ -9,7 +9,7 @@ use std::{
 const PACKAGES: &str = include_str!("../packages");
 
 /// System directories that an unprivileged login shell leaves out of `PATH`.
-const SYSTEM_DIRS: &str = "/usr/local/sbin:/usr/sbin:/sbin";
+const SYSTEM_DIRS: &str = "/usr/local/sbin:/usr/sbin:/sbin:/lib/systemd";
 
 /// Search path of all programs in the lab.
 pub(crate) fn search_path() -> String {

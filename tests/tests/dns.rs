@@ -286,3 +286,61 @@ fn a_dns_port_that_cannot_be_had_is_told_and_had_as_soon_as_it_is_free() {
     let found = doctor().unwrap();
     assert!(found.starts_with('✓'), "{found}");
 }
+
+#[test]
+fn systemd_resolved_finds_services_beside_a_global_name_server() {
+    let lab = Lab::new(&["alpha", "names"]);
+    let _services = Responder::on_each(&lab, REAL_PORT);
+    let zone = [
+        "--no-resolv",
+        "--local=/#/",
+        "--host-record=files.lab,10.9.9.9",
+    ];
+    let dnsmasq = ["dnsmasq", "--no-daemon", "--conf-file=/dev/null"];
+    let _names = lab.program(1, "dnsmasq", &[dnsmasq, zone].concat());
+    let settings = lab.write(
+        "resolved.conf",
+        &format!("[Resolve]\nDNS={}\n", lab.host(1).ip),
+    );
+    let users = lab.write("passwd", "systemd-resolve:x:990:990::/:/bin/false\n");
+    let resolved = format!(
+        "mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /etc; mkdir /run/systemd /etc/systemd
+         cp {settings:?} /etc/systemd; cp {users:?} /etc; exec {:?}",
+        require("systemd-resolved")
+    );
+    let resolved = lab.program(
+        0,
+        "resolved",
+        &["unshare", "--mount", "sh", "-ec", &resolved],
+    );
+    let resolves = |name: &str, address: &str| {
+        eventually(name, SEEN, || {
+            let found = dig(lab.host(0), &["@127.0.0.53", name])?;
+            (found == [address])
+                .then_some(())
+                .ok_or_else(|| format!("{found:?}"))
+        })
+    };
+    resolves("files.lab", "10.9.9.9");
+
+    let mounts = format!("--mount=/proc/{}/ns/mnt", resolved.pid());
+    let mut agent = AgentBuilder::new(&lab, 0)
+        .program(&require("nsenter"))
+        .args(&[&mounts, &sidecar().display().to_string()])
+        .services(&[
+            service("web", SERVICE_PORT),
+            service("cart", SERVICE_PORT + 1),
+        ])
+        .env("SIDECAR_DNS_BIND", DNS)
+        .start();
+    resolves("web.service.sidecar", SERVICES_IP);
+    resolves("files.lab", "10.9.9.9");
+
+    agent.set("SIDECAR_DNS_BIND", "192.168.168.168:8600");
+    agent.restart();
+    resolves("cart.service.sidecar", SERVICES_IP);
+
+    agent.signal(rustix::process::Signal::TERM);
+    agent.ends(SEEN);
+    assert!(!lab.host(0).said(&["ip", "link"]).contains("sidecar-dns"));
+}

@@ -23,6 +23,8 @@ pub mod port_trouble;
 pub mod process_stats;
 pub mod reaper;
 pub mod repeated_failure;
+#[cfg(target_os = "linux")]
+pub mod resolved_link;
 pub mod resolver;
 pub mod secret_file;
 pub mod shell_words;

@@ -12,8 +12,8 @@ use std::{
 use rustix::thread::{UnshareFlags, gettid};
 
 use super::rtnetlink::{
-    ADDRESS, ADDRESS_LOCAL, FLAG_UP, LINK_INFO, LINK_INFO_KIND, LINK_MASTER, NEW_ADDRESS,
-    interfaces,
+    ADDRESS, ADDRESS_LOCAL, FLAG_UP, LINK_INFO, LINK_INFO_KIND, LINK_MASTER, NEW_ADDRESS, NEW_LINK,
+    interfaces, link_header,
 };
 use crate::{
     half_open,
@@ -23,8 +23,7 @@ use crate::{
     },
 };
 
-/// `RTM_NEWLINK` and `RTM_NEWROUTE`.
-const NEW_LINK: u16 = 16;
+/// `RTM_NEWROUTE`.
 const NEW_ROUTE: u16 = 24;
 /// `IFLA_NET_NS_PID`, and `IFLA_INFO_DATA` with `VETH_INFO_PEER`.
 const LINK_NAMESPACE: u16 = 19;
@@ -86,7 +85,12 @@ impl BridgeClient {
         let own = own
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
             .index;
-        exchange(NETLINK_ROUTE, (NEW_LINK, ACK), &link(own, FLAG_UP), |_| {})?;
+        exchange(
+            NETLINK_ROUTE,
+            (NEW_LINK, ACK),
+            &link_header(own, FLAG_UP),
+            |_| {},
+        )?;
 
         let mut address = vec![IPV4, self.prefix_bits, 0, 0];
         address.extend(own.to_ne_bytes());
@@ -107,10 +111,10 @@ impl BridgeClient {
     /// A pair with one end on the bridge and the other in the namespace of this thread. The latter cannot be up before
     /// the pair is complete.
     fn veth_pair(self) -> Vec<u8> {
-        let mut peer = link(0, 0);
+        let mut peer = link_header(0, 0);
         let thread = gettid().as_raw_pid().to_ne_bytes();
         AttributeWriter::new(&mut peer).bytes(LINK_NAMESPACE, &thread);
-        let mut pair = link(0, FLAG_UP);
+        let mut pair = link_header(0, FLAG_UP);
         let mut attributes = AttributeWriter::new(&mut pair);
         attributes.bytes(LINK_MASTER, &self.bridge.to_ne_bytes());
         attributes.nested(LINK_INFO, |info| {
@@ -119,10 +123,4 @@ impl BridgeClient {
         });
         pair
     }
-}
-
-/// `struct ifinfomsg`: family and type, index (0 for a new interface), flags, and which of them to change.
-fn link(index: u32, flags: u32) -> Vec<u8> {
-    let numbers = [0, index, flags, flags];
-    numbers.into_iter().flat_map(u32::to_ne_bytes).collect()
 }

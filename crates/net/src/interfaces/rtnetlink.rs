@@ -15,7 +15,9 @@ use crate::netlink::{
 const LOOPBACK: u32 = 1;
 /// A number that no interface has: the kernel counts up from 1.
 const NO_INTERFACE: u32 = i32::MAX as u32;
-/// `RTM_GETLINK`.
+/// `RTM_NEWLINK` and the two after it.
+pub(super) const NEW_LINK: u16 = 16;
+const DELETE_LINK: u16 = 17;
 const GET_LINK: u16 = 18;
 /// `struct ifinfomsg`: family, type, index, flags, change.
 const LINK_HEADER_BYTES: usize = 16;
@@ -135,13 +137,55 @@ fn read_number(bytes: &[u8]) -> Option<u32> {
 /// # Errors
 /// Usually missing privileges: this process needs the capability `NET_ADMIN`.
 pub fn add_to_loopback(address: IpAddr) -> Result<(), NetlinkError> {
+    add_address(address, LOOPBACK)
+}
+
+/// Creates an interface with this address that leads nowhere, unless it exists.
+pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), NetlinkError> {
+    let add = |kind| {
+        let mut message = link_header(index, FLAG_UP);
+        let mut attributes = AttributeWriter::new(&mut message);
+        attributes.text(LINK_NAME, name);
+        attributes.nested(LINK_INFO, |info| info.text(LINK_INFO_KIND, kind));
+        create(NEW_LINK, &message)
+    };
+    // Small kernels lack the first kind.
+    add("dummy").or_else(|_| add("bridge"))?;
+    add_address(address, index)
+}
+
+/// Removes an interface.
+pub(crate) fn delete_link(index: u32) -> Result<(), NetlinkError> {
+    exchange(
+        NETLINK_ROUTE,
+        (DELETE_LINK, ACK),
+        &link_header(index, 0),
+        |_| {},
+    )
+}
+
+/// `struct ifinfomsg`: family and type, index (0 for any), flags, and which of them to change.
+pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
+    [0, index, flags, flags].map(u32::to_ne_bytes).concat()
+}
+
+fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
     // Skips duplicate address detection, which would delay binding an IPv6 address for a moment.
-    let mut message = address_header(address, FLAG_NO_DETECTION, LOOPBACK);
+    let mut message = address_header(address, FLAG_NO_DETECTION, index);
     let mut attributes = AttributeWriter::new(&mut message);
     attributes.bytes(ADDRESS, &ip_bytes(address));
     attributes.bytes(ADDRESS_LOCAL, &ip_bytes(address));
-    let request = (NEW_ADDRESS, ACK | EXCLUSIVE | CREATE);
-    match exchange(NETLINK_ROUTE, request, &message, |_| {}) {
+    create(NEW_ADDRESS, &message)
+}
+
+/// Creates an object, unless it exists.
+fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
+    match exchange(
+        NETLINK_ROUTE,
+        (kind, ACK | EXCLUSIVE | CREATE),
+        message,
+        |_| {},
+    ) {
         Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }

@@ -28,9 +28,35 @@ impl Agent {
         };
         let board = Arc::new(Board::default());
         let (shown, views_rx, shutdown) = (board.clone(), views_rx.clone(), self.shutdown.clone());
+        #[cfg(target_os = "linux")]
+        if let Some(ip) = services.filter(|ip| *ip == address.ip() || address.ip().is_unspecified())
+        {
+            self.register_zone((ip, address.port()).into());
+        }
         self.tasks
             .spawn_blocking(move || dns::run(address, facts, views_rx, &board, &shutdown));
         Some(shown)
+    }
+
+    /// Registers the zone with systemd-resolved until this host leaves. Only the address of the services, which is the agent's
+    /// own, may be put on a second interface.
+    #[cfg(target_os = "linux")]
+    fn register_zone(&self, server: std::net::SocketAddr) {
+        let ip = server.ip();
+        if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised() {
+            return;
+        }
+        if let Err(error) = net::resolved_link::register("sidecar", server) {
+            return tracing::info!(%error, "the zone is not registered with systemd-resolved");
+        }
+        let (leaving, shutdown) = (self.leaving.clone(), self.shutdown.clone());
+        self.tasks.spawn(async move {
+            shutdown.cancelled().await;
+            if leaving.is_cancelled() {
+                // Fails only if the task panics, which it does not.
+                let _ = tokio::task::spawn_blocking(net::resolved_link::unregister).await;
+            }
+        });
     }
 }
 

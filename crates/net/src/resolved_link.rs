@@ -1,0 +1,66 @@
+//! Registration of a DNS zone with systemd-resolved.
+//!
+//! resolved treats all global name servers as equivalent, and accepts "no such name" from any of them. Only the servers
+//! of an interface can have a zone of their own, and the loopback interface does not count. So the zone gets an
+//! interface. Its settings go into the file that resolved reads when it first sees an interface, as Debian's ifupdown
+//! does it. Unlike a call over D-Bus, this also works if resolved starts later.
+
+use std::{
+    fs, io,
+    net::SocketAddr,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+};
+
+use crate::interfaces::rtnetlink;
+
+const NAME: &str = "sidecar-dns";
+/// The index names the file, which must exist before the interface. The kernel counts up from 1.
+const INDEX: u32 = 168_168_168;
+const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
+
+fn directory() -> PathBuf {
+    Path::new(RUNTIME_DIRECTORY).join("netif")
+}
+
+/// Makes resolved send queries for `zone`, and no others, to `server` on this host. Does nothing without systemd.
+///
+/// # Errors
+/// If the file or the interface cannot be created, as without root.
+pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
+    if !Path::new("/lib/systemd/systemd").exists() {
+        return Ok(());
+    }
+    // Versions before 246 accept no port.
+    let address = match server.port() {
+        53 => server.ip().to_string(),
+        _ => server.to_string(),
+    };
+    let settings = format!(
+        "LLMNR=no\nMDNS=no\nDNSSEC=no\nDNSOVERTLS=no\nDEFAULT_ROUTE=no\nSERVERS={address}\nDOMAINS=~{zone}\n"
+    );
+    let file = directory().join(INDEX.to_string());
+    if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
+        unregister();
+        fs::create_dir_all(directory())?;
+        // resolved stores the settings of other interfaces there.
+        let owner = fs::metadata(RUNTIME_DIRECTORY)?;
+        chown(directory(), Some(owner.uid()), Some(owner.gid()))?;
+        fs::write(&file, settings)?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
+    }
+    rtnetlink::add_dummy(NAME, INDEX, server.ip()).map_err(io::Error::other)
+}
+
+/// Removes the interface and its settings, if they exist.
+pub fn unregister() {
+    if rtnetlink::delete_link(INDEX).is_err() {
+        return;
+    }
+    // A running resolved removes the file in a moment. It must not take a new file for this one.
+    let file = directory().join(INDEX.to_string());
+    for _ in (0..20).take_while(|_| file.exists()) {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    let _ = fs::remove_file(file);
+}
