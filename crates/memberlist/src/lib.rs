@@ -14,8 +14,8 @@ pub mod wire;
 #[cfg(feature = "driver")]
 pub use driver::{Delegate, Handle, JoinError, JoinOutcome, KeysInUse, StartError, Stats, start};
 pub use node::{
-    CLUSTER_NAME_BYTES_MAX, Config, Event, Lost, Member, Priority, STREAM_USER_BYTES_MAX, Subnet,
-    UdpClosed,
+    CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, Lost, Member, Membership, MembershipCodec,
+    Priority, STREAM_USER_BYTES_MAX, Subnet, UdpClosed,
 };
 pub use wire::message::{NodeState, Versions};
 pub use wire::{Key, Keyring, KeyringError};

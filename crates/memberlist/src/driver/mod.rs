@@ -21,6 +21,7 @@ mod sockets;
 mod stats;
 mod streams;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -267,6 +268,13 @@ impl Handle {
         let _ = self.inner.core.send(change).await;
     }
 
+    /// Replaces the seeds that are retried, see [`Node::set_seeds`].
+    pub async fn set_seeds(&self, seeds: Vec<SocketAddr>) {
+        let replace = move |core: &mut CoreTask, now| core.node.set_seeds(now, &seeds);
+        // The core is gone only after a shutdown.
+        let _ = self.inner.core.send(replace).await;
+    }
+
     /// Exchanges states with all seeds concurrently and remembers them: seeds that are down now, or all of them
     /// if the cluster is lost, are retried from time to time.
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
@@ -399,6 +407,17 @@ impl Handle {
     /// Returns the members reachable by TCP but not by UDP, ordered by name.
     pub fn udp_closed(&self) -> Arc<Vec<UdpClosed>> {
         self.inner.stats.udp_closed()
+    }
+
+    /// Returns the names of the members that have answered a probe only through a relay since the last call.
+    pub async fn take_relayed(&self) -> BTreeSet<String> {
+        let relayed = self
+            .inner
+            .core
+            .call(|core, _| core.node.take_relayed())
+            .await;
+        // The core is gone only after a shutdown.
+        relayed.unwrap_or_default()
     }
 
     /// Returns counters and gauges, since the start.

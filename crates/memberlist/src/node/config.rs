@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::identity::MembershipCodec;
 use super::subnet::Subnet;
 use crate::wire::{ClusterFilter, Envelope, Keyring, LABEL_BYTES_MAX};
 
@@ -63,6 +64,12 @@ pub struct Config {
     pub advertise_port: Option<u16>,
     /// Opaque metadata, at most 512 bytes. Default none.
     pub meta: Bytes,
+    /// Encoding of the cluster's identity in metadata. Identities are in use if it finds a membership in `meta`.
+    /// Default none, since Go does not support them.
+    pub membership: Option<MembershipCodec>,
+    /// Members of a cluster that this node may have left. Their messages are dropped for a minute, or until a seed
+    /// lists them. Default none.
+    pub outsiders: Vec<SocketAddr>,
     /// Delegate protocol versions: minimum, maximum, spoken. Push/pull fails between members with
     /// disjoint ranges. Serf agents use 2, 5, 5. Default 0, 0, 0.
     pub delegate_versions: [u8; 3],
@@ -206,6 +213,8 @@ impl Config {
             advertise,
             advertise_port: None,
             meta: Bytes::new(),
+            membership: None,
+            outsiders: Vec::new(),
             delegate_versions: [0; 3],
             keyring: None,
             verify_incoming: true,

@@ -88,6 +88,9 @@ impl Node {
         if alive.port == 0 {
             alive.port = self.config.port();
         }
+        if !ours && !self.admit_alive(now, &alive) {
+            return;
+        }
         let Some(entry) = self.table.find(&alive.node) else {
             self.add_member(now, alive);
             return;
@@ -135,6 +138,8 @@ impl Node {
         self.table
             .insert(MemberEntry::new(alive.clone(), now), &mut self.rng);
         self.reschedule_push_pull(now);
+        self.postpone_founding(now);
+        self.note_arrival(&alive);
         self.announce(&name, Message::Alive(alive), Urgency::NextRound);
         self.emit_joined(&name);
         if first_peer && !self.leaving {
@@ -346,7 +351,7 @@ impl Node {
         silent.count() <= (self.table.len() / MEMBERS_PER_SILENT_DEATH).max(1)
     }
 
-    fn cancel_suspicion(&mut self, name: &str) {
+    pub(super) fn cancel_suspicion(&mut self, name: &str) {
         self.timers.cancel(&Timer::Suspicion(name.to_owned()));
         self.timers.cancel(&Timer::Reminder(name.to_owned()));
     }
@@ -397,6 +402,7 @@ impl Node {
             source.into()
         };
         self.announce(&name, Message::Dead(dead), urgency);
+        self.note_departure(now, &member);
         self.events.push_back(Event::Left(member));
     }
 

@@ -25,8 +25,10 @@
 //! | `subnet` | networks from which traffic is accepted |
 //! | `sync` | state exchanges and their checks |
 //! | `rejoin` | contact with failed members and seeds |
+//! | `identity`, `admission`, `seed_choice` | separation of clusters of equal name |
 //! | `digest` | digest to compare two tables |
 
+mod admission;
 mod awareness;
 mod config;
 mod conflict;
@@ -35,12 +37,14 @@ mod counters;
 mod dedup;
 mod digest;
 mod gossip;
+mod identity;
 mod lazy_push;
 mod membership;
 mod name_index;
 mod probe;
 mod queue;
 mod rejoin;
+mod seed_choice;
 mod sim_acquaint;
 mod sim_inspect;
 mod subnet;
@@ -62,11 +66,13 @@ use bytes::Bytes;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
+pub use self::admission::OtherCluster;
 pub use self::config::{
     CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, NAME_BYTES_MAX, Profile,
     STREAM_USER_BYTES_MAX,
 };
 pub use self::counters::Counters;
+pub use self::identity::{ClusterId, Membership, MembershipCodec};
 pub use self::queue::Priority;
 pub use self::rejoin::Lost;
 pub(crate) use self::sim_acquaint::{SharedRow, SharedTable};
@@ -143,6 +149,15 @@ pub enum StreamRequest {
 }
 
 impl StreamRequest {
+    /// An exchange of states and tables with a seed.
+    pub fn join(to: SocketAddr) -> Self {
+        Self::PushPull {
+            to,
+            join: true,
+            full: true,
+        }
+    }
+
     /// An exchange of states with a member, without tables if they are equal.
     pub fn exchange(to: SocketAddr) -> Self {
         Self::PushPull {
@@ -250,6 +265,7 @@ pub struct Node {
     /// Partner of the last state exchange that this node chose, for lookups by address.
     push_pull_partner: Option<String>,
     rejoin: Rejoin,
+    identity: identity::Identity,
     udp_paths: udp::UdpPaths,
     conflict_checks: ConflictChecks,
     lazy_push: LazyPush,
@@ -304,6 +320,7 @@ impl Node {
             push_pull_scale: 1,
             push_pull_partner: None,
             rejoin: Rejoin::default(),
+            identity: identity::Identity::default(),
             udp_paths: udp::UdpPaths::default(),
             conflict_checks: ConflictChecks::default(),
             lazy_push: LazyPush::default(),
@@ -315,6 +332,9 @@ impl Node {
             config,
         };
         node.bootstrap(now);
+        node.start_identity(now);
+        let outsiders = std::mem::take(&mut node.config.outsiders);
+        node.add_outsiders(now, outsiders);
         node.arm_periodic_timers(now);
         Ok(node)
     }
@@ -366,15 +386,21 @@ impl Node {
         self.udp_paths.note_datagram(from);
         let filter = self.filter.clone();
         let mut requests = 0;
+        let is_outsider = self.is_outsider(now, from);
         read_packet(datagram, &filter, |message| {
-            if matches!(message, Message::Ping(_) | Message::IndirectPing(_)) {
+            let is_request = matches!(message, Message::Ping(_) | Message::IndirectPing(_));
+            if is_request || is_outsider {
                 requests += 1;
                 if requests > REQUESTS_PER_DATAGRAM_MAX {
                     self.counters.requests_over_limit += 1;
                     return;
                 }
             }
-            self.handle_message(now, from, message);
+            if is_outsider {
+                self.answer_outsider(from, &message);
+            } else {
+                self.handle_message(now, from, message);
+            }
         })
     }
 
@@ -446,6 +472,9 @@ impl Node {
             }
             Timer::Exchange(name) => self.exchange_for_gossip(now, &name),
             Timer::Rejoin => self.rejoin_tick(now),
+            Timer::Founding => self.try_founding(now),
+            Timer::ClusterChoice => self.choose_cluster(now),
+            Timer::JoinSeeds => self.join_missing_seeds(),
         }
     }
 

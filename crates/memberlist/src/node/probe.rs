@@ -423,6 +423,11 @@ impl Node {
     }
 
     pub(super) fn handle_ack(&mut self, now: Instant, from: SocketAddr, ack: &Ack<&[u8]>) {
+        if let Some(probe) = &self.probe
+            && [probe.seq_no, !probe.seq_no].contains(&ack.seq_no)
+        {
+            self.handle_ack_payload(now, probe.addr, ack.payload);
+        }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
             if !probe.send_failed {
@@ -433,6 +438,9 @@ impl Node {
             } else if probe.tcp == TcpPing::Answered {
                 self.handle_tcp_only_answer(now, probe.target.clone(), probe.addr);
             } else {
+                if probe.indirect {
+                    self.udp_paths.note_relayed(&probe.target);
+                }
                 self.relay_only_ack = Some((probe.seq_no, probe.target.clone(), probe.addr));
             }
             self.counters.probes_succeeded += 1;
@@ -465,7 +473,12 @@ impl Node {
         if self.handle_own_ping(now, ping.seq_no) {
             return;
         }
-        self.acknowledge(self.reply_to(from, ping.source.as_ref()), ping.seq_no);
+        let to = self.reply_to(from, ping.source.as_ref());
+        if self.identity.own.is_some() && !self.table.knows_addr(to) {
+            self.send_identity(to, ping.seq_no);
+        } else {
+            self.acknowledge(to, ping.seq_no);
+        }
     }
 
     pub(super) fn handle_indirect_ping(

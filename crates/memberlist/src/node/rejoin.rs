@@ -7,16 +7,18 @@
 //! a retired seed or a scrapped host must not delay the others.
 //!
 //! A failed member is pinged first, by TCP and by name, and states are exchanged only after the
-//! ack: its address may belong to another host by now. The exchange itself compares cluster names.
+//! ack: its address may belong to another host by now. The exchange itself compares names and
+//! identities of the clusters.
 //! A member that left is remembered, too, but is no candidate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
+use super::seed_choice::Seed;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Node, StreamRequest};
@@ -65,7 +67,7 @@ struct FailedMember {
 /// Addresses of lost parts of the cluster.
 #[derive(Debug, Default)]
 pub(super) struct Rejoin {
-    seeds: BTreeSet<SocketAddr>,
+    pub(super) seeds: BTreeMap<SocketAddr, Seed>,
     /// By name. None of them is in the table as a live member.
     failed: BTreeMap<String, FailedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
@@ -78,6 +80,20 @@ impl Rejoin {
     /// Removes a member that has joined.
     pub(super) fn remove(&mut self, name: &str) {
         self.failed.remove(name);
+    }
+
+    /// Last address of a lost member.
+    pub(super) fn address_of(&self, name: &str) -> Option<SocketAddr> {
+        self.failed.get(name).map(|failed| failed.addr)
+    }
+
+    /// Forgets everything but the addresses of the seeds.
+    pub(super) fn forget_cluster(&mut self) {
+        let seeds = self.seeds.keys().map(|address| (*address, Seed::default()));
+        *self = Self {
+            seeds: seeds.collect(),
+            ..Self::default()
+        };
     }
 
     fn remember(&mut self, name: String, failed: FailedMember) {
@@ -106,10 +122,18 @@ impl Node {
         self.note_time(now);
         for seed in seeds {
             if self.rejoin.seeds.len() < SEEDS_MAX {
-                self.rejoin.seeds.insert(*seed);
+                self.rejoin.seeds.entry(*seed).or_default();
             }
         }
         self.arm_rejoin(now);
+    }
+
+    /// Replaces the seeds. They include the advertised address if this node is one of them.
+    pub fn set_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
+        self.rejoin
+            .seeds
+            .retain(|address, _| seeds.contains(address));
+        self.add_seeds(now, seeds);
     }
 
     /// Adds members of an earlier run, which are contacted like those that fail from now on. If no
@@ -187,7 +211,7 @@ impl Node {
         self.rejoin.remember(entry.name.clone(), failed);
     }
 
-    fn live_peers_len(&self) -> usize {
+    pub(super) fn live_peers_len(&self) -> usize {
         let us = &self.config.name;
         let others = self.table.iter().filter(|entry| entry.name != *us);
         others.filter(|entry| entry.is_live()).count()
@@ -226,6 +250,7 @@ impl Node {
             }
         }
         self.rejoin.failed.retain(|_, failed| failed.until > now);
+        self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.candidates();
         // This member's share of the contacts; a fraction is the chance of one more.
         let share =
@@ -243,30 +268,19 @@ impl Node {
     }
 
     fn candidates(&self) -> Vec<RejoinCandidate> {
-        let mut seeds = self.rejoin.seeds.clone();
-        for entry in self.table.iter().filter(|entry| entry.is_live()) {
-            if seeds.is_empty() {
-                break;
-            }
-            seeds.remove(&entry.addr());
-        }
         let reaped = self.rejoin.failed.iter();
         let reaped = reaped.filter(|(_, failed)| !failed.has_left);
         let reaped =
             reaped.map(|(name, failed)| RejoinCandidate::Failed(name.clone(), failed.addr));
         let dead = self.dead_entries();
         let dead = dead.map(|entry| RejoinCandidate::Failed(entry.name.clone(), entry.addr()));
-        let seeds = seeds.into_iter().map(RejoinCandidate::Seed);
+        let seeds = self.missing_seeds().map(RejoinCandidate::Seed);
         seeds.chain(reaped).chain(dead).collect()
     }
 
     fn contact(&mut self, now: Instant, candidate: RejoinCandidate) {
         match candidate {
-            RejoinCandidate::Seed(to) => self.requests.push_back(StreamRequest::PushPull {
-                to,
-                join: true,
-                full: true,
-            }),
+            RejoinCandidate::Seed(to) => self.requests.push_back(StreamRequest::join(to)),
             RejoinCandidate::Failed(node, to) => {
                 let seq_no = self.next_seq_no();
                 self.rejoin.pinged.insert(seq_no, to);

@@ -14,7 +14,7 @@ const PUSH_PULL_SCALE_FROM: usize = 32;
 
 /// For this long after the start, or after a change of the local address, every state exchange
 /// re-announces this node. A peer that knows another address of it ignores it until that address
-/// has expired.
+/// has expired. Members with lazy push need none of this: they compare their tables.
 const REANNOUNCE_DURATION: Duration = Duration::from_secs(300);
 
 /// A node speaks a version that another one does not support. Its state was not merged.
@@ -194,6 +194,7 @@ impl Node {
     pub(super) fn push_pull_tick(&mut self, now: Instant) {
         if now.saturating_duration_since(self.addr_changed_at) < REANNOUNCE_DURATION
             && !self.leaving
+            && !self.all_support_lazy_push()
         {
             self.announce_self(Urgency::NextRound);
         }

@@ -5,7 +5,7 @@
 //! supports state exchanges, and they transfer members and messages in both directions. Pings by
 //! UDP continue, and the first ack ends this state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -49,6 +49,8 @@ impl UdpPath {
 pub(super) struct UdpPaths {
     paths: BTreeMap<String, UdpPath>,
     version: u64,
+    /// Members that have answered a probe only through a relay.
+    relayed: BTreeSet<String>,
 }
 
 impl UdpPaths {
@@ -56,6 +58,13 @@ impl UdpPaths {
     pub(super) fn clear(&mut self, name: &str) {
         let removed = self.paths.remove(name);
         self.version += u64::from(removed.is_some_and(|path| path.is_closed()));
+    }
+
+    /// Records a probe that only a relay has acknowledged.
+    pub(super) fn note_relayed(&mut self, name: &str) {
+        if self.relayed.len() < PATHS_MAX {
+            self.relayed.insert(name.to_owned());
+        }
     }
 
     /// Records a datagram from this address.
@@ -69,6 +78,11 @@ impl UdpPaths {
 }
 
 impl Node {
+    /// Names of the members that have answered a probe only through a relay since the last call.
+    pub fn take_relayed(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.udp_paths.relayed)
+    }
+
     /// Members that only TCP reaches, ordered by name.
     pub fn udp_closed(&self) -> Vec<UdpClosed> {
         let closed = self

@@ -181,6 +181,11 @@ impl<A: Application> Network<A> {
         Ok(())
     }
 
+    /// Settings of a host for its next start.
+    pub fn config_mut(&mut self, id: HostId) -> &mut Config {
+        &mut self.hosts[id].config
+    }
+
     /// Moves a crashed host to another address.
     pub fn move_host(&mut self, id: HostId, to: IpAddr) {
         let host = &mut self.hosts[id];

@@ -25,7 +25,9 @@ impl<A: Application> Network<A> {
             StreamRequest::Ping { to, ping, deadline } => self.ping(id, to, &ping, deadline),
             StreamRequest::User { to, payload } => {
                 self.hosts[id].traffic.stream(payload.len(), true);
-                if let Some(peer) = self.accepting_host(id, to) {
+                if let Some(peer) = self.accepting_host(id, to)
+                    && !self.refuses_stream(peer, id)
+                {
                     let delay = self.stream_delay();
                     self.enqueue(delay, peer, Delivery::User { payload });
                 }
@@ -51,9 +53,18 @@ impl<A: Application> Network<A> {
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
         let answers = host.frozen_until <= self.now + answered && host.config.name == ping.node;
-        if self.accepting_host(id, to).is_some() && answers {
+        if self.accepting_host(id, to).is_some() && answers && !self.refuses_stream(peer, id) {
             self.report_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
         }
+    }
+
+    fn refuses_stream(&self, id: HostId, from: HostId) -> bool {
+        let (now, from) = (
+            self.hosts[id].clock.at(self.now),
+            self.hosts[from].addr.ip(),
+        );
+        self.node(id)
+            .is_some_and(|node| node.refuses_stream(now, from))
     }
 
     fn report_ping(
@@ -148,11 +159,7 @@ impl<A: Application> Network<A> {
             table.user_state = user_state;
             table
         };
-        let message = StreamMessage::PushPull(table);
-        let config = &host.config;
-        let bytes = encode_stream(&message, &config.cluster_name, config.compression);
-        host.traffic.stream(bytes.len(), opened);
-        Some(ExchangeData::Encoded(bytes.into()))
+        Some(host.encode_table(table, opened))
     }
 
     /// Returns the state that a host sends without its table, or `None` if the table must be sent.
@@ -214,6 +221,16 @@ impl<A: Application> Network<A> {
                     return self.reply(id, from, generation, ExchangeData::default(), join);
                 };
                 let join = request.join();
+                if let DecodedExchange::Message(table) = &request
+                    && let Some(Err(refusal)) = self.act(id, Step::Exchange, |node, now| {
+                        node.admit_request(now, table)
+                    })
+                {
+                    let reply = refusal
+                        .reply
+                        .map(|table| self.hosts[id].encode_table(table, false));
+                    return self.reply(id, from, generation, reply.unwrap_or_default(), join);
+                }
                 let role = ExchangeRole::Responder {
                     theirs: request.user_state(),
                     brief: request.is_brief(),
@@ -236,6 +253,11 @@ impl<A: Application> Network<A> {
                 let mut reply = decode_exchange(side, join, filter);
                 let tables = reply.as_mut().and_then(DecodedExchange::strip);
                 let merged = self.act(id, Step::Exchange, |node, now| {
+                    if let Some(DecodedExchange::Message(table)) = &reply
+                        && node.admit_reply(now, from, table).is_err()
+                    {
+                        return false;
+                    }
                     reply.is_some_and(|reply| reply.merge(node, now, join).is_ok())
                 });
                 self.tally.exchanges += u64::from(merged == Some(true));
@@ -328,6 +350,14 @@ enum ExchangeRole<'a> {
 }
 
 impl<A: Application> Host<A> {
+    /// Encodes one side of an exchange, and counts its traffic.
+    fn encode_table(&mut self, table: PushPull, opened: bool) -> ExchangeData {
+        let message = StreamMessage::PushPull(table);
+        let bytes = encode_stream(&message, &self.config.cluster_name, self.config.compression);
+        self.traffic.stream(bytes.len(), opened);
+        ExchangeData::Encoded(bytes.into())
+    }
+
     /// Returns the application's state for an exchange with tables.
     fn full_state(&self, now: Instant, role: ExchangeRole<'_>, join: bool) -> Bytes {
         match (&self.application, role) {

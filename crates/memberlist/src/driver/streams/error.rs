@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use crate::driver::decode_errors;
-use crate::node::MergeError;
+use crate::node::{MergeError, OtherCluster};
 use crate::wire::{SealError, WireError};
 
 /// Error that ended a stream.
@@ -28,6 +28,8 @@ pub(in crate::driver) enum StreamError {
     Seal(#[from] SealError),
     #[error(transparent)]
     Merge(#[from] MergeError),
+    #[error(transparent)]
+    OtherCluster(#[from] OtherCluster),
     #[error("this is the address of this node itself")]
     Ourselves,
     #[error("stream memory used up")]
@@ -73,6 +75,7 @@ impl StreamError {
             Self::Refused(_) => "stream_refused",
             Self::Seal(_) => "seal",
             Self::Merge(_) => "merge",
+            Self::OtherCluster(_) => "other_cluster",
             Self::Ourselves => "ourselves",
             Self::Budget => "stream_budget",
             Self::Busy => "stream_busy",

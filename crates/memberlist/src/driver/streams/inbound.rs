@@ -23,7 +23,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 impl Streams {
     pub(super) async fn serve(&self, mut stream: TcpStream, peer: SocketAddr) {
         self.stats.update(|stats| stats.streams_in += 1);
-        if let Err(error) = self.handle_request(&mut stream).await {
+        if let Err(error) = self.handle_request(&mut stream, peer).await {
             if self.is_about_keys(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
@@ -47,7 +47,11 @@ impl Streams {
         self.core.call(is_member).await.unwrap_or_default()
     }
 
-    async fn handle_request(&self, stream: &mut TcpStream) -> Result<(), StreamError> {
+    async fn handle_request(
+        &self,
+        stream: &mut TcpStream,
+        peer: SocketAddr,
+    ) -> Result<(), StreamError> {
         let Received {
             message,
             reserved,
@@ -63,6 +67,11 @@ impl Streams {
             }
             Err(error) => return Err(error),
         };
+        let refuses =
+            move |core: &mut CoreTask, now| core.node.refuses_stream(now, peer.ip().to_canonical());
+        if !matches!(message, StreamMessage::PushPull(_)) && self.core.call(refuses).await? {
+            return Ok(());
+        }
         match message {
             StreamMessage::Ping(ping) => {
                 if ping.node.is_empty() || ping.node == self.config.name {
@@ -130,6 +139,18 @@ impl Streams {
             .inbound_exchanges
             .try_acquire()
             .map_err(|_| StreamError::Busy)?;
+        let admit =
+            |core: &mut CoreTask, now| core.node.admit_request(now, &remote).map(|()| remote);
+        let remote = match self.core.call(admit).await? {
+            Ok(remote) => remote,
+            Err(mut refusal) => {
+                if let Some(reply) = refusal.reply.take().map(StreamMessage::PushPull) {
+                    let reply = self.encoder(&protection)(&reply, StreamSide::Accepting)?;
+                    self.write(stream, &reply).await?;
+                }
+                return Err(refusal.into());
+            }
+        };
         let join = remote.join;
         // Encode the reply before merging the request: a restarted peer must receive its records as
         // stored here.
@@ -146,9 +167,10 @@ impl Streams {
         // Charge the reply to the budget while a slow peer reads it.
         let mut reply_reservation = Reservation::new(&self.budget);
         reply_reservation.grow_to(ours.len())?;
+        // The peer is a member before it can react to the reply.
+        let merged = self.merge(remote, join, reserved).await;
         self.write(stream, &ours).await?;
-        drop((ours, reply_reservation));
-        self.merge(remote, join, reserved).await?;
+        merged?;
         self.stats.update(|stats| stats.exchanges_in += 1);
         Ok(())
     }

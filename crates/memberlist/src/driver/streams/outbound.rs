@@ -94,6 +94,10 @@ impl Streams {
         let envelope = self.security.envelope();
         let (remote, reserved) = self.read_push_pull(&mut stream, envelope).await?;
         drop(stream);
+        let admit = move |core: &mut CoreTask, now| {
+            core.node.admit_reply(now, to, &remote).map(|()| remote)
+        };
+        let remote = self.core.call(admit).await??;
         self.merge(remote, join, reserved).await
     }
 

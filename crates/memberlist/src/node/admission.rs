@@ -1,0 +1,282 @@
+//! Admission of tables, announcements and datagrams by the identity of their cluster.
+//!
+//! | identities | join | other exchange |
+//! | --- | --- | --- |
+//! | equal | accepted | accepted |
+//! | different | refused | refused |
+//! | one side has none | accepted | accepted if the receiver recognises the cluster |
+//!
+//! Only announcements carry an identity. The members of a refused table therefore become *outsiders*: their other
+//! messages are dropped by address, so that their probes fail and they remove this node. A node also tells unknown
+//! probers its identity in the payload of an ack, which makes them exchange tables at once.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::identity::{ClusterId, Membership};
+use super::membership::AccusationSource;
+use super::{Node, StreamRequest};
+use crate::wire::message::{
+    Accusation, Ack, Alive, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
+};
+
+/// Time for which an outsider's messages are dropped: its suspicion of this node, and its gossip to the dead.
+const OUTSIDER_TTL: Duration = Duration::from_secs(60);
+/// Minimum time between two exchanges with members that do not know this node. Behind address translation none does.
+const INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
+
+/// The peer of a state exchange belongs to another cluster. Its state must not be merged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("it belongs to another cluster of the same name")]
+pub struct OtherCluster {
+    /// Reply that tells the peer the local identity and no other member. Without one the connection is closed.
+    pub reply: Option<PushPull>,
+}
+
+fn live_rows(table: &PushPull) -> impl Iterator<Item = &PushNode> {
+    let rows = table.nodes.iter();
+    rows.filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect))
+}
+
+fn address_of(row: &PushNode) -> SocketAddr {
+    socket_addr(row.addr, row.port)
+}
+
+impl Node {
+    /// Decides on the request of a state exchange. Call it before [`Node::push_pull`] and [`Node::merge`].
+    ///
+    /// # Errors
+    /// The peer belongs to another cluster.
+    pub fn admit_request(&mut self, now: Instant, table: &PushPull) -> Result<(), OtherCluster> {
+        // A node with support for identities is the first row of its table.
+        let (Some(own), Some(sender)) = (self.identity.own, table.nodes.first()) else {
+            return Ok(());
+        };
+        let clusters = self.clusters_in(table);
+        let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
+        if has_one_side_none && !table.join && !self.recognises(now, own, sender, table) {
+            self.add_outsiders(now, live_rows(table).map(address_of));
+            return Err(OtherCluster { reply: None });
+        }
+        if table.join
+            && let Some(theirs) = self.membership_in(&sender.meta)
+        {
+            self.yield_to_followers(now, theirs, live_rows(table).count());
+        }
+        self.admit_table(now, sender, table, &clusters)
+    }
+
+    /// Decides on the reply of the node at `from` to a state exchange. Call it before [`Node::merge`].
+    ///
+    /// # Errors
+    /// The peer belongs to another cluster. If it is a seed, this node may move there.
+    pub fn admit_reply(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        table: &PushPull,
+    ) -> Result<(), OtherCluster> {
+        let (Some(_), Some(sender)) = (self.identity.own, table.nodes.first()) else {
+            return Ok(());
+        };
+        let clusters = self.clusters_in(table);
+        let admitted = self.admit_table(now, sender, table, &clusters);
+        self.note_seed_reply(now, from, sender, clusters.first().copied());
+        admitted
+    }
+
+    fn admit_table(
+        &mut self,
+        now: Instant,
+        sender: &PushNode,
+        table: &PushPull,
+        clusters: &[ClusterId],
+    ) -> Result<(), OtherCluster> {
+        match (self.cluster(), clusters.first()) {
+            (None, Some(theirs)) => self.set_cluster(*theirs),
+            (Some(ours), Some(_)) if !clusters.contains(&ours) => {
+                self.add_outsiders(now, live_rows(table).map(address_of));
+                // A peer without support for identities would merge a reply.
+                if self.membership_in(&sender.meta).is_none() {
+                    return Err(OtherCluster { reply: None });
+                }
+                self.evict(now, &sender.name, address_of(sender));
+                let own = self.table.find(&self.config.name);
+                let reply = own.map(|entry| PushPull {
+                    join: table.join,
+                    nodes: vec![entry.push_node()],
+                    ..PushPull::default()
+                });
+                return Err(OtherCluster { reply });
+            }
+            _ => {}
+        }
+        for row in live_rows(table) {
+            self.identity.outsiders.remove(&address_of(row));
+        }
+        Ok(())
+    }
+
+    /// Identities in a table, the most frequent one first. Only peers without support for them list several.
+    fn clusters_in(&self, table: &PushPull) -> Vec<ClusterId> {
+        let mut counts = BTreeMap::<ClusterId, usize>::new();
+        for cluster in live_rows(table).filter_map(|row| self.membership_in(&row.meta)?.cluster) {
+            *counts.entry(cluster).or_default() += 1;
+        }
+        let mut clusters: Vec<ClusterId> = counts.keys().copied().collect();
+        clusters.sort_by_key(|cluster| Reverse(counts[cluster]));
+        clusters
+    }
+
+    /// Whether a table is of this node's cluster, if identities cannot tell.
+    fn recognises(
+        &self,
+        now: Instant,
+        own: Membership,
+        sender: &PushNode,
+        table: &PushPull,
+    ) -> bool {
+        let seeds_of = |meta: &[u8]| self.membership_in(meta).map(|theirs| theirs.seeds);
+        let is_common_member = |row: &PushNode| match self.table.find(&row.name) {
+            _ if row.name == self.config.name => false,
+            Some(entry) => match (seeds_of(&entry.meta), seeds_of(&row.meta)) {
+                (Some(known), Some(listed)) => known == listed,
+                _ => entry.addr() == address_of(row),
+            },
+            None => self.rejoin.address_of(&row.name).is_some_and(|known| {
+                known == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
+            }),
+        };
+        // After a restart without stored state, only the settings are left to compare.
+        let has_own_settings = |row: &PushNode| match seeds_of(&row.meta) {
+            seeds if row.name == self.config.name => seeds.is_none_or(|seeds| seeds == own.seeds),
+            seeds => own.seeds != 0 && seeds == Some(own.seeds),
+        };
+        live_rows(table).any(is_common_member)
+            || !self.is_outsider(now, address_of(sender))
+                && (seeds_of(&sender.meta).is_none()
+                    || own.cluster.is_none() && table.nodes.iter().any(has_own_settings))
+    }
+
+    /// Whether the announcement of another node may enter the table.
+    pub(super) fn admit_alive(&mut self, now: Instant, alive: &Alive) -> bool {
+        let address = socket_addr(alive.addr, alive.port);
+        let theirs = self
+            .identity
+            .own
+            .and_then(|_| self.membership_in(&alive.meta));
+        let Some(Membership {
+            cluster: Some(cluster),
+            seeds,
+        }) = theirs
+        else {
+            return true;
+        };
+        if self.cluster() == Some(cluster) {
+            self.identity.outsiders.remove(&address);
+            return true;
+        }
+        let known = self.table.find(&alive.node);
+        let known =
+            known.filter(|entry| entry.addr() == address && entry.incarnation < alive.incarnation);
+        if self.cluster().is_some() {
+            if known.is_some() {
+                self.evict(now, &alive.node, address);
+            }
+            return false;
+        }
+        // A member with other seeds than before may have moved.
+        let before = known.and_then(|entry| self.membership_in(&entry.meta));
+        let has_stayed = before.is_some_and(|before| before.seeds == seeds);
+        if has_stayed {
+            self.set_cluster(cluster);
+        }
+        self.postpone_founding(now);
+        has_stayed
+    }
+
+    /// Announces the leave of a member that has moved to another cluster.
+    fn evict(&mut self, now: Instant, name: &str, address: SocketAddr) {
+        let entry = self
+            .table
+            .find(name)
+            .filter(|entry| entry.addr() == address);
+        if let Some(entry) = entry.filter(|_| name != self.config.name) {
+            let leave = Accusation::leave(name, entry.incarnation);
+            self.add_outsiders(now, [address]);
+            self.dead(now, leave, AccusationSource::Local);
+        }
+    }
+
+    /// Drops the messages from these addresses for a minute, unless they are or become those of members.
+    pub(super) fn add_outsiders(
+        &mut self,
+        now: Instant,
+        addresses: impl IntoIterator<Item = SocketAddr>,
+    ) {
+        let outsiders = &mut self.identity.outsiders;
+        let room = self.config.members_max.saturating_sub(outsiders.len());
+        let addresses = addresses.into_iter().take(room);
+        outsiders.extend(addresses.map(|address| (address, now + OUTSIDER_TTL)));
+    }
+
+    pub(super) fn is_outsider(&self, now: Instant, address: SocketAddr) -> bool {
+        let until = self.identity.outsiders.get(&address);
+        until.is_some_and(|until| now < *until) && self.member_at(address).is_none()
+    }
+
+    /// Whether a ping or a user message on a connection from this address must be dropped.
+    pub fn refuses_stream(&self, now: Instant, from: IpAddr) -> bool {
+        let ports = SocketAddr::new(from, 0)..=SocketAddr::new(from, u16::MAX);
+        let mut outsiders = self.identity.outsiders.range(ports);
+        let mut members = self.table.iter().filter(|entry| entry.is_live());
+        outsiders.any(|(_, until)| now < *until) && members.all(|entry| entry.addr.ip() != from)
+    }
+
+    /// Helps an outsider to notice that this node is not its member.
+    pub(super) fn answer_outsider(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
+        let us = self.config.name.as_str();
+        match message {
+            // The wrong sequence number lets the probe fail.
+            Message::Ping(ping) if ping.node == us => self.send_identity(from, !ping.seq_no),
+            Message::Suspect(suspect) if suspect.node == us && self.cluster().is_some() => {
+                let leave = Message::Dead(Accusation::leave(us, suspect.incarnation));
+                self.send(from, &[self.encode(&leave)], false);
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends an ack with the local identity, and without gossip.
+    pub(super) fn send_identity(&mut self, to: SocketAddr, seq_no: u32) {
+        let cluster = self.cluster().map_or(0, |cluster| cluster.0.get());
+        let payload = cluster.to_be_bytes().to_vec().into();
+        self.send(
+            to,
+            &[self.encode(&Message::Ack(Ack { seq_no, payload }))],
+            false,
+        );
+    }
+
+    /// Exchanges tables with the probed member at `to` if the payload of its ack shows that it does not know this node.
+    pub(super) fn handle_ack_payload(&mut self, now: Instant, to: SocketAddr, payload: &[u8]) {
+        let (Some(own), Ok(theirs)) = (self.identity.own, payload.try_into()) else {
+            return;
+        };
+        let is_ours = own
+            .cluster
+            .is_some_and(|ours| ours.0.get() == u64::from_be_bytes(theirs));
+        let last = &mut self.identity.last_introduction;
+        if !is_ours && last.is_none_or(|at| now >= at + INTRODUCTION_INTERVAL_MIN) {
+            *last = Some(now);
+            let join = self.rejoin.seeds.contains_key(&to);
+            self.requests.push_back(StreamRequest::PushPull {
+                to,
+                join,
+                full: true,
+            });
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Identity of a cluster, which keeps clusters of equal name apart. Go memberlist has none: one datagram to a reused
+//! address merges two clusters for good.
+//!
+//! Each member announces a [`Membership`] in its metadata. A node starts with a stored identity or without one, and
+//! learns it from the first table or member that has one. If no member has one, the member with the lowest name founds
+//! it once the cluster is complete. Until then groups that join each other merge, so that hosts may start in any order.
+//!
+//! Clusters with different identities never merge, because no setting could separate them again. Single nodes move
+//! between them as their seeds say (`seed_choice`), and `admission` refuses all other contact.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rand::RngExt;
+
+use super::membership::Urgency;
+use super::queue::TransmitQueue;
+use super::table::MemberEntry;
+use super::timers::Timer;
+use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
+use crate::wire::message::{Accusation, Alive, Message, NodeState};
+
+/// Time without a new member before a cluster is founded. Two probe intervals: a cluster that still lists this node
+/// has contacted it by then.
+const FOUNDING_DELAY: Duration = Duration::from_secs(2);
+/// Time after the start for which an incomplete cluster waits for its other parts.
+const FORMATION_TIME: Duration = Duration::from_secs(600);
+/// Time for the application to drop the data of the old cluster before this node joins the new one.
+const MOVE_PAUSE: Duration = Duration::from_millis(300);
+
+/// Identity of a cluster: a random number, shown as 16 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterId(pub(super) NonZeroU64);
+
+impl ClusterId {
+    /// Parses the displayed form.
+    pub fn parse(text: &str) -> Option<Self> {
+        NonZeroU64::new(u64::from_str_radix(text, 16).ok()?).map(Self)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Cluster of a member, and the settings that led it there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Membership {
+    /// `None` until the member has learned or founded it.
+    pub cluster: Option<ClusterId>,
+    /// Hash of its configured seeds; 0 if it has none.
+    pub seeds: u32,
+}
+
+/// Encoding of a [`Membership`] in the application's metadata.
+#[derive(Debug, Clone, Copy)]
+pub struct MembershipCodec {
+    /// Returns `None` for members without support for identities.
+    pub read: fn(meta: &[u8]) -> Option<Membership>,
+    /// Returns the metadata with another membership, at the same length.
+    pub write: fn(meta: &[u8], Membership) -> Bytes,
+}
+
+/// State of the local node.
+#[derive(Debug, Default)]
+pub(super) struct Identity {
+    /// `None` if identities are off.
+    pub(super) own: Option<Membership>,
+    /// End of [`FORMATION_TIME`]; `None` after a start with a stored identity.
+    pub(super) forming_until: Option<Instant>,
+    /// Addresses in other clusters, with the time until which their messages are dropped.
+    pub(super) outsiders: BTreeMap<SocketAddr, Instant>,
+    /// Time of the last exchange with a member that did not know this node.
+    pub(super) last_introduction: Option<Instant>,
+}
+
+impl Node {
+    /// Identity of the cluster, once it is known.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.own?.cluster
+    }
+
+    pub(super) fn membership_in(&self, meta: &[u8]) -> Option<Membership> {
+        (self.config.membership?.read)(meta)
+    }
+
+    pub(super) fn start_identity(&mut self, now: Instant) {
+        self.identity.own = self.membership_in(&self.config.meta);
+        self.identity.forming_until = self.cluster().is_none().then(|| now + FORMATION_TIME);
+        self.postpone_founding(now);
+    }
+
+    pub(super) fn is_forming(&self, now: Instant) -> bool {
+        self.identity.forming_until.is_some_and(|until| now < until)
+    }
+
+    pub(super) fn postpone_founding(&mut self, now: Instant) {
+        if self.identity.own.is_some_and(|own| own.cluster.is_none()) {
+            self.timers.arm(Timer::Founding, now + FOUNDING_DELAY);
+        }
+    }
+
+    /// Founds the cluster if that falls to this node, and tries again later otherwise.
+    pub(super) fn try_founding(&mut self, now: Instant) {
+        let peers = self.live_peers_len();
+        let is_complete = if self.is_forming(now) {
+            peers > 0 && self.has_all_seeds()
+        } else {
+            peers > 0 || self.has_all_seeds()
+        };
+        // Only one side of a partition has the majority.
+        let has_majority = || {
+            let lost = self.lost(now);
+            lost.iter().filter(|member| !member.has_left).count() <= peers
+        };
+        let precedes = |entry: &MemberEntry| {
+            entry.is_live()
+                && entry.name < self.config.name
+                && self.membership_in(&entry.meta).is_some()
+        };
+        if is_complete && !self.table.iter().any(precedes) && has_majority() {
+            let cluster = ClusterId(self.rng.random());
+            self.set_cluster(cluster);
+        }
+        self.postpone_founding(now);
+    }
+
+    /// Takes this identity and announces it.
+    pub(super) fn set_cluster(&mut self, cluster: ClusterId) {
+        let (Some(codec), Some(own)) = (self.config.membership, &mut self.identity.own) else {
+            return;
+        };
+        let Some(entry) = self.table.find_mut(&self.config.name) else {
+            return;
+        };
+        if self.leaving {
+            return;
+        }
+        own.cluster = Some(cluster);
+        self.config.meta = (codec.write)(&self.config.meta, *own);
+        entry.update(&Alive {
+            meta: self.config.meta.clone(),
+            ..entry.alive()
+        });
+        self.incarnation = self.incarnation.saturating_add(1);
+        self.members_version += 1;
+        self.timers.cancel(&Timer::Founding);
+        self.announce_self(Urgency::Immediate);
+    }
+
+    /// Leaves the present cluster, forgets it, and joins the seeds as a member of `cluster`.
+    pub(super) fn move_to(&mut self, now: Instant, cluster: ClusterId) {
+        let leave = Accusation::leave(&self.config.name, self.incarnation);
+        let leave = [self.encode(&Message::Dead(leave))];
+        for target in self.sample_live(LEAVE_TARGETS_MAX) {
+            self.send(target.to, &leave, target.crc);
+        }
+        for entry in std::mem::take(&mut self.table).iter() {
+            if entry.name == self.config.name {
+                let own = MemberEntry::new(entry.alive(), now);
+                self.table.insert(own, &mut self.rng);
+            } else if entry.is_live() {
+                self.add_outsiders(now, [entry.addr()]);
+                self.udp_paths.clear(&entry.name);
+                self.cancel_suspicion(&entry.name);
+                self.events.push_back(Event::Left(Member {
+                    state: NodeState::Left,
+                    ..entry.member()
+                }));
+            }
+        }
+        self.abandon_probe();
+        self.rate_limits.clear();
+        self.rejoin.forget_cluster();
+        (self.membership, self.user) = (TransmitQueue::new(), TransmitQueue::new());
+        self.eager.clear();
+        self.eager_urgent = 0;
+        self.set_cluster(cluster);
+        self.timers.arm(Timer::JoinSeeds, now + MOVE_PAUSE);
+    }
+}

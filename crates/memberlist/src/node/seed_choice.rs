@@ -1,0 +1,176 @@
+//! Choice of the cluster when a seed belongs to another one than this node.
+//!
+//! A node follows its seeds. If they disagree, the first rule that decides counts:
+//!
+//! 1. Seeds that have the same list of seeds as this node precede others, whose address may have been reused.
+//! 2. Among their clusters, one without other seeds wins, then the lowest identity. All these nodes choose alike.
+//! 3. The cluster with most seeds wins, then the present one.
+//!
+//! A running node does not follow a seed that has left its cluster with changed settings: a mistake on one host moves
+//! only that host.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::identity::{ClusterId, Membership};
+use super::table::MemberEntry;
+use super::timers::Timer;
+use super::{Member, Node, StreamRequest};
+use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
+
+/// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes that are each other's
+/// seeds do not swap their clusters.
+const CHOICE_DELAY: Duration = Duration::from_millis(400);
+/// Age up to which the reply of a seed leads to a move.
+const REPLY_TTL: Duration = Duration::from_secs(3);
+
+/// Knowledge about the node at the address of a seed.
+#[derive(Debug, Default)]
+pub(super) struct Seed {
+    /// Its name: it may advertise another address.
+    name: Option<String>,
+    /// Hash of its seeds in its last reply, and when this node first saw it as a member.
+    seeds: Option<u32>,
+    seeds_as_member: Option<u32>,
+    /// Cluster and time of its last reply, if that was another cluster.
+    elsewhere: Option<(ClusterId, Instant)>,
+}
+
+/// Seeds in one cluster.
+#[derive(Debug, Default)]
+struct Votes {
+    /// Those with the same list of seeds as this node, and the others.
+    alike: usize,
+    others: usize,
+    is_eligible: bool,
+}
+
+impl Node {
+    /// The live member behind the address of a seed.
+    fn seed_entry(&self, address: SocketAddr, seed: &Seed) -> Option<&MemberEntry> {
+        let name = seed.name.as_ref().filter(|_| seed.elsewhere.is_none());
+        let mut live = self.table.iter().filter(|entry| entry.is_live());
+        live.find(|entry| entry.addr() == address || Some(&entry.name) == name)
+    }
+
+    /// Seeds that are not live members.
+    pub(super) fn missing_seeds(&self) -> impl Iterator<Item = SocketAddr> {
+        let seeds = self.rejoin.seeds.iter();
+        let missing = seeds.filter(|(address, seed)| self.seed_entry(**address, seed).is_none());
+        missing.map(|(address, _)| *address)
+    }
+
+    /// Whether the addresses of the configured seeds are known, and all are those of members.
+    pub(super) fn has_all_seeds(&self) -> bool {
+        let has_none = self.identity.own.is_some_and(|own| own.seeds == 0);
+        (has_none || !self.rejoin.seeds.is_empty()) && self.missing_seeds().next().is_none()
+    }
+
+    pub(super) fn join_missing_seeds(&mut self) {
+        let missing = self.missing_seeds().filter(|_| !self.leaving);
+        let requests: Vec<_> = missing.map(StreamRequest::join).collect();
+        self.requests.extend(requests);
+    }
+
+    /// Records the reply from an address, if it is a seed's.
+    pub(super) fn note_seed_reply(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        sender: &PushNode,
+        cluster: Option<ClusterId>,
+    ) {
+        let other = cluster.filter(|_| cluster != self.cluster());
+        let theirs = self.membership_in(&sender.meta);
+        let Some(seed) = self.rejoin.seeds.get_mut(&from) else {
+            return;
+        };
+        seed.name = theirs.map(|_| sender.name.clone());
+        seed.seeds = theirs.map(|theirs| theirs.seeds);
+        seed.elsewhere = other.map(|cluster| (cluster, now));
+        if other.is_some() {
+            let delay = CHOICE_DELAY + self.random_within(2 * CHOICE_DELAY);
+            self.timers.arm_by(Timer::ClusterChoice, now + delay);
+        } else {
+            seed.seeds_as_member = seed.seeds_as_member.or(seed.seeds);
+        }
+    }
+
+    /// Records a new member, if it is a seed.
+    pub(super) fn note_arrival(&mut self, alive: &Alive) {
+        let seeds = self.membership_in(&alive.meta).map(|theirs| theirs.seeds);
+        if let Some(seed) = self
+            .rejoin
+            .seeds
+            .get_mut(&socket_addr(alive.addr, alive.port))
+        {
+            seed.seeds_as_member = seed.seeds_as_member.or(seeds);
+        }
+    }
+
+    /// Contacts the missing seeds after a member has left: it may be one of them, or have followed one.
+    pub(super) fn note_departure(&mut self, now: Instant, member: &Member) {
+        if member.state == NodeState::Left && self.membership_in(&member.meta).is_some() {
+            self.timers.arm_by(Timer::JoinSeeds, now + CHOICE_DELAY);
+        }
+    }
+
+    /// Moves to the cluster that the seeds elect.
+    pub(super) fn choose_cluster(&mut self, now: Instant) {
+        let (Some(own), Some(present)) = (self.identity.own, self.cluster()) else {
+            return;
+        };
+        let mut clusters = BTreeMap::<ClusterId, Votes>::new();
+        for (address, seed) in &self.rejoin.seeds {
+            let entry = self.seed_entry(*address, seed);
+            let (cluster, seeds, is_eligible) = match (
+                entry.map(|entry| self.membership_in(&entry.meta)),
+                seed.elsewhere,
+            ) {
+                (Some(Some(theirs)), _) => (present, Some(theirs.seeds), true),
+                (_, Some((cluster, at))) => {
+                    let was_moved = seed.seeds_as_member.zip(seed.seeds);
+                    let was_moved =
+                        was_moved.is_some_and(|(old, new)| ![old, own.seeds, 0].contains(&new));
+                    (cluster, seed.seeds, !was_moved && now < at + REPLY_TTL)
+                }
+                (Some(None), None) => (present, None, true),
+                (None, None) => continue,
+            };
+            let votes = clusters.entry(cluster).or_default();
+            votes.is_eligible |= is_eligible;
+            if seeds == Some(own.seeds) {
+                votes.alike += 1;
+            } else {
+                votes.others += 1;
+            }
+        }
+        let eligible = clusters.into_iter().filter(|(_, votes)| votes.is_eligible);
+        let elected = eligible.max_by_key(|(cluster, votes)| {
+            let by_alike = (votes.alike > 0).then_some((votes.others == 0, Reverse(*cluster)));
+            (by_alike, votes.others, *cluster == present)
+        });
+        if let Some((cluster, _)) =
+            elected.filter(|(cluster, _)| *cluster != present && !self.leaving)
+        {
+            self.move_to(now, cluster);
+        }
+    }
+
+    /// Returns to a larger cluster of which this node is the only seed. It has lost its state, and has founded a new
+    /// cluster before the old one found it. Otherwise all `members` would have to move.
+    pub(super) fn yield_to_followers(&mut self, now: Instant, joiner: Membership, members: usize) {
+        let own_address = SocketAddr::new(self.config.advertise, self.config.port());
+        if let (Some(own), Some(theirs)) = (self.identity.own, joiner.cluster)
+            && own.cluster.is_some_and(|ours| ours != theirs)
+            && own.seeds == joiner.seeds
+            && self.rejoin.seeds.keys().eq([&own_address])
+            && self.is_forming(now)
+            && members > self.live_peers_len() + 1
+        {
+            self.move_to(now, theirs);
+        }
+    }
+}
