@@ -10,6 +10,7 @@ mod api_access;
 mod api_shapes;
 mod api_v2;
 mod bad_input;
+mod changing_hosts;
 mod command_line;
 mod config_errors;
 mod datagrams;

@@ -217,3 +217,20 @@ fn a_goodbye_and_a_return_fail_no_request_that_others_can_answer() {
     });
     assert!(requests > 0, "no request came meanwhile");
 }
+
+#[test]
+fn restart_of_all_agents_at_once_fails_no_request() {
+    let lab = Lab::new(&NAMES);
+    let mut cluster = Cluster::start(&lab);
+    under_load(lab.host(0), &[SHARED, BETAS, GAMMAS], || {
+        cluster
+            .agents
+            .iter_mut()
+            .for_each(|agent| agent.signal(Signal::USR1));
+        for agent in &mut cluster.agents {
+            agent.ends(SETTLED);
+        }
+        cluster.agents.iter_mut().for_each(Agent::restart);
+        eventually("all agents route again", 2 * SETTLED, || cluster.whole());
+    });
+}

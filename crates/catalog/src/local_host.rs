@@ -19,6 +19,8 @@ pub struct LocalHost {
     pub expected: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
+    /// Names of the members to which this host cannot connect.
+    pub unreachable: BTreeSet<String>,
 }
 
 impl LocalHost {

@@ -225,6 +225,14 @@ impl Joiner {
             // A seed would announce an address to the cluster that each host has.
             return false;
         }
+        // An address that a name has lost may go to another cluster.
+        if seed_errors.is_empty() || !addresses.is_empty() {
+            let own = SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port());
+            let seeds = addresses
+                .keys()
+                .map(|seed| if self.is_own(*seed) { own } else { *seed });
+            self.gossip.set_seeds(seeds.collect()).await;
+        }
         let had_addresses = !addresses.is_empty();
         addresses.retain(|address, _| !self.is_own(*address));
         if had_addresses && addresses.is_empty() && seed_errors.is_empty() {
@@ -384,6 +392,8 @@ impl Joiner {
                 "set the same SIDECAR_CLUSTER_NAME, here {cluster_name:?}, and \
                  SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW there"
             ),
+"other_cluster" => "remove it from SIDECAR_SEEDS; or, to move this host there, name only hosts of that \
+                 cluster and restart the agent".to_owned(),
             "label" => "set the same SIDECAR_GOSSIP_LABEL on both hosts".to_owned(),
             "encryption" | "plaintext" | "stream_refused" => {
                 "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts"

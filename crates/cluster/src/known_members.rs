@@ -1,24 +1,29 @@
 //! Members of the cluster on disk, so that a restarted agent finds them although its seeds are gone, and continues to
 //! look for those that failed. Those that left are only listed when the gossip keys change.
 //!
-//! The file is valid only for the cluster name and the seeds that it was written with: a host with other settings has
-//! moved to another cluster. A missing or malformed file counts as empty.
+//! The members are valid only for the cluster name and the seeds that they were written with: a host with other settings
+//! may have moved to another cluster. The file also has the cluster's identity for each of the last lists of seeds, so
+//! that a host returns to its cluster when a wrong list is corrected. A missing or malformed file counts as empty.
+//!
+//! A machine image may contain the file. Identities are therefore valid only for the name and address that wrote them.
+//! After a change of one of these, the members are contacted only if no seed answers; after a change of both, never.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use memberlist::{Handle, Lost};
+use memberlist::{ClusterId, Handle, Lost, Member, Membership};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::state_file;
+use super::{metadata, state_file};
 use crate::join::Seed;
 
 const FILE: &str = "members.json";
@@ -27,11 +32,13 @@ const VERSION: u32 = 1;
 const FILE_BYTES_MAX: u64 = 384 << 10;
 /// Maximum live members in the file, maximum failed ones, and maximum that left. Each live or failed one leads to all others.
 const MEMBERS_MAX: usize = 256;
-/// Delay before a write, to collect changes, and minimum time between two writes.
-const WRITE_DELAY: Duration = Duration::from_secs(5);
+/// Lists of seeds with a stored identity.
+const IDENTITIES_MAX: usize = 4;
+/// Delay before a write, to collect changes, and minimum time between two writes with the same identity.
+const WRITE_DELAY: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct MembersFile {
     version: u32,
     cluster: String,
@@ -41,6 +48,19 @@ struct MembersFile {
     /// Members that left, by name. Apart from the others, because version 0.1.0 contacts all of those.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     left: BTreeMap<String, MemberEntry>,
+    /// Name and address of the writer. Earlier versions do not store it, nor the identities.
+    #[serde(default)]
+    host: Option<(String, IpAddr)>,
+    /// The newest one first.
+    #[serde(default)]
+    identities: Vec<IdentityEntry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct IdentityEntry {
+    /// See [`hash_seeds`].
+    seeds: u32,
+    cluster: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,34 +76,99 @@ fn unix_time() -> Duration {
     now.unwrap_or_default()
 }
 
+/// Hash of a list of seeds in any order; 0 for an empty list.
+fn hash_seeds(seeds: &[String]) -> u32 {
+    let seeds: BTreeSet<&str> = seeds.iter().map(String::as_str).collect();
+    crc32fast::hash(Vec::from_iter(seeds).join(",").as_bytes())
+}
+
 /// The file of one agent.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct KnownMembers {
-    directory: PathBuf,
+    name: String,
     written: MembersFile,
+    /// Whether this host has the name and the address that wrote the file.
+    pub is_same_host: bool,
+    /// Members from before a change of the seeds, see [`memberlist::Config::outsiders`].
+    pub outsiders: Vec<SocketAddr>,
 }
 
 impl KnownMembers {
-    /// Loads the file in `directory`, as the previous agent left it.
-    pub fn load(directory: PathBuf, cluster_name: &str, seeds: &[Seed]) -> Self {
-        let empty = MembersFile {
+    /// Creates the state of a host without a file.
+    pub fn new(cluster_name: &str, seeds: &[Seed], name: &str, ip: IpAddr) -> Self {
+        let written = MembersFile {
             version: VERSION,
             cluster: cluster_name.to_owned(),
             seeds: seeds.iter().map(ToString::to_string).collect(),
-            members: BTreeMap::new(),
-            left: BTreeMap::new(),
+            host: Some((name.to_owned(), ip)),
+            ..MembersFile::default()
         };
-        let written: MembersFile = state_file::read_json(&directory.join(FILE), FILE_BYTES_MAX)
-            .unwrap_or_else(|error| {
-                debug!(%error, "no list of members from an earlier run");
-                empty.clone()
-            });
-        let is_ours = (written.version, &written.cluster, &written.seeds)
-            == (VERSION, &empty.cluster, &empty.seeds);
         Self {
-            directory,
-            written: if is_ours { written } else { empty },
+            name: name.to_owned(),
+            written,
+            is_same_host: true,
+            outsiders: Vec::new(),
         }
+    }
+
+    /// Loads the file in `directory`, as the previous agent left it.
+    pub fn load(&mut self, directory: &Path) {
+        match state_file::read_json(&directory.join(FILE), FILE_BYTES_MAX) {
+            Ok(written) => self.inherit(&Self {
+                written,
+                ..self.clone()
+            }),
+            Err(error) => debug!(%error, "no list of members from an earlier run"),
+        }
+    }
+
+    /// Takes the parts of the previous agent's state that are valid for this host and its settings.
+    pub fn inherit(&mut self, previous: &Self) {
+        let (own, stored) = (&mut self.written, &previous.written);
+        let Some((name, ip)) = &own.host else { return };
+        let is_copy = stored
+            .host
+            .as_ref()
+            .is_some_and(|writer| writer.0 != *name && writer.1 != *ip);
+        if is_copy || (stored.version, &stored.cluster) != (VERSION, &own.cluster) {
+            return;
+        }
+        let is_listed = stored
+            .members
+            .get(name)
+            .is_some_and(|entry| entry.address.ip() == *ip);
+        self.is_same_host = stored.host == own.host || stored.host.is_none() && is_listed;
+        if self.is_same_host {
+            own.identities.clone_from(&stored.identities);
+        }
+        if hash_seeds(&stored.seeds) == hash_seeds(&own.seeds) {
+            own.members.clone_from(&stored.members);
+            own.left.clone_from(&stored.left);
+        } else if stored.host.is_some() {
+            let others = stored.members.iter().filter(|(member, _)| *member != name);
+            self.outsiders = others.map(|(_, entry)| entry.address).collect();
+        }
+    }
+
+    /// Membership with which this host starts.
+    pub fn membership(&self) -> Membership {
+        let seeds = hash_seeds(&self.written.seeds);
+        let stored = self
+            .written
+            .identities
+            .iter()
+            .find(|entry| entry.seeds == seeds);
+        Membership {
+            cluster: stored.and_then(|entry| ClusterId::parse(&entry.cluster)),
+            seeds,
+        }
+    }
+
+    /// Whether the previous agent had live peers.
+    pub fn had_peers(&self) -> bool {
+        let mut members = self.written.members.iter();
+        !self.outsiders.is_empty()
+            || members.any(|(name, entry)| *name != self.name && entry.failed.is_none())
     }
 
     /// Members of the earlier run.
@@ -102,34 +187,43 @@ impl KnownMembers {
         lost.collect()
     }
 
-    /// Writes the members after each change, until `shutdown`.
-    pub async fn keep(mut self, gossip: Handle, shutdown: CancellationToken) {
-        let follow = async {
-            let mut changed = gossip.members_changed();
-            loop {
-                sleep(WRITE_DELAY).await;
-                changed.mark_unchanged();
-                if self.update(&gossip.members(), gossip.lost().await) {
-                    let (directory, document) = (self.directory.clone(), self.written.clone());
-                    let wrote =
-                        tokio::task::spawn_blocking(move || write(&directory, &document)).await;
-                    if let Ok(Err(error)) = wrote {
-                        // The drains are in the same directory, and their error is logged as a
-                        // warning.
-                        debug!(%error, "cannot write the list of members");
-                    }
-                    sleep(WRITE_INTERVAL_MIN).await;
-                }
-                if changed.changed().await.is_err() {
-                    return;
+    /// Writes the members after each change, and a last time at `shutdown`.
+    pub async fn keep(mut self, directory: PathBuf, gossip: Handle, shutdown: CancellationToken) {
+        let mut members_rx = gossip.members_changed();
+        let mut is_running = true;
+        while is_running {
+            is_running = shutdown
+                .run_until_cancelled(sleep(WRITE_DELAY))
+                .await
+                .is_some();
+            let members = members_rx.borrow_and_update().clone();
+            if self.update(&members, gossip.lost().await) {
+                let (directory, document) = (directory.clone(), self.written.clone());
+                let wrote = tokio::task::spawn_blocking(move || write(&directory, &document)).await;
+                if let Ok(Err(error)) = wrote {
+                    // The drains are in the same directory, and their error is logged as a warning.
+                    debug!(%error, "cannot write the list of members");
                 }
             }
-        };
-        shutdown.run_until_cancelled(follow).await;
+            // The next agent must know the identity, and that there are peers.
+            let essence =
+                |members: &[Member]| (metadata::cluster_of(&self.name, members), members.len() > 1);
+            let is_urgent = |newest: &Arc<Vec<Member>>| essence(newest) != essence(&members);
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                () = sleep(WRITE_INTERVAL_MIN) => {}
+                Ok(_) = members_rx.wait_for(is_urgent) => {}
+            }
+        }
     }
 
     /// Updates the document. Returns whether it differs from the file.
-    fn update(&mut self, live: &[memberlist::Member], lost: Vec<Lost>) -> bool {
+    pub fn update(&mut self, live: &[Member], lost: Vec<Lost>) -> bool {
+        // The stored members may not have been contacted yet.
+        if live.len() <= 1 && lost.is_empty() && !self.is_same_host {
+            return false;
+        }
+        let before = self.written.clone();
         let now = unix_time();
         let (left, failed): (Vec<Lost>, _) = lost.into_iter().partition(|it| it.has_left);
         let entries = |lost: Vec<Lost>, before: &BTreeMap<String, MemberEntry>| {
@@ -154,10 +248,19 @@ impl KnownMembers {
             };
             members.insert(member.name.clone(), entry);
         }
-        let differs = (&members, &left) != (&self.written.members, &self.written.left);
         self.written.members = members;
         self.written.left = left;
-        differs
+        if let Some(own) = live.iter().find(|member| member.name == self.name) {
+            self.written.host = Some((own.name.clone(), own.addr.ip()));
+        }
+        if let Some(cluster) = metadata::cluster_of(&self.name, live) {
+            let (seeds, cluster) = (hash_seeds(&self.written.seeds), cluster.to_string());
+            let identities = &mut self.written.identities;
+            identities.retain(|entry| entry.seeds != seeds);
+            identities.insert(0, IdentityEntry { seeds, cluster });
+            identities.truncate(IDENTITIES_MAX);
+        }
+        self.written != before
     }
 }
 
@@ -172,11 +275,17 @@ mod tests {
     use super::*;
 
     fn load(directory: &tempfile::TempDir, seed: &str) -> KnownMembers {
+        load_at(directory, seed, "me", 1)
+    }
+
+    fn load_at(directory: &tempfile::TempDir, seed: &str, name: &str, host: u8) -> KnownMembers {
         let seed = Seed {
             host: seed.to_owned(),
             port: 7946,
         };
-        KnownMembers::load(directory.path().to_owned(), "default", &[seed])
+        let mut known = KnownMembers::new("default", &[seed], name, [10, 0, 0, host].into());
+        known.load(directory.path());
+        known
     }
 
     fn lost(name: &str, failed: Option<u64>) -> Lost {
@@ -231,5 +340,63 @@ mod tests {
             let known = load(&directory, "one");
             assert_eq!(known.lost(), [], "{text}");
         }
+    }
+
+    /// Stores the state of the host `me` as a member of this cluster.
+    fn store(directory: &tempfile::TempDir, seed: &str, cluster: &str) {
+        let mut known = load(directory, seed);
+        let membership = Membership {
+            cluster: ClusterId::parse(cluster),
+            ..known.membership()
+        };
+        let meta = metadata::write("default", &catalog::Locality::default()).unwrap();
+        let own = Member {
+            name: "me".to_owned(),
+            addr: "10.0.0.1:7946".parse().unwrap(),
+            meta: metadata::with_membership(meta.as_bytes(), membership),
+            incarnation: 1,
+            state: memberlist::NodeState::Alive,
+            versions: memberlist::Versions::OURS,
+        };
+        known.update(&[own], vec![lost("a", None)]);
+        write(directory.path(), &known.written).unwrap();
+    }
+
+    #[test]
+    fn corrected_seeds_restore_the_earlier_identity() {
+        let directory = tempfile::tempdir().unwrap();
+        store(&directory, "right", "a1");
+        assert_eq!(load(&directory, "wrong").membership().cluster, None);
+        store(&directory, "wrong", "b2");
+        let corrected = load(&directory, "right");
+        assert_eq!(corrected.membership().cluster, ClusterId::parse("a1"));
+        assert_eq!(corrected.lost(), []);
+        assert_eq!(corrected.outsiders, [lost("a", None).addr]);
+    }
+
+    #[test]
+    fn copy_of_the_file_has_no_identity() {
+        let directory = tempfile::tempdir().unwrap();
+        store(&directory, "one", "a1");
+        for (name, host, members) in [("clone", 9, 0), ("me", 9, 2), ("renamed", 1, 2)] {
+            let known = load_at(&directory, "one", name, host);
+            assert_eq!(
+                (known.membership().cluster, known.lost().len()),
+                (None, members),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn file_of_a_released_version_opens_whole() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = r#"{"version":1,"cluster":"default","seeds":["one:7946"],
+        "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
+        fs::write(directory.path().join(FILE), text).unwrap();
+        let known = load(&directory, "one");
+        assert!(known.is_same_host && known.had_peers());
+        assert_eq!(known.lost()[0], lost("a", None));
+        assert!(!load_at(&directory, "one", "clone", 9).is_same_host);
     }
 }

@@ -11,6 +11,7 @@ pub mod introductions;
 pub mod join;
 pub mod known_members;
 pub mod metadata;
+pub mod paths;
 pub mod query;
 pub mod reach;
 pub mod readiness;

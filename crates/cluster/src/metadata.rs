@@ -1,8 +1,9 @@
 //! Gossip metadata of a member: the two fields of Go Sidecar, which its peers decode, and those of
 //! this agent, which Go Sidecar ignores.
 
+use bytes::Bytes;
 use catalog::{Locality, Upkeep, json};
-use memberlist::node::META_BYTES_MAX;
+use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
 /// Version of the replication protocol between agents: records are valid while their host is a
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
@@ -13,6 +14,15 @@ const QUERIES: &str = ",\"Queries\":1";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
 const TESTS_REACH: &str = ",\"TestsReach\":1";
+
+/// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
+const CLUSTER: &str = ",\"Cluster\":\"";
+
+/// Encoding of a membership in this metadata.
+pub const MEMBERSHIP: MembershipCodec = MembershipCodec {
+    read: membership,
+    write: with_membership,
+};
 
 /// A cluster name that does not fit into gossip metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +64,38 @@ pub fn write(cluster_name: &str, locality: &Locality) -> Result<String, NameTooL
         });
     }
     Ok(meta)
+}
+
+/// Returns the membership in this metadata. Go Sidecar and older agents announce none.
+pub fn membership(meta: &[u8]) -> Option<Membership> {
+    // Quotes inside other values are escaped, so the text is the key.
+    let (_, value) = str::from_utf8(meta).ok()?.split_once(CLUSTER)?;
+    let (cluster, seeds) = value.split_once('"')?.0.split_once('-')?;
+    Some(Membership {
+        cluster: ClusterId::parse(cluster),
+        seeds: u32::from_str_radix(seeds, 16).ok()?,
+    })
+}
+
+/// Returns the identity of the cluster as the member of this name announces it.
+pub fn cluster_of(name: &str, members: &[Member]) -> Option<ClusterId> {
+    membership(&members.iter().find(|member| member.name == name)?.meta)?.cluster
+}
+
+/// Returns metadata from [`write`] with this membership, if there is room for it.
+pub fn with_membership(meta: &[u8], membership: Membership) -> Bytes {
+    let text = String::from_utf8_lossy(meta);
+    let head = text
+        .split_once(CLUSTER)
+        .or_else(|| text.split_once(TESTS_REACH));
+    let cluster = membership
+        .cluster
+        .map(|cluster| cluster.to_string())
+        .unwrap_or_default();
+    let seeds = membership.seeds;
+    head.map(|(head, _)| format!("{head}{CLUSTER}{cluster:0>16}-{seeds:08x}\"{TESTS_REACH}}}"))
+        .filter(|text| text.len() <= META_BYTES_MAX)
+        .map_or_else(|| Bytes::copy_from_slice(meta), Bytes::from)
 }
 
 /// Returns the place of the member with this metadata, if it has announced one.
@@ -180,5 +222,32 @@ mod tests {
         let longest = write(450).unwrap();
         assert!(is_ours(longest.as_bytes()));
         assert!(write(512).is_err());
+    }
+
+    #[test]
+    fn membership_is_replaced_in_place_and_older_agents_read_the_other_fields() {
+        let mut meta = Bytes::from(write(",\"Cluster\":\"1-1\"", &Locality::default()).unwrap());
+        assert_eq!(membership(&meta), None);
+        let length = meta.len() + 38;
+        for cluster in [
+            None,
+            ClusterId::parse("a1"),
+            ClusterId::parse("ffffffffffffffff"),
+        ] {
+            let written = Membership { cluster, seeds: 7 };
+            meta = with_membership(&meta, written);
+            assert_eq!((membership(&meta), meta.len()), (Some(written), length));
+            assert!(tests_reach(&meta) && supports_queries(&meta));
+        }
+    }
+
+    #[test]
+    fn membership_is_left_out_of_full_metadata() {
+        let meta = write(&"x".repeat(420), &Locality::default()).unwrap();
+        let written = Membership {
+            cluster: None,
+            seeds: 7,
+        };
+        assert_eq!(with_membership(meta.as_bytes(), written), meta);
     }
 }

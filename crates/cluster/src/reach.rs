@@ -35,13 +35,11 @@ use super::{
     metadata,
     registry::now,
 };
-use crate::status::{
-    ClosedPath, ClusterStatus, Reachability, ReachabilityState, UnreachableInstance,
-};
+use crate::status::{ClusterStatus, Reachability, ReachabilityState, UnreachableInstance};
 use net::half_open;
 use routes::{View, is_loopback};
 
-/// Peers asked in one round.
+/// Peers asked after a change or a failure. One peer is enough to confirm a result.
 const PEERS_PER_ROUND: usize = 3;
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const ENDPOINTS_MAX: usize = 16;
@@ -51,7 +49,7 @@ const TESTS_MAX: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Interval of the checks whether a round is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between rounds after a successful test, and after a failed one.
+/// Time between rounds while the result stays, and after a new failure or while the gossip address is unreachable.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -107,7 +105,7 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
 }
 
 /// Returns the reason why a connection fails.
-async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) -> Option<String> {
+pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
@@ -202,8 +200,12 @@ impl ReachProber {
         let mut asked: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            self.publish_closed_paths();
             let snapshot = self.view_rx.borrow().catalog.clone();
+            let identity =
+                metadata::cluster_of(&snapshot.hostname, &self.gossip.members_changed().borrow());
+            self.status_tx.send_modify(|cluster| {
+                cluster.identity = identity.map(|identity| identity.to_string())
+            });
             let facts = (
                 *self.advertise_rx.borrow(),
                 endpoints(&snapshot, &snapshot.hostname),
@@ -211,14 +213,20 @@ impl ReachProber {
             if Instant::now() < due && asked.as_ref() == Some(&facts) {
                 continue;
             }
-            let peers = self.peers(&snapshot.hostname);
+            let mut peers = self.peers(&snapshot.hostname);
             if peers.is_empty() {
                 continue;
             }
-            let reports = self.request_reports(&snapshot, &peers).await;
+            let others = peers.split_off(1);
+            let mut reports = self.request_reports(&snapshot, &peers).await;
+            let is_confirmed = asked.as_ref() == Some(&facts) && self.confirms_result(&reports);
+            if !is_confirmed {
+                reports.extend(self.request_reports(&snapshot, &others).await);
+            }
+            reports.sort_by(|a, b| a.0.cmp(&b.0));
             let is_reachable = self.publish_result(reports);
             due = Instant::now()
-                + if is_reachable {
+                + if is_reachable || is_confirmed {
                     ROUND_INTERVAL
                 } else {
                     RETRY_INTERVAL
@@ -227,16 +235,12 @@ impl ReachProber {
         }
     }
 
-    fn publish_closed_paths(&self) {
-        let closed = self.gossip.udp_closed();
-        let paths = closed.iter().map(|it| ClosedPath {
-            peer: it.name.clone(),
-            address: it.addr,
-            direction: if it.is_heard { "to_peer" } else { "from_peer" },
-        });
-        let paths = paths.collect();
-        self.status_tx
-            .send_modify(|cluster| cluster.udp_closed = paths);
+    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are known.
+    fn confirms_result(&self, reports: &[(String, ReachReport)]) -> bool {
+        let has_none = self.status_tx.borrow().unreachable_instances.is_empty();
+        reports
+            .iter()
+            .any(|(_, report)| report.gossip.is_none() && report.instances.is_empty() == has_none)
     }
 
     fn own_address(&self) -> SocketAddr {
@@ -277,9 +281,7 @@ impl ReachProber {
                 }
             });
         }
-        let mut reports: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
-        reports.sort_by(|a: &(String, ReachReport), b| a.0.cmp(&b.0));
-        reports
+        asked.join_all().await.into_iter().flatten().collect()
     }
 
     /// Publishes the result of the reports, and logs a change. Returns whether the gossip

@@ -3,6 +3,9 @@
 //! Before the join an agent knows its own host only, and before the first checks not even that. Routes of such a view
 //! would send clients to too few instances, or report that a service does not exist. So routing begins when the view is
 //! complete, or when the missing parts have timed out. The data plane keeps the routes of an earlier agent until then.
+//!
+//! Peers that have just started themselves have no complete view either. A restarted agent therefore waits until it
+//! holds records from before the restart, or until the other agents have had time to return.
 
 use std::{
     sync::Arc,
@@ -18,6 +21,55 @@ pub const JOIN_WITHIN: Duration = Duration::from_secs(5);
 /// Timeout of sources and first checks after the join: a container engine that is down, or a container that takes a
 /// minute to start, must not keep a host closed either.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Shortest and longest wait for other agents that restart at the same time. The first is the shortest suspicion.
+const PEERS_RETURN_MIN: Duration = Duration::from_secs(5);
+pub(crate) const PEERS_RETURN_MAX: Duration = Duration::from_secs(15);
+/// Time for the rest of an exchange that a peer has started.
+const EXCHANGE_TIME: Duration = Duration::from_millis(300);
+
+/// Wait for agents that restart together with this one. Pure.
+#[derive(Debug)]
+pub(crate) struct ReturningPeers {
+    started: Instant,
+    pub(crate) until: Instant,
+    members: usize,
+    was_joined: bool,
+}
+
+impl ReturningPeers {
+    pub(crate) fn new(started: Instant) -> Self {
+        Self {
+            started,
+            until: started + PEERS_RETURN_MIN,
+            members: 0,
+            was_joined: false,
+        }
+    }
+
+    /// Returns whether the wait is over. `has_old_records` states that a peer has sent records from before the restart.
+    pub(crate) fn is_over(
+        &mut self,
+        members: usize,
+        joined: bool,
+        has_old_records: bool,
+        now: Instant,
+    ) -> bool {
+        if has_old_records {
+            // The join waits for all records of its exchange.
+            let rest = if self.was_joined {
+                EXCHANGE_TIME
+            } else {
+                Duration::ZERO
+            };
+            self.until = self.until.min(now + rest);
+        } else if members > self.members {
+            self.until = (now + CHECKS_TIMEOUT).clamp(self.until, self.started + PEERS_RETURN_MAX);
+        }
+        (self.members, self.was_joined) = (members, joined);
+        now >= self.until
+    }
+}
 
 /// Progress of the start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,5 +222,30 @@ mod tests {
             .unwrap();
         drop(view_tx);
         task.await.unwrap();
+    }
+
+    /// Returns the end of the wait, in ms after a start with a join at 10 ms.
+    fn end_of_wait(members_at: &[u64], old_records_at: u64) -> Option<u64> {
+        let start = Instant::now();
+        let mut peers = ReturningPeers::new(start);
+        (0..60_000).find(|at| {
+            let members = members_at.iter().filter(|since| *since <= at).count();
+            peers.is_over(
+                members,
+                *at >= 10,
+                *at >= old_records_at,
+                start + Duration::from_millis(*at),
+            )
+        })
+    }
+
+    #[test]
+    fn restarted_agent_waits_only_among_restarted_peers() {
+        assert_eq!(end_of_wait(&[5], 10), Some(10));
+        assert_eq!(end_of_wait(&[900], 900), Some(1_200));
+        assert_eq!(end_of_wait(&[5, 700], u64::MAX), Some(5_000));
+        assert_eq!(end_of_wait(&[5, 4_000], u64::MAX), Some(7_000));
+        let endless: Vec<u64> = (0..60_000).step_by(2_000).collect();
+        assert_eq!(end_of_wait(&endless, u64::MAX), Some(15_000));
     }
 }

@@ -344,7 +344,7 @@ impl Registry {
         let replica = self.core.replica();
         let progress = StartupProgress {
             awaited: replica.awaited(),
-            joined: replica.has_joined(),
+            joined: replica.has_joined() && !self.core.awaits_peers(),
             undecided: !self.gate.is_open && replica.is_undecided(),
         };
         // Instances found at the start are not logged as changes.

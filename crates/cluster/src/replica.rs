@@ -42,6 +42,7 @@ use super::{
     clock::ClockOffset,
     drains::{Drain, Drains, InstanceKey},
     metadata::Kind,
+    readiness::PEERS_RETURN_MAX,
 };
 use discovery::SourceName;
 
@@ -114,6 +115,10 @@ pub struct Replica {
     go_members: BTreeSet<String>,
     /// Whether the first join was tried: peers have then sent the last known records of this host.
     joined: bool,
+    /// Whether a peer has sent a record of the previous agent of this host.
+    has_previous_run: bool,
+    /// Whether peers that this agent has not met yet may still route to the instances of the previous one.
+    awaits_peers: bool,
     /// Effects of the current input. The caller takes them after each.
     pub(crate) effects: Effects,
 }
@@ -154,6 +159,8 @@ impl Replica {
             awaited: BTreeSet::new(),
             go_members: BTreeSet::new(),
             joined: true,
+            has_previous_run: false,
+            awaits_peers: false,
             effects: Effects::default(),
         }
     }
@@ -194,6 +201,24 @@ impl Replica {
         records.filter(|record| record.updated > self.sole_owner_since)
     }
 
+    /// Whether a peer has sent records from before the start of this agent, and of all agents that started with it.
+    pub(crate) fn has_old_records(&self) -> bool {
+        let before = self.sole_owner_since.minus(PEERS_RETURN_MAX);
+        self.has_previous_run
+            || self
+                .snapshot()
+                .services()
+                .any(|record| record.updated < before)
+    }
+
+    /// Starts or ends the wait for restarting peers, during which instances without a status are not announced.
+    pub(crate) fn set_awaits_peers(&mut self, awaits_peers: bool, now: Now) {
+        self.awaits_peers = awaits_peers;
+        for key in Vec::from_iter(self.instances.keys().cloned()) {
+            self.announce(&key, false, now);
+        }
+    }
+
     /// Steps of the start that are pending before the view of this host is complete.
     pub fn awaited(&self) -> Vec<&'static str> {
         let sources = self.awaited.iter().map(|source| match source {
@@ -201,7 +226,10 @@ impl Replica {
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
         });
-        sources.chain((!self.joined).then_some("join")).collect()
+        let sources = sources.chain((!self.joined).then_some("join"));
+        sources
+            .chain(self.awaits_peers.then_some("restarting peers"))
+            .collect()
     }
 
     /// Whether the first join was tried.
@@ -231,6 +259,8 @@ impl Replica {
             self.effects.rejected.push((record, why));
             return;
         }
+        self.has_previous_run |=
+            record.hostname == self.hostname && record.updated < self.sole_owner_since;
         let key = key_of(&record);
         if self.instances.contains_key(&key) {
             self.merge_instance_record(&key, record, now);

@@ -33,6 +33,7 @@ use super::{
     initial_sync::InitialSync,
     introductions::NewMemberSync,
     metadata::{self, Kind},
+    readiness::ReturningPeers,
     replica::{Commanded, RecordBroadcast, Replica},
     route_ack::{AckOutput, Applied, Held, RouteAcks, RoutedState, Subject},
     status_update::StatusUpdate,
@@ -144,6 +145,7 @@ fn add(counter: &AtomicU64, number: usize) {
 pub struct Core {
     replica: Replica,
     initial_sync: InitialSync,
+    returning_peers: Option<ReturningPeers>,
     new_member_sync: NewMemberSync,
     sync_scheduler: SyncScheduler,
     clock: ClusterClock,
@@ -171,6 +173,7 @@ impl Core {
     pub fn new(replica: Replica, counters: Arc<Counters>, seed: u64) -> Self {
         Self {
             initial_sync: InitialSync::default(),
+            returning_peers: None,
             new_member_sync: NewMemberSync::new(replica.hostname()),
             sync_scheduler: SyncScheduler::default(),
             replica,
@@ -219,6 +222,7 @@ impl Core {
             self.clock.next_deadline(),
             self.route_acks.next_deadline(),
             self.initial_sync.next_deadline(),
+            self.returning_peers.as_ref().map(|peers| peers.until),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -246,7 +250,7 @@ impl Core {
         }
         self.replica.tick(now);
         self.apply_effects(now);
-        self.complete_join(now);
+        self.complete_start(now);
         self.send_acks(now);
     }
 
@@ -358,7 +362,32 @@ impl Core {
         }
         let now = self.time(own);
         self.initial_sync.join_tried(now.monotonic);
+        self.complete_start(now);
+    }
+
+    /// Starts the wait for agents that may be restarting together with this one.
+    pub fn await_peers(&mut self, now: Now) {
+        self.returning_peers = Some(ReturningPeers::new(now.monotonic));
+        self.replica.set_awaits_peers(true, now);
+    }
+
+    /// Whether that wait still lasts.
+    pub(crate) fn awaits_peers(&self) -> bool {
+        self.returning_peers.is_some()
+    }
+
+    /// Completes the steps of the start whose records have arrived.
+    fn complete_start(&mut self, now: Now) {
         self.complete_join(now);
+        let replica = &self.replica;
+        let (members, joined) = (replica.snapshot().members.size(), replica.has_joined());
+        let is_over = |peers: &mut ReturningPeers| {
+            peers.is_over(members, joined, replica.has_old_records(), now.monotonic)
+        };
+        if self.returning_peers.take_if(is_over).is_some() {
+            self.replica.set_awaits_peers(false, now);
+            self.apply_effects(now);
+        }
     }
 
     /// Completes the first join once the records of the cluster have arrived.
@@ -392,7 +421,7 @@ impl Core {
         let now = self.time(own);
         self.handle_event(event, now);
         self.apply_effects(now);
-        self.complete_join(now);
+        self.complete_start(now);
         self.send_acks(now);
     }
 

@@ -1,6 +1,6 @@
 //! Status of this host in its cluster: seeds, reachability and closed paths.
 //!
-//! `join` and `reach` write it; the API reads it. No decision depends on it.
+//! `join`, `reach` and `paths` write it; the API reads it. No decision depends on it.
 
 use std::net::SocketAddr;
 
@@ -14,6 +14,8 @@ pub struct ClusterStatus {
     /// The rule that selected the address, for display: `SIDECAR_ADVERTISE_IP`, `the route to the
     /// seeds`.
     pub chosen_by: String,
+    /// Identity of the cluster; `None` until this host has learned or founded it.
+    pub identity: Option<String>,
     /// The configured seeds.
     pub seeds: Vec<SeedStatus>,
     /// The connect-back test of the gossip address by peers.
@@ -22,6 +24,19 @@ pub struct ClusterStatus {
     pub unreachable_instances: Vec<UnreachableInstance>,
     /// Peers that answer by TCP and not by UDP.
     pub udp_closed: Vec<ClosedPath>,
+    /// Members that other hosts reach and this one does not.
+    pub unreachable_peers: Vec<UnreachablePeer>,
+}
+
+/// A live member to which this host cannot connect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UnreachablePeer {
+    /// Name of the member.
+    pub peer: String,
+    /// Its gossip address.
+    pub address: SocketAddr,
+    /// Error of the connection.
+    pub reason: String,
 }
 
 /// A peer that cannot exchange gossip by UDP.

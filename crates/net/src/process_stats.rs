@@ -1,6 +1,9 @@
 //! Resource usage of this process, where the system reports it.
 
-use std::time::Duration;
+use std::{sync::atomic::AtomicU64, time::Duration};
+
+/// Log lines that this process has dropped.
+pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Memory in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,7 +22,8 @@
 //! The result depends neither on refresh timestamps nor on the order of arrival, so every host derives the
 //! same routes from the same records, with three exceptions. Only its own host can route to a claim at an address that
 //! every host has for itself: a loopback address, that of Docker's bridge, or that of the services. Services can prefer
-//! near instances ([`locality`]). And each host decides at which number its proxy listens ([`Listen`]). The real port may differ between instances, and an instance may offer one
+//! near instances ([`locality`]), and all prefer hosts that this one reaches.
+//! And each host decides at which number its proxy listens ([`Listen`]). The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
 
 mod datagrams;
@@ -98,7 +99,8 @@ pub struct Route {
     pub mode: ProxyMode,
     /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never empty.
     pub endpoints: Vec<Endpoint>,
-    /// Alive instances that get requests only when none of the endpoints answers, because those are nearer.
+    /// Alive instances that get requests only when none of the endpoints answers, because those are nearer or this host
+    /// cannot connect to theirs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
     /// Port number at which this host's proxy listens.

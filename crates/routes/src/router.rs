@@ -94,7 +94,7 @@ impl Router {
         self.moved
             .extend(addresses.filter(|ip| before.is_inner(*ip) != host.is_inner(*ip)));
         let is_general = |host: &LocalHost| (host.address, host.bind, host.can_redirect);
-        if is_general(&before) == is_general(host) {
+        if is_general(&before) == is_general(host) && before.unreachable == host.unreachable {
             let published = before.published.symmetric_difference(&host.published);
             self.due.extend(published);
         } else {
@@ -244,6 +244,7 @@ impl Router {
             // The container that needed the number has probably stopped for a moment.
             route.listen = Listen::Redirected;
         }
+        let unreachable = take_unreachable(&mut route, &self.host);
         // As with the mode, the oldest instance decides.
         let oldest = owned.iter().min_by_key(|it| precedence(&it.service));
         match oldest.and_then(|it| it.service.locality) {
@@ -268,6 +269,7 @@ impl Router {
                 }
             }
         }
+        route.reserve.extend(unreachable);
         let routes = self.routes.of_protocol_mut(protocol);
         if route.is_vacant() && route.mode == ProxyMode::Tcp {
             routes.remove(&number);
@@ -401,6 +403,15 @@ fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         endpoints,
         ..Route::default()
     }
+}
+
+/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no others.
+fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
+    let is_unreachable = |endpoint: &mut Endpoint| host.unreachable.contains(&endpoint.hostname);
+    if route.endpoints.iter_mut().all(is_unreachable) {
+        return Vec::new();
+    }
+    route.endpoints.extract_if(.., is_unreachable).collect()
 }
 
 /// Returns the number at which the proxy of this host listens for a port with these claims.

@@ -10,6 +10,7 @@ mod data_plane;
 mod dns;
 mod gossip;
 mod history;
+mod host_name;
 #[cfg(target_os = "linux")]
 mod instance_lock;
 mod route_acks;
@@ -91,11 +92,30 @@ struct RunningAgent {
     commands_tx: mpsc::Sender<Command>,
 }
 
-/// Runs the agent until one of `signals` ends it.
+/// Runs the agent until one of `signals` ends it. After a change of the host's name, it starts again with the
+/// configuration that `resolve` returns then.
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
-pub async fn run(config: Config, mut signals: Signals) -> anyhow::Result<()> {
+pub async fn run(
+    config: Config,
+    resolve: impl Fn() -> Option<Config>,
+    mut signals: Signals,
+) -> anyhow::Result<()> {
+    let mut next = Some(config);
+    while let Some(config) = next {
+        let renamed = host_name::renamed(config.node_name.clone(), &resolve);
+        next = run_member(config, renamed, &mut signals).await?;
+    }
+    Ok(())
+}
+
+/// Runs the agent under one name. Returns the next configuration if the host was `renamed`.
+async fn run_member(
+    config: Config,
+    renamed: impl Future<Output = Config>,
+    signals: &mut Signals,
+) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config);
     raise_descriptor_limit();
     warn_if_few_descriptors();
@@ -127,26 +147,38 @@ pub async fn run(config: Config, mut signals: Signals) -> anyhow::Result<()> {
         _ = signals.stop() => {
             agent.stop_tasks().await;
             info!("stopped while starting");
-            return Ok(());
+            return Ok(None);
         }
     };
-    let stop = match signals.stop().await {
+    let stop = tokio::select! {
+        stop = signals.stop() => stop,
+        config = renamed => {
+            // The old name leaves the cluster. The data plane stays, as in a restart.
+            agent.stop(Stop::Leave, running).await;
+            return Ok(Some(config));
+        }
+    };
+    let stop = match stop {
         Stop::Leave if agent.config.leave_on_stop => Stop::Leave,
         _ => Stop::Restart,
     };
     #[cfg(target_os = "linux")]
     systemd::notify_stopping();
     match stop {
-        Stop::Leave => info!("leaving the cluster; a second signal ends the process at once"),
+        Stop::Leave => {
+            info!("leaving the cluster; a second signal ends the process at once");
+            agent.leaving.cancel();
+        }
         Stop::Restart => info!(
             "stopping for a restart, without leaving the cluster: other hosts keep this host's \
              services until the suspicion timeout; a second signal ends the process at once"
         ),
     }
     tokio::select! {
-        () = agent.stop(stop, running) => Ok(()),
+        () = agent.stop(stop, running) => Ok(None),
         _ = signals.stop() => {
             warn!("stopped at once by a second signal");
+            crate::logging::flush();
             std::process::exit(1)
         }
     }
@@ -163,15 +195,17 @@ impl Agent {
         let config = &self.config;
         let first_view = View::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
-        let gossip = self.start_gossip(&advertised, selector, &views_rx).await?;
+        let stored = self.load_state().await?;
+        let gossip = self
+            .start_gossip(&advertised, selector, &stored, &views_rx)
+            .await?;
         let keys = gossip.keys.clone();
         let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
-        let drains = self.start_drain_store(&gossip.handle).await;
         let (handle, changes_tx) = (gossip.handle.clone(), broadcast::Sender::new(CHANGES_MAX));
         let members_tx = broadcast::Sender::new(CHANGES_MAX);
-        let directory = drains.directory.clone();
+        let directory = stored.directory.clone();
         let (changes_rx, members_rx) = (changes_tx.subscribe(), members_tx.subscribe());
         let history = self
             .start_history(directory, &gossip, changes_rx, members_rx, &views_rx)
@@ -179,7 +213,7 @@ impl Agent {
         self.start_webhooks(changes_tx.clone(), &views_rx, listeners_rx);
         let journal = self.start_event_log(&handle, changes_tx.subscribe(), &views_rx);
         let outputs = (views_tx, changes_tx, members_tx);
-        let writer = self.start_writer(gossip, sources, local_rx, drains, outputs);
+        let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
         let (planes, plane) = self.start_proxy(&views_rx);
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let dns = self.start_dns(plane.bind_ip, &views_rx);
@@ -198,7 +232,7 @@ impl Agent {
             keys: keys.clone(),
             writer,
         });
-        self.start_join(handle.clone(), commands_tx.clone(), keys);
+        self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
         Ok(RunningAgent {
             gossip: handle,
             commands_tx,
@@ -242,7 +276,6 @@ impl Agent {
             commands_tx,
         } = running;
         if how == Stop::Leave {
-            self.leaving.cancel();
             let (done_tx, done_rx) = oneshot::channel();
             if commands_tx.send(Command::Farewell(done_tx)).await.is_ok()
                 && tokio::time::timeout(LEAVE_TIMEOUT, done_rx).await.is_err()

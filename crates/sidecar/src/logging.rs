@@ -1,6 +1,8 @@
 //! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects with `level`, `msg`
 //! and `time`.
 
+mod queue;
+
 use std::{
     fmt::{self, Write as _},
     time::SystemTime,
@@ -19,6 +21,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
+pub use self::queue::{Stderr, flush};
 use crate::config::LogFormat;
 
 /// Crates of this workspace with log statements.
@@ -37,7 +40,7 @@ const OWN_CRATES: [&str; 10] = [
 
 /// Installs standard error as the log output of the process. Only the first call has an effect.
 pub fn start(level: Level, format: LogFormat) {
-    start_with(level, format, std::io::stderr);
+    start_with(level, format, || Stderr);
 }
 
 /// Installs another log output, which receives one line per write. Only the first call has an effect.

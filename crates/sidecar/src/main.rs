@@ -75,7 +75,7 @@ fn run_agent(cli: &Cli) -> anyhow::Result<()> {
     run_until_signal(|signals| {
         let config = resolve(cli)?;
         logging::start(config.log_level, config.log_format);
-        Ok(agent::run(config, signals))
+        Ok(agent::run(config, || resolve(cli).ok(), signals))
     })
 }
 
@@ -98,6 +98,7 @@ fn run_until_signal<T: Future<Output = anyhow::Result<()>>>(
     let outcome = runtime.block_on(start(signals)?);
     // A blocking task must not delay the exit.
     runtime.shutdown_background();
+    logging::flush();
     outcome
 }
 

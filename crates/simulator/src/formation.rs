@@ -301,7 +301,7 @@ pub(super) fn instance_id(host: HostId, service: usize) -> String {
 }
 
 /// Returns an initial service of a host.
-fn instance(host: HostId, service: usize, created: Timestamp) -> Service {
+pub(super) fn instance(host: HostId, service: usize, created: Timestamp) -> Service {
     let [_, _, high, low] = (host as u32 + 1).to_be_bytes();
     Service {
         id: instance_id(host, service),

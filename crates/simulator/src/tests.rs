@@ -2,6 +2,8 @@
 //! which every host must list exactly the services that run. `STORY_SEEDS` (default 20) sets the
 //! number of runs, `STORY_FIRST` (default 1) the first seed.
 
+mod two_clusters;
+
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;

@@ -1,6 +1,6 @@
 //! Metrics of the process itself, under the names that Prometheus clients commonly use.
 
-use std::time::UNIX_EPOCH;
+use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use super::{Metrics, MetricsText};
 use net::process_stats;
@@ -14,6 +14,9 @@ impl Metrics {
         text.help("Whether the start of the agent is complete.")
             .gauge("sidecar_ready")
             .value(u8::from(self.ready_rx.borrow().is_empty()));
+        text.help("Log lines that were dropped because the reader of standard error was too slow.")
+            .counter("sidecar_log_lines_dropped_total")
+            .value(process_stats::DROPPED_LOG_LINES.load(Ordering::Relaxed));
         let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
         text.help("Start time of the agent, in seconds since 1970.")
             .gauge("process_start_time_seconds")

@@ -366,6 +366,7 @@ impl Replica {
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no instance out of service.
             (Some(held), false) if !was_draining => held.status,
+            (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
         let status = match status {

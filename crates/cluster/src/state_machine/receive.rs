@@ -166,6 +166,9 @@ impl Core {
                     anti_entropy::respond_to_want(self.snapshot(), hosts, self.own_clock);
                 self.send(&from, messages);
             }
+            // The sender may be of a cluster that this host has left. A new member repeats the exchange with its table.
+            anti_entropy::Message::Offer { .. } | anti_entropy::Message::Answer { .. }
+                if !self.snapshot().members.contains_key(from.as_str()) => {}
             anti_entropy::Message::Offer { buckets, records } => {
                 let records = self.records(&records, now);
                 let better = self.replica.offered(&from, &buckets, records, now);

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use cluster::{
     delegate::CatalogDelegate,
     join::Joiner,
-    metadata,
+    known_members::KnownMembers,
+    metadata, paths,
     query::QueryResponder,
     reach::{ReachProber, ReachResponder},
     readiness::JOIN_WITHIN,
@@ -22,6 +23,7 @@ use super::{
     Agent,
     address::{self, AddressSelector},
     startup_log,
+    writer::StoredState,
 };
 use keys::{
     key_file::{self, GossipKeys},
@@ -44,6 +46,7 @@ impl Agent {
         &self,
         advertised: &Advertised,
         selector: AddressSelector,
+        stored: &StoredState,
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> anyhow::Result<Gossip> {
         let awake = Arc::new(SuspendDetector::new());
@@ -56,7 +59,9 @@ impl Agent {
             responder: responder.clone(),
         };
         let keys = self.open_keys().await;
-        let config = self.gossip_config(advertised, keys.as_deref()).await?;
+        let config = self
+            .gossip_config(advertised, keys.as_deref(), &stored.members)
+            .await?;
         let started = memberlist::start(config, Arc::new(state)).await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
@@ -65,6 +70,14 @@ impl Agent {
             StartError::Config(_) => error.into(),
         })?;
         startup_log::log_gossip(advertised, &handle);
+        if stored.members.is_same_host {
+            handle.add_lost(stored.members.lost()).await;
+        }
+        if let Some(directory) = stored.directory.clone() {
+            let members = stored.members.clone();
+            self.tasks
+                .spawn(members.keep(directory, handle.clone(), self.shutdown.clone()));
+        }
         let status_tx = &self.statuses.cluster_tx;
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone());
@@ -76,6 +89,11 @@ impl Agent {
             status_tx: status_tx.clone(),
         };
         self.tasks.spawn(asker.run(self.shutdown.clone()));
+        self.spawn(paths::watch(
+            handle.clone(),
+            status_tx.clone(),
+            self.host_tx.clone(),
+        ));
         self.start_keys(keys.clone(), &handle, &responder);
         Ok(Gossip {
             handle,
@@ -131,6 +149,7 @@ impl Agent {
         &self,
         advertised: &Advertised,
         keys: Option<&KeyStore>,
+        members: &KnownMembers,
     ) -> anyhow::Result<memberlist::Config> {
         let config = &self.config;
         let meta = metadata::write(&config.cluster_name, &config.locality)?;
@@ -147,7 +166,9 @@ impl Agent {
         Ok(memberlist::Config {
             cluster_name: config.cluster_name.clone(),
             bind: address::gossip_bind(config, advertised),
-            meta: meta.into(),
+            meta: metadata::with_membership(meta.as_bytes(), members.membership()),
+            membership: Some(metadata::MEMBERSHIP),
+            outsiders: members.outsiders.clone(),
             lazy_push: Some(metadata::is_ours),
             delegate_versions: config.delegate_versions,
             gossip_interval: config.gossip_interval,
@@ -169,6 +190,7 @@ impl Agent {
         gossip: memberlist::Handle,
         commands_tx: mpsc::Sender<Command>,
         keys: Option<Arc<KeyStore>>,
+        members: KnownMembers,
     ) {
         let timeout_tx = commands_tx.clone();
         self.spawn(async move {
@@ -176,7 +198,11 @@ impl Agent {
             // The writer ignores the second report.
             let _ = timeout_tx.send(Command::Joined).await;
         });
+        let handle = gossip.clone();
         let joined = async move || {
+            if !members.is_same_host && handle.members().len() <= 1 {
+                handle.add_lost(members.lost()).await;
+            }
             // Fails only after the registry has stopped, which ends the agent anyway.
             let _ = commands_tx.send(Command::Joined).await;
         };

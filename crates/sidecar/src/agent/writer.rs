@@ -20,15 +20,12 @@ use tokio::sync::{broadcast, mpsc, watch};
 use super::{Agent, gossip::Gossip};
 use crate::config::Origin;
 
-/// Persistent drains.
-pub(super) struct DrainStore {
+/// State that the previous agent has left.
+pub(super) struct StoredState {
     /// The state directory, if it is usable.
     pub(super) directory: Option<PathBuf>,
-    kept_tx: watch::Sender<Kept>,
-    /// Drains of the previous run.
-    previous: Option<Vec<Drain>>,
-    /// Revision of the drains that has been written to disk.
-    written_rx: watch::Receiver<u64>,
+    pub(super) members: KnownMembers,
+    drains: Option<Vec<Drain>>,
 }
 
 /// Receivers of views, changes of instances, and changes of members.
@@ -50,40 +47,32 @@ pub(super) struct Writer {
 }
 
 impl Agent {
-    /// Persists the drains of this host and the members of the cluster.
-    pub(super) async fn start_drain_store(&self, gossip: &memberlist::Handle) -> DrainStore {
+    /// Opens the state directory.
+    pub(super) async fn load_state(&self) -> anyhow::Result<StoredState> {
         let wanted = self.config.state_dir.clone();
         let is_chosen = self.config.settings.iter().any(|setting| {
             setting.name == "SIDECAR_STATE_DIR" && setting.origin != Origin::Default
         });
-        let config = self.config.clone();
+        let config = &self.config;
+        let mut members = KnownMembers::new(
+            &config.cluster_name,
+            &config.seeds,
+            &config.node_name,
+            self.advertised(),
+        );
         let opened = tokio::task::spawn_blocking(move || {
             let directory = state_file::open(wanted.as_deref(), is_chosen);
-            let previous = directory.as_deref().and_then(state_file::load);
-            let members = directory.clone();
-            let members = members.map(|directory| {
-                KnownMembers::load(directory, &config.cluster_name, &config.seeds)
-            });
-            (directory, previous, members)
+            let drains = directory.as_deref().and_then(state_file::load);
+            if let Some(directory) = &directory {
+                members.load(directory);
+            }
+            StoredState {
+                directory,
+                members,
+                drains,
+            }
         });
-        // Fails only if the task panics, which it does not.
-        let (directory, previous, members) = opened.await.unwrap_or_default();
-        if let Some(members) = members {
-            gossip.add_lost(members.lost()).await;
-            let shutdown = self.shutdown.clone();
-            self.tasks.spawn(members.keep(gossip.clone(), shutdown));
-        }
-        let (kept_tx, kept_rx) = watch::channel(Kept::default());
-        let (written_tx, written_rx) = watch::channel(0);
-        let shutdown = self.shutdown.clone();
-        let keep = state_file::keep(directory.clone(), kept_rx, written_tx, shutdown);
-        self.tasks.spawn(keep);
-        DrainStore {
-            directory,
-            kept_tx,
-            previous,
-            written_rx,
-        }
+        Ok(opened.await?)
     }
 
     /// Starts the only task that changes the catalog.
@@ -92,27 +81,36 @@ impl Agent {
         gossip: Gossip,
         sources: Vec<SourceName>,
         local_rx: mpsc::Receiver<LocalUpdate>,
-        drains: DrainStore,
+        stored: &StoredState,
         (view_tx, changes_tx, members_tx): WriterOutputs,
     ) -> Writer {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
         let (routing_tx, routing_rx) = mpsc::channel(64);
         let (routed_tx, routed_rx) = watch::channel(RoutedState::default());
+        let (kept_tx, kept_rx) = watch::channel(Kept::default());
+        let (written_tx, drains_written_rx) = watch::channel(0);
+        let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
+        self.tasks
+            .spawn(state_file::keep(directory, kept_rx, written_tx, shutdown));
         let counters = Arc::new(Counters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
         let mut replica = Replica::new(name, cluster, sources, registry::now())
-            .with_drains(drains.previous, registry::now());
+            .with_drains(stored.drains.clone(), registry::now());
         replica.set_locality(name, Some(self.config.locality.clone()));
-        let core = Core::new(replica, counters.clone(), rand::random());
+        let mut core = Core::new(replica, counters.clone(), rand::random());
+        if stored.members.had_peers() {
+            core.await_peers(registry::now());
+        }
         let outputs = Outputs {
             view_tx,
             changes_tx,
             members_tx,
-            kept_tx: drains.kept_tx,
+            kept_tx,
         };
         let deriver = RouteDeriver::of_host_at(self.chosen_address);
         let registry = Registry::new(core, gossip.handle, gossip.awake, deriver, outputs);
+
         // Not tracked: the task ends after the leave messages, when the last sender of commands is dropped.
         tokio::spawn(registry.run(Inputs {
             local_rx,
@@ -127,7 +125,7 @@ impl Agent {
             commands_tx,
             drain_tx,
             routing_tx,
-            drains_written_rx: drains.written_rx,
+            drains_written_rx,
             routed_tx,
             counters,
         }

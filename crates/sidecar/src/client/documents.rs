@@ -8,6 +8,8 @@ use std::{
 
 use serde::Deserialize;
 
+use super::finding::Finding;
+
 /// Numbers of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -277,6 +279,42 @@ pub(super) struct Cluster {
     pub(super) reachability: Reachability,
     pub(super) unreachable_instances: Vec<UnreachableInstance>,
     pub(super) udp_closed: Vec<ClosedPath>,
+    pub(super) unreachable_peers: Vec<UnreachablePeer>,
+}
+
+/// A member that other hosts reach and this one does not.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct UnreachablePeer {
+    pub(super) peer: String,
+    pub(super) address: String,
+    pub(super) reason: String,
+}
+
+impl UnreachablePeer {
+    /// Reports the broken path from the host `own`.
+    pub(super) fn finding(&self, own: &str) -> Finding {
+        let Self {
+            peer,
+            address,
+            reason,
+        } = self;
+        let ip = address
+            .rsplit_once(':')
+            .unwrap_or_default()
+            .0
+            .trim_matches(['[', ']']);
+        Finding::failed(
+            "network",
+            format!("{own} cannot connect to {peer} at {address}"),
+        )
+        .because(format!(
+            "{reason}; other hosts reach {peer}, and requests use other instances if there are any"
+        ))
+        .fix(format!(
+            "check the firewalls between the two hosts, and the route: ip route get {ip}"
+        ))
+    }
 }
 
 /// A peer that is reachable over TCP but not over UDP.

@@ -364,7 +364,7 @@ async fn receive(mut from: OwnedReadHalf, status_tx: watch::Sender<Arc<PlaneStat
             }
             Ok(FromWorker::Log(line)) => {
                 // An error of the log output cannot be logged.
-                let _ = io::stderr().write_all(line.as_bytes());
+                let _ = crate::logging::Stderr.write_all(line.as_bytes());
             }
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,

@@ -83,6 +83,8 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     findings.extend(clock(agent).await);
     if let Some(cluster) = &local.cluster {
         findings.extend(cluster::look(cluster));
+        let paths = cluster.unreachable_peers.iter();
+        findings.extend(paths.map(|path| path.finding(&overview.hostname)));
     }
     let running = Running {
         overview,

@@ -25,6 +25,10 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
     steps.extend(check(instance, world));
     steps.push(record(instance, world));
     steps.push(host(instance, world));
+    steps.extend(world.broken_paths(|peer| peer == instance.hostname));
+    // The clients of those hosts do not reach this instance.
+    let paths = world.broken_paths(|_| world.is_own(instance) && !instance.is_gone());
+    steps.extend(paths.into_iter().map(Finding::demoted));
     steps.extend(ports(instance));
     steps.extend(unreachable(instance, world));
     if steps.iter().all(|step| step.state != Mark::Failed) {

@@ -28,7 +28,15 @@ pub(super) fn explain(port: u16, world: &World) -> Vec<Part> {
         let (service, mode) = (&route.service, &route.mode);
         let what = format!("{port} leads to {service} in mode {mode}: {list}{more}");
         steps.push(Finding::ok("route", what));
-        steps.extend(locality(route));
+        let paths = world.broken_paths(|peer| {
+            route
+                .endpoints
+                .iter()
+                .chain(&route.reserve)
+                .any(|endpoint| endpoint.hostname == peer)
+        });
+        steps.extend(locality(route).filter(|_| paths.is_empty()));
+        steps.extend(paths.into_iter().map(Finding::demoted));
     }
     let excluded = world.routes.excluded.iter();
     for it in excluded.filter(|it| it.service_port == port) {

@@ -9,6 +9,7 @@ use super::super::{
     documents::{
         Check, Failures, Host, Hosts, Instance, Instances, Local, Overview, Proxy, Routes,
     },
+    finding::Finding,
 };
 
 /// The documents are fetched one after the other, so they may differ by a moment.
@@ -65,6 +66,19 @@ impl World {
             .checks
             .get(&instance.id)
             .filter(|check| !check.kind.is_empty() && !instance.is_gone())
+    }
+
+    /// Reports the hosts among these to which the agent's host cannot connect.
+    pub(super) fn broken_paths(&self, is_concerned: impl Fn(&str) -> bool) -> Vec<Finding> {
+        let paths = self
+            .local
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.unreachable_peers);
+        let paths = paths.filter(|path| is_concerned(&path.peer));
+        paths
+            .map(|path| path.finding(&self.overview.hostname))
+            .collect()
     }
 
     pub(super) fn host(&self, name: &str) -> Option<&Host> {

@@ -1,0 +1,84 @@
+//! Broken paths between this host and single members, as behind a firewall's rule or a stale route.
+//!
+//! Such a member stays alive, because relays answer for it. This host then connects to its gossip port. While that
+//! fails, the member's instances are in the reserve of this host's routes.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use catalog::LocalHost;
+use futures_util::future::join_all;
+use memberlist::Handle;
+use tokio::{net::TcpStream, sync::watch};
+use tracing::{info, warn};
+
+use crate::{
+    reach::failure,
+    status::{ClosedPath, ClusterStatus, UnreachablePeer},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum members under test.
+const PEERS_MAX: usize = 256;
+
+/// Publishes the broken paths, without end.
+pub async fn watch(
+    gossip: Handle,
+    status_tx: watch::Sender<ClusterStatus>,
+    host_tx: watch::Sender<LocalHost>,
+) {
+    let mut failed = BTreeSet::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let relayed = gossip.take_relayed().await;
+        let tests = failed
+            .union(&relayed)
+            .take(PEERS_MAX)
+            .map(|name| test(&gossip, name));
+        let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
+        // A single failure may be a restart of the agent.
+        let before = std::mem::replace(&mut failed, names(&peers));
+        peers.retain(|path| before.contains(&path.peer));
+        host_tx.send_if_modified(|host| {
+            let known = std::mem::replace(&mut host.unreachable, names(&peers));
+            for UnreachablePeer { peer, address, reason } in peers.iter().filter(|path| !known.contains(&path.peer)) {
+                warn!(peer, %address, reason, "cannot connect to a member that other hosts reach; check routes and firewalls between the two hosts");
+            }
+            for peer in known.difference(&host.unreachable) {
+                info!(peer, "member is no longer avoided");
+            }
+            known != host.unreachable
+        });
+        status_tx.send_modify(|cluster| {
+            cluster.unreachable_peers = peers;
+            cluster.udp_closed = closed_paths(&gossip);
+        });
+    }
+}
+
+fn names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
+    peers.iter().map(|path| path.peer.clone()).collect()
+}
+
+async fn test(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
+    let address = gossip.member(name)?.addr;
+    let reason = failure(TcpStream::connect(address)).await?;
+    Some(UnreachablePeer {
+        peer: name.to_owned(),
+        address,
+        reason,
+    })
+}
+
+fn closed_paths(gossip: &Handle) -> Vec<ClosedPath> {
+    let closed = gossip.udp_closed();
+    let paths = closed.iter().map(|member| ClosedPath {
+        peer: member.name.clone(),
+        address: member.addr,
+        direction: if member.is_heard {
+            "to_peer"
+        } else {
+            "from_peer"
+        },
+    });
+    paths.collect()
+}

@@ -1,0 +1,91 @@
+//! Bounded queue in front of standard error. A thread of its own writes the lines, so that a reader that hangs, such as
+//! journald on a slow disk, stops no task. Lines that find the queue full are dropped and counted.
+
+use std::{
+    io::{self, Write},
+    sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    thread,
+    time::Duration,
+};
+
+use net::process_stats::DROPPED_LOG_LINES;
+use tracing::warn;
+
+/// Capacity of the queue: about 1,500 lines.
+const QUEUED_BYTES_MAX: usize = 256 << 10;
+/// Time for the last lines at the end of the process.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+static QUEUE: Mutex<Queue> = Mutex::new(Queue {
+    lines: Vec::new(),
+    bytes: 0,
+});
+static CHANGED: Condvar = Condvar::new();
+static HAS_WRITER: LazyLock<bool> = LazyLock::new(|| {
+    thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(write_lines)
+        .is_ok()
+});
+
+struct Queue {
+    lines: Vec<Vec<u8>>,
+    /// Size of the queued lines, and of those that are being written.
+    bytes: usize,
+}
+
+/// Standard error that never blocks. Each write is one line.
+#[derive(Debug)]
+pub struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if !*HAS_WRITER {
+            return io::stderr().write(line);
+        }
+        let mut queue = lock();
+        if queue.bytes < QUEUED_BYTES_MAX {
+            queue.bytes += line.len();
+            queue.lines.push(line.to_vec());
+            CHANGED.notify_all();
+        } else {
+            DROPPED_LOG_LINES.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Waits for a moment until the queued lines are written. Call it before the process ends.
+pub fn flush() {
+    drop(CHANGED.wait_timeout_while(lock(), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
+}
+
+fn lock() -> MutexGuard<'static, Queue> {
+    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write_lines() {
+    let mut reported = 0;
+    loop {
+        let queue = CHANGED.wait_while(lock(), |queue| queue.lines.is_empty());
+        let lines = std::mem::take(&mut queue.unwrap_or_else(PoisonError::into_inner).lines);
+        for line in lines {
+            // A closed output leaves no place for the error.
+            let _ = io::stderr().write_all(&line);
+            lock().bytes -= line.len();
+        }
+        let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed);
+        if dropped > reported && lock().bytes < QUEUED_BYTES_MAX / 2 {
+            warn!(
+                lines = dropped - reported,
+                "dropped log lines: the reader of standard error was too slow"
+            );
+            reported = dropped;
+        }
+        CHANGED.notify_all();
+    }
+}

@@ -1,0 +1,415 @@
+//! Two clusters of equal name on one network, with random partitions, restarts, changed seeds, reused addresses and
+//! copied state. At no time does a host list a member or service that only the other cluster has had, and after each
+//! fault both clusters are whole. `STORY_SEEDS` and `STORY_FIRST` select the runs.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    net::SocketAddr,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use catalog::{Locality, Now, Status, Timestamp};
+use cluster::{join::Seed, known_members::KnownMembers, metadata, replica::Replica};
+use memberlist::sim::{Faults, HostId, Network};
+use rand::{
+    RngExt, SeedableRng,
+    seq::{IndexedRandom, SliceRandom},
+};
+use rand_pcg::Pcg64Mcg;
+
+use super::{CALM, SECOND};
+use crate::{
+    formation::{instance, name},
+    host::{Host, HostSettings, WallClock},
+    watch::SpreadWatch,
+};
+
+const HOSTS: usize = 12;
+/// Hosts below this number can be seeds: even ones in cluster 0, odd ones in cluster 1.
+const SEED_HOSTS: usize = 6;
+
+/// Ways to configure the seeds of a cluster.
+#[derive(Debug, Clone, Copy)]
+enum Seeding {
+    /// The first host has none, and is the seed of the others.
+    Founder,
+    /// All hosts have the first one.
+    One,
+    /// All hosts have the first three.
+    Three,
+    /// The first three, without the host itself.
+    Others,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Restart,
+    RestartWithoutState,
+    RestartOfAll,
+    Partition,
+    PartitionWithoutSeeds,
+    WrongSeeds,
+    ExtraSeed,
+    Move,
+    ReusedAddress,
+    ReusedSeedAddress,
+    CopiedState,
+}
+
+const FAULTS: [Fault; 11] = {
+    use Fault::*;
+    [
+        Restart,
+        RestartWithoutState,
+        RestartOfAll,
+        Partition,
+        PartitionWithoutSeeds,
+        WrongSeeds,
+        ExtraSeed,
+        Move,
+        ReusedAddress,
+        ReusedSeedAddress,
+        CopiedState,
+    ]
+};
+
+struct Site {
+    network: Network<Host>,
+    rng: Pcg64Mcg,
+    clock: WallClock,
+    seeding: [Seeding; 2],
+    /// Cluster and state directory of each host.
+    home: Vec<usize>,
+    stored: Vec<Option<KnownMembers>>,
+    /// The host that may be in either cluster during the present fault.
+    traveller: Option<HostId>,
+}
+
+impl Site {
+    fn new(seed: u64, has_identities: bool) -> Self {
+        let mut rng = Pcg64Mcg::seed_from_u64(seed);
+        let clock = WallClock {
+            start: Instant::now(),
+            epoch: Timestamp::EPOCH.plus(1_800_000_000 * SECOND),
+            ahead_ns: 0,
+        };
+        let mut network = Network::of_applications(seed, clock.start);
+        network.set_recording(false);
+        network.set_faults(Faults {
+            loss: *[0.0, 0.05].choose(&mut rng).unwrap(),
+            ..Faults::default()
+        });
+        for id in 0..HOSTS {
+            let mut config = Network::config(name(id), id);
+            config.membership = has_identities.then_some(metadata::MEMBERSHIP);
+            config.lazy_push = Some(metadata::is_ours);
+            config.compression = false;
+            network.add(config).unwrap();
+            network.crash(id);
+        }
+        let ways = [
+            Seeding::Founder,
+            Seeding::One,
+            Seeding::Three,
+            Seeding::Others,
+        ];
+        Self {
+            seeding: [(); 2].map(|()| *ways.choose(&mut rng).unwrap()),
+            network,
+            rng,
+            clock,
+            home: (0..HOSTS).map(|id| id % 2).collect(),
+            stored: vec![None; HOSTS],
+            traveller: None,
+        }
+    }
+
+    fn seeds(&self, id: HostId, cluster: usize) -> Vec<HostId> {
+        let three = (cluster..SEED_HOSTS).step_by(2);
+        match self.seeding[cluster] {
+            Seeding::Founder if id == cluster => Vec::new(),
+            Seeding::Founder | Seeding::One => vec![cluster],
+            Seeding::Three => three.collect(),
+            Seeding::Others => three.filter(|seed| *seed != id).collect(),
+        }
+    }
+
+    fn stop(&mut self, id: HostId) {
+        self.network.with(id, |node, now| {
+            self.stored[id]
+                .as_mut()
+                .unwrap()
+                .update(&node.members(), node.lost(now));
+        });
+        self.network.crash(id);
+    }
+
+    fn start(&mut self, id: HostId) {
+        self.start_with(id, &self.seeds(id, self.home[id]));
+    }
+
+    /// Starts or restarts an agent, in the steps of the real one.
+    fn start_with(&mut self, id: HostId, seeds: &[HostId]) {
+        self.stop(id);
+        let seeds: Rc<[SocketAddr]> = seeds.iter().map(|seed| self.network.addr(*seed)).collect();
+        let setting = seeds.iter().map(|seed| Seed {
+            host: seed.ip().to_string(),
+            port: seed.port(),
+        });
+        let mut known = KnownMembers::new(
+            "default",
+            &Vec::from_iter(setting),
+            &name(id),
+            self.network.addr(id).ip(),
+        );
+        if let Some(previous) = &self.stored[id] {
+            known.inherit(previous);
+        }
+        let meta = metadata::write("default", &Locality::default()).unwrap();
+        let config = self.network.config_mut(id);
+        config.meta = metadata::with_membership(meta.as_bytes(), known.membership());
+        config.outsiders.clone_from(&known.outsiders);
+        let clock = self.clock;
+        let watch = Rc::new(RefCell::new(SpreadWatch::new(1)));
+        let settings = HostSettings {
+            id,
+            clock,
+            seeds: seeds.clone(),
+            watch,
+        };
+        let replica = Replica::new(
+            &name(id),
+            "default",
+            [],
+            Now {
+                wall: clock.epoch,
+                monotonic: clock.start,
+            },
+        );
+        let host = Host::established(
+            settings,
+            replica,
+            vec![instance(id, 0, clock.epoch)],
+            clock.start,
+        );
+        self.network.set_application(id, host);
+        self.network.restart(id).unwrap();
+        self.network.with(id, |node, now| {
+            node.set_seeds(now, &seeds);
+            node.add_lost(now, known.lost());
+        });
+        self.stored[id] = Some(known);
+    }
+
+    /// Names of the members, and of the hosts with live services, as a running host sees them.
+    fn view(&self, id: HostId) -> Option<[BTreeSet<String>; 2]> {
+        let members = self
+            .network
+            .node(id)?
+            .members()
+            .into_iter()
+            .map(|member| member.name);
+        let services = self.network.application(id)?.snapshot().services();
+        let services = services.filter(|service| service.status != Status::Tombstone);
+        Some([
+            members.collect(),
+            services.map(|service| service.hostname.clone()).collect(),
+        ])
+    }
+
+    /// Lets time pass. Fails if the clusters mix.
+    fn pass(&mut self, time: Duration) -> Result<(), String> {
+        let end = self.network.elapsed() + time;
+        while self.network.elapsed() < end {
+            self.network
+                .run_for(SECOND.min(end - self.network.elapsed()));
+            let residents = || (0..HOSTS).filter(|id| Some(*id) != self.traveller);
+            for id in residents() {
+                let view = self.view(id).unwrap_or_default();
+                let mut foreign = residents().filter(|other| self.home[*other] != self.home[id]);
+                if foreign.any(|other| view.iter().any(|names| names.contains(&name(other)))) {
+                    return Err(format!("mixed: host {id} lists {view:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn pass_up_to(&mut self, seconds: u32) -> Result<(), String> {
+        // Short times are the more interesting ones.
+        let time = (seconds * SECOND).mul_f64(self.rng.random::<f64>().powi(3));
+        self.pass(time)
+    }
+
+    fn expect_whole(&self) -> Result<(), String> {
+        for (id, node) in self.network.running() {
+            let peers = || {
+                self.network
+                    .running()
+                    .filter(|(other, _)| self.home[*other] == self.home[id])
+            };
+            let expected: BTreeSet<String> = peers().map(|(other, _)| name(other)).collect();
+            let view = self.view(id).unwrap();
+            let has_identity = node.cluster().is_some() == node.config().membership.is_some();
+            if !has_identity
+                || view.iter().any(|names| *names != expected)
+                || peers().any(|(_, peer)| peer.cluster() != node.cluster())
+            {
+                return Err(format!(
+                    "not whole: host {id} of {:?} lists {view:?}",
+                    node.cluster()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self) -> Result<(), String> {
+        self.network.heal();
+        let end = self.network.elapsed() + CALM;
+        self.pass(10 * SECOND)?;
+        while self.expect_whole().is_err() && self.network.elapsed() < end {
+            self.pass(5 * SECOND)?;
+        }
+        self.expect_whole()
+    }
+
+    fn partition(&mut self) {
+        let sides = (0..HOSTS).map(|_| self.rng.random_range(0..2)).collect();
+        self.network.split(sides, Vec::new());
+    }
+
+    fn start_all(&mut self) -> Result<(), String> {
+        let mut hosts: Vec<HostId> = (0..HOSTS).collect();
+        hosts.shuffle(&mut self.rng);
+        let pause = self.rng.random_range(0..3) * 5;
+        hosts.into_iter().try_for_each(|id| {
+            self.start(id);
+            self.pass_up_to(pause)
+        })
+    }
+
+    /// Replaces a machine by one with this state directory.
+    fn replace(&mut self, id: HostId, stored: Option<KnownMembers>) -> Result<(), String> {
+        self.network.cut_power(id);
+        self.stored[id] = stored;
+        self.pass_up_to(120)
+    }
+
+    fn inject(&mut self, fault: Fault, id: HostId) -> Result<(), String> {
+        let (home, other) = (self.home[id], 1 - self.home[id]);
+        self.traveller = (fault >= Fault::WrongSeeds).then_some(id);
+        match fault {
+            Fault::Restart => {
+                self.stop(id);
+                self.pass_up_to(120)?;
+            }
+            Fault::RestartWithoutState => self.replace(id, None)?,
+            Fault::RestartOfAll => {
+                (0..HOSTS).for_each(|id| self.stop(id));
+                self.start_all()?;
+            }
+            Fault::Partition => {
+                self.partition();
+                self.pass_up_to(900)?;
+            }
+            Fault::PartitionWithoutSeeds => {
+                (0..SEED_HOSTS).for_each(|id| self.stop(id));
+                self.partition();
+                self.pass_up_to(900)?;
+                self.start(id);
+                self.pass_up_to(60)?;
+                self.settle()?;
+                (0..SEED_HOSTS).for_each(|id| self.start(id));
+            }
+            Fault::WrongSeeds => {
+                self.start_with(id, &self.seeds(id, other));
+                self.pass_up_to(120)?;
+            }
+            Fault::ExtraSeed => {
+                self.start_with(id, &[self.seeds(id, home), vec![other]].concat());
+                self.pass_up_to(120)?;
+            }
+            Fault::Move => self.home[id] = other,
+            Fault::ReusedAddress | Fault::CopiedState => {
+                let image = self.stored[home]
+                    .clone()
+                    .filter(|_| fault == Fault::CopiedState);
+                self.replace(id, image)?;
+                self.home[id] = other;
+            }
+            Fault::ReusedSeedAddress => {
+                self.replace(id, None)?;
+                self.start_with(id, &self.seeds(id, other));
+                self.pass(90 * SECOND)?;
+                self.replace(id, None)?;
+            }
+        }
+        self.start(id);
+        self.pass_up_to(20)
+    }
+}
+
+/// Returns the faults of a run, or its history if it fails.
+fn run(seed: u64, has_identities: bool) -> Result<Vec<Fault>, String> {
+    let mut site = Site::new(seed, has_identities);
+    let mut history = Vec::new();
+    let mut play = || {
+        if site.rng.random_bool(0.3) {
+            site.partition();
+        }
+        site.start_all()?;
+        site.pass_up_to(60)?;
+        site.settle()?;
+        for _ in 0..6 {
+            let fault = *FAULTS.choose(&mut site.rng).unwrap();
+            let id = site.rng.random_range(match fault {
+                Fault::ReusedSeedAddress => 0..SEED_HOSTS,
+                Fault::Move
+                | Fault::ReusedAddress
+                | Fault::CopiedState
+                | Fault::PartitionWithoutSeeds => SEED_HOSTS..HOSTS,
+                _ => 0..HOSTS,
+            });
+            let is_partitioned = site.rng.random_bool(0.2);
+            history.push((fault, id, is_partitioned));
+            if is_partitioned {
+                site.partition();
+            }
+            site.inject(fault, id)?;
+            site.settle()?;
+        }
+        Ok::<(), String>(())
+    };
+    match play() {
+        Ok(()) => Ok(history.into_iter().map(|(fault, ..)| fault).collect()),
+        Err(error) => Err(format!(
+            "STORY_FIRST={seed} STORY_SEEDS=1: {:?}, {history:?}: {error}",
+            site.seeding
+        )),
+    }
+}
+
+#[test]
+fn clusters_stay_apart_and_partitions_heal() {
+    let number =
+        |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
+    let (first, count) = (number("STORY_FIRST", 1), number("STORY_SEEDS", 20));
+    let (mut faults, mut failures) = (BTreeSet::new(), Vec::new());
+    for seed in first..first + count {
+        match run(seed, true) {
+            Ok(injected) => faults.extend(injected),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(count < 20 || faults.len() == FAULTS.len(), "{faults:?}");
+}
+
+#[test]
+fn clusters_without_identities_mix() {
+    let failure = (1..=20).find_map(|seed| run(seed, false).err()).unwrap();
+    assert!(failure.contains("mixed"), "{failure}");
+}
