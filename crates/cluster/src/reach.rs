@@ -50,7 +50,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Interval of the checks whether a round is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between rounds while the result stays, and after a new failure or while the gossip address is unreachable.
-const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+const ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Report of a peer.
@@ -196,6 +196,7 @@ impl ReachProber {
     }
 
     async fn run_rounds(&mut self) {
+        let mut round = 0;
         let mut due = Instant::now();
         let mut asked: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
         loop {
@@ -213,7 +214,7 @@ impl ReachProber {
             if Instant::now() < due && asked.as_ref() == Some(&facts) {
                 continue;
             }
-            let mut peers = self.peers(&snapshot.hostname);
+            let mut peers = self.peers(&snapshot.hostname, round);
             if peers.is_empty() {
                 continue;
             }
@@ -232,6 +233,7 @@ impl ReachProber {
                     RETRY_INTERVAL
                 };
             asked = Some(facts);
+            round += 1;
         }
     }
 
@@ -247,14 +249,15 @@ impl ReachProber {
         SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
     }
 
-    /// Returns random members that support the request.
-    fn peers(&self, us: &str) -> Vec<Member> {
+    /// Returns the next members by name that support the request, so that all hosts get equally many.
+    fn peers(&self, us: &str, round: usize) -> Vec<Member> {
         let mut members = self.gossip.members();
         members.retain(|member| member.name != *us && metadata::tests_reach(&member.meta));
+        let first = members.partition_point(|member| *member.name < *us) + round;
+        let first = first.checked_rem(members.len()).unwrap_or_default();
+        members.rotate_left(first);
+        members.truncate(PEERS_PER_ROUND);
         members
-            .sample(&mut rand::rng(), PEERS_PER_ROUND)
-            .cloned()
-            .collect()
     }
 
     async fn request_reports(
