@@ -167,10 +167,9 @@ impl Streams {
         // Charge the reply to the budget while a slow peer reads it.
         let mut reply_reservation = Reservation::new(&self.budget);
         reply_reservation.grow_to(ours.len())?;
-        // The peer is a member before it can react to the reply.
-        let merged = self.merge(remote, join, reserved).await;
         self.write(stream, &ours).await?;
-        merged?;
+        drop((ours, reply_reservation));
+        self.merge(remote, join, reserved).await?;
         self.stats.update(|stats| stats.exchanges_in += 1);
         Ok(())
     }
