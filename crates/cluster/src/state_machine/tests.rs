@@ -538,7 +538,7 @@ fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
     assert_eq!(lab.hosts[0].applied.len(), 2, "nobody is left to wait for");
     let again = outcome(&lab).expect("another result");
     assert_eq!(confirmed(&again), confirmed(&applied));
-    assert_eq!(again.unconfirmed, applied.unconfirmed);
+    assert_eq!(again.unconfirmed, names(&[]));
 }
 
 /// The request carries the record, and is repeated.

@@ -130,7 +130,7 @@ async fn what_cannot_be_seen_stays_for_the_time_that_is_set() {
         (&json!("unreachable"), &json!(1))
     );
     assert!(docker["held_until"].is_string(), "{docker}");
-    assert_eq!(source.next().await, "delete aaaaaaaaaaaa");
+    assert_eq!(source.listing().await, [""; 0]);
     engine.start_again();
     assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [32768]"]);
     assert_eq!(source.shown()["sources"]["docker"]["state"], "following");
