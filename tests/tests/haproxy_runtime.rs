@@ -785,8 +785,12 @@ fn files_that_cannot_be_written_are_named_and_stop_nothing() {
     }
     edit(&lab, &[service("web", "http", 8001, 10002)]);
     eventually("it is named", SEEN, || trouble(&agent, "/boot-"));
-    serves(host, 10002, "web").expect("what is new is served all the same");
-    is_closed(host, 10001).expect("what is old is not");
+    // The write of the first routes may have failed already, before the agent has read the change.
+    eventually("the change is applied all the same", SEEN, || {
+        serves(host, 10002, "web")?;
+        is_closed(host, 10001)?;
+        trouble(&agent, "/boot-")
+    });
     assert_eq!(status(&agent).expect("it answers")["state"], "applied");
     for path in &blocked {
         fs::remove_file(path).expect("it is there");

@@ -168,6 +168,8 @@ impl Held {
             match self.ask() {
                 Ok(answer) => Err(format!("{answer} answers")),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
+                // The translation ended between a request and its response. The next request gets the reset.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error.to_string()),
                 // An earlier poll would have seen the reset already.
                 Err(error) => panic!("{error:?} instead of a reset"),
             }
