@@ -319,7 +319,7 @@ fn systemd_resolved_finds_services_beside_a_global_name_server() {
             (found == [address])
                 .then_some(())
                 .ok_or_else(|| format!("{found:?}"))
-        })
+        });
     };
     resolves("files.lab", "10.9.9.9");
 

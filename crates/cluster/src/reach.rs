@@ -205,7 +205,7 @@ impl ReachProber {
             let identity =
                 metadata::cluster_of(&snapshot.hostname, &self.gossip.members_changed().borrow());
             self.status_tx.send_modify(|cluster| {
-                cluster.identity = identity.map(|identity| identity.to_string())
+                cluster.identity = identity.map(|identity| identity.to_string());
             });
             let facts = (
                 *self.advertise_rx.borrow(),
