@@ -248,10 +248,16 @@ impl Subscription {
 
     /// Envoy waits for the endpoints of a cluster that is sent again, even if they have not changed.
     fn renew_endpoints(&mut self, changes: &[ResourceChange]) {
-        let endpoints = &mut self.kinds[Kind::Endpoints.index()];
+        let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
             if resource.is_none() {
                 continue;
+            }
+            // On a new stream, the request with the versions of the client's endpoints may still follow.
+            if !endpoints.is_subscribed
+                && matches!(clusters.held.get(name), Some(ClientState::Version(_)))
+            {
+                endpoints.uncertain.insert(name.clone());
             }
             let was_held = endpoints.held.remove(name).is_some();
             let pending = endpoints.pending.as_mut().map(|(_, changes)| changes);

@@ -283,6 +283,35 @@ fn new_stream_continues_from_the_initial_versions() {
 }
 
 #[test]
+fn cluster_that_changed_between_streams_gets_its_endpoints_again() {
+    let mut all = Resources::default();
+    let client = started(
+        Protocol::Delta,
+        &resources(&mut all, &service("a:1", Some("1"))),
+    );
+    let mut next = Client::new(Protocol::Delta);
+    next.subscription
+        .update(&resources(&mut all, &[(Kind::Cluster, "a:1", Some("2"))]));
+    for (kind, names) in [
+        (Kind::Cluster, vec![]),
+        (Kind::Endpoints, vec!["a:1".to_owned()]),
+    ] {
+        let initial = client.held[kind.index()].clone().into_iter().collect();
+        next.ask(
+            kind,
+            Request {
+                names,
+                initial,
+                ..Request::default()
+            },
+        );
+        next.receive();
+        let response = next.unanswered.back().unwrap();
+        assert_eq!((response.kind, response.resources.len()), (kind, 1));
+    }
+}
+
+#[test]
 fn sotw_response_on_a_new_stream_removes_nothing() {
     let mut all = Resources::default();
     let first = resources(&mut all, &service("a:1", Some("1")));
