@@ -795,12 +795,13 @@ fn files_that_cannot_be_written_are_named_and_stop_nothing() {
     for path in &blocked {
         fs::remove_file(path).expect("it is there");
     }
-    eventually("it is mended", SEEN, || applied(&agent));
-    let map = fs::read_to_string(haproxy.dir.join("current/ports.map"));
-    assert_eq!(
-        map.expect("it is there").trim().split(' ').next(),
-        Some("10002")
-    );
+    // The files are written by the check that follows a change.
+    eventually("it is mended", SEEN, || {
+        applied(&agent)?;
+        let map = fs::read_to_string(haproxy.dir.join("current/ports.map"));
+        let map = map.map_err(|error| error.to_string())?;
+        map.trim().starts_with("10002 ").then_some(()).ok_or(map)
+    });
 }
 
 #[test]
