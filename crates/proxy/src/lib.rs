@@ -6,6 +6,7 @@ pub mod builtin;
 pub mod envoy;
 pub mod haproxy;
 pub mod kernel;
+pub mod kinds;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;

@@ -12,7 +12,8 @@ use proxy::{
     builtin::{self, Relay},
     envoy::{self, EnvoyPlane},
     haproxy::HaproxyPlane,
-    plane::{Plane, Planes, Report},
+    kinds::{Kind, Setup, Share},
+    plane::{Plane, Planes},
 };
 use routes::{View, routing_begins};
 use tokio::sync::watch;
@@ -20,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{Agent, route_acks::wait_for_first_routes};
-use crate::config::ProxyKind;
 #[cfg(target_os = "linux")]
 use {crate::proxy_worker as worker, proxy::kernel};
 
@@ -64,73 +64,40 @@ impl Agent {
             leaving: self.leaving.clone(),
             ..Planes::new(views_rx.clone(), self.shutdown.clone())
         };
-        let (plane, bind_ip) = match self.config.proxy {
-            ProxyKind::Builtin => ("builtin", Some(self.start_builtin(&planes))),
-            ProxyKind::Kernel => ("kernel", Some(self.start_kernel(&planes))),
-            ProxyKind::Haproxy => ("haproxy", Some(self.start_haproxy(&planes))),
-            ProxyKind::Envoy => ("envoy", Some(self.start_envoy(&planes))),
-            ProxyKind::None => {
-                info!("no data plane: SIDECAR_PROXY is none");
-                ("none", None)
-            }
-        };
-        self.start_xds(
-            &planes,
-            bind_ip.filter(|_| self.config.proxy == ProxyKind::Envoy),
-        );
+        let kind = self.config.proxy;
+        let bind_ip = (kind.builtin != Share::None).then(|| self.start_planes(kind, &planes));
+        if bind_ip.is_none() {
+            info!("no data plane: SIDECAR_PROXY is none");
+        }
+        self.start_xds(&planes, bind_ip.filter(|_| kind.name == EnvoyPlane::NAME));
         self.start_succession(planes.clone(), bind_ip);
+        let plane = kind.name;
         (planes, DataPlaneInfo { plane, bind_ip })
     }
 
-    fn start_builtin(&self, planes: &Planes) -> IpAddr {
-        let bind = self.bind(self.config.bind_ip, "the built-in proxy");
-        self.tasks.spawn(planes.drive(self.builtin(bind)));
-        bind
-    }
-
-    fn start_kernel(&self, planes: &Planes) -> IpAddr {
-        let bind = self.bind(self.config.bind_ip, "the kernel and the built-in proxy");
-        self.tasks.spawn(planes.drive(self.builtin(bind)));
-        #[cfg(target_os = "linux")]
-        {
-            let settings = kernel::Settings {
-                bind,
-                gossip_port: self.config.gossip_bind.port(),
-                reserved_ports: self.agent_ports(),
-                control_group: self.config.control_group.clone(),
-            };
-            self.tasks
-                .spawn(planes.drive(kernel::KernelPlane::new(settings)));
-        }
-        #[cfg(not(target_os = "linux"))]
-        warn!("only Linux has BPF; the built-in proxy serves all services");
-        bind
-    }
-
-    fn start_haproxy(&self, planes: &Planes) -> IpAddr {
-        let bind = self.bind(self.config.bind_ip, "HAProxy");
-        let config = self.config.haproxy.clone();
-        let haproxy = HaproxyPlane::new(config, bind, self.agent_ports(), planes);
-        self.tasks.spawn(planes.drive(haproxy));
-        self.tasks
-            .spawn(planes.drive(Relay::new(self.builtin(bind))));
-        bind
-    }
-
-    fn start_envoy(&self, planes: &Planes) -> IpAddr {
-        let (config, port) = (&self.config.envoy, self.config.envoy.grpc_port);
-        let title = format!("an Envoy that gets its routes from 127.0.0.1:{port}");
-        let bind = self.bind(config.bind_ip.unwrap_or(self.config.bind_ip), &title);
-        if !config.use_grpc_api {
-            warn!("xDS for Envoy is disabled: ENVOY_USE_GRPC_API is false");
-        }
-        let admin = envoy::Admin {
-            address: config.admin.clone(),
-            client: HttpClient::new(Dialer::new(self.resolver.clone())),
+    /// Starts the data planes of this kind, and returns the address that they serve.
+    fn start_planes(&self, kind: &Kind, planes: &Planes) -> IpAddr {
+        let config = &self.config;
+        let of_envoy = (config.envoy.bind_ip).filter(|_| kind.name == EnvoyPlane::NAME);
+        let bind = self.bind(of_envoy.unwrap_or(config.bind_ip), kind.title);
+        let builtin = self.builtin(bind);
+        match kind.builtin {
+            Share::All => self.tasks.spawn(planes.drive(builtin)),
+            _ => self.tasks.spawn(planes.drive(Relay::new(builtin))),
         };
-        planes.reports.publish("envoy-admin", Report::of(admin));
-        self.tasks
-            .spawn(planes.drive(Relay::new(self.builtin(bind))));
+        (kind.start)(Setup {
+            planes,
+            tasks: &self.tasks,
+            bind,
+            gossip_port: config.gossip_bind.port(),
+            reserved_ports: self.agent_ports(),
+            control_group: config.control_group.clone(),
+            haproxy: config.haproxy.clone(),
+            envoy_admin: envoy::Admin {
+                address: config.envoy.admin.clone(),
+                client: HttpClient::new(Dialer::new(self.resolver.clone())),
+            },
+        });
         bind
     }
 
@@ -148,6 +115,8 @@ impl Agent {
         };
         if config.use_grpc_api {
             self.tasks.spawn(planes.drive(EnvoyPlane::new(settings)));
+        } else if bind.is_some() {
+            warn!("xDS for Envoy is disabled: ENVOY_USE_GRPC_API is false");
         }
     }
 
@@ -194,14 +163,14 @@ impl Agent {
             let routes = planes.views_rx.borrow().routes.clone();
             #[cfg(target_os = "linux")]
             {
-                if !matches!(kind, ProxyKind::Builtin | ProxyKind::Kernel) {
+                if kind.builtin != Share::All {
                     let keeps_relay = bind.is_some() && !routes.relayed().is_empty();
                     worker::stop_previous(port, keeps_relay).await;
                     kernel::detach(port);
                 }
                 // Without a data plane, HAProxy stays for a `haproxy-api`.
                 if let Some(bind) = bind {
-                    let is_used = kind == ProxyKind::Haproxy;
+                    let is_used = kind.name == HaproxyPlane::NAME;
                     tokio::task::block_in_place(|| proxy::haproxy::retire(&haproxy, is_used, bind));
                 }
             }
@@ -210,7 +179,7 @@ impl Agent {
             proxy_ready.cancel();
             // The kernel occupies no port, so it serves until the proxy has opened all.
             #[cfg(target_os = "linux")]
-            if kind == ProxyKind::Builtin {
+            if kind.name == "builtin" {
                 kernel::detach(port);
             }
             Some(())

@@ -168,7 +168,6 @@ impl Comparison {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::config::ProxyKind;
 
     fn config(variables: &[(&str, &str)], hostname: &str) -> Config {
         let variables = variables.iter();
@@ -202,7 +201,7 @@ pub(super) mod tests {
         assert_eq!(made.node_name, "web-01");
         assert_eq!(made.seeds, [], "the shell's setting does not count");
         assert_eq!(made.discovery, crate::config::Discovery::Chosen(Vec::new()));
-        assert_eq!(made.proxy, ProxyKind::Haproxy);
+        assert_eq!(made.proxy.name, "haproxy");
         assert_eq!(made.bind_ip.to_string(), "10.0.0.9");
         assert!(made.static_file.is_absolute());
         assert!(!told.is_of_another_network());

@@ -63,7 +63,7 @@ impl Reader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{ProxyKind, tests::resolve};
+    use crate::config::tests::resolve;
 
     #[test]
     fn defaults_match_go_sidecar() {
@@ -79,14 +79,14 @@ mod tests {
         let disabled = ("HAPROXY_DISABLE", "true");
         let kind = |more: &[(&str, &str)]| {
             let all: Vec<_> = [disabled].iter().chain(more).copied().collect();
-            resolve(&all).unwrap().proxy
+            resolve(&all).unwrap().proxy.name
         };
-        assert_eq!(kind(&[]), ProxyKind::None);
-        assert_eq!(kind(&[("ENVOY_BIND_IP", "10.0.0.1")]), ProxyKind::Envoy);
-        assert_eq!(kind(&[("ENVOY_USE_GRPC_API", "false")]), ProxyKind::None);
+        assert_eq!(kind(&[]), "none");
+        assert_eq!(kind(&[("ENVOY_BIND_IP", "10.0.0.1")]), "envoy");
+        assert_eq!(kind(&[("ENVOY_USE_GRPC_API", "false")]), "none");
         assert_eq!(
             kind(&[("ENVOY_GRPC_PORT", "7000"), ("SIDECAR_PROXY", "none")]),
-            ProxyKind::None
+            "none"
         );
         let config = resolve(&[
             ("HAPROXY_BIND_IP", "10.0.0.1"),

@@ -4,11 +4,9 @@ use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use gotemplate::values::parse_list;
 use proxy::haproxy::{HaproxyConfig, HaproxyMode, HaproxyPools};
+use proxy::kinds::{KINDS, Kind};
 
-use super::{
-    Origin, ProxyKind,
-    reader::{Reader, parse_proxy},
-};
+use super::{Origin, reader::Reader};
 
 /// Variables that only the HAProxy data plane uses. Each of them implies a HAProxy to drive.
 const TELLING: [&str; 5] = [
@@ -68,12 +66,10 @@ pub(super) fn read(reader: &mut Reader<'_>) -> HaproxyConfig {
 impl Reader<'_> {
     /// Returns the data plane. `HAPROXY_DISABLE` of the original implies another proxy on the same ports, and HAProxy
     /// settings imply a HAProxy to drive.
-    pub(super) fn proxy(&mut self) -> ProxyKind {
-        let kind = self.parsed(
-            "SIDECAR_PROXY",
-            "builtin, kernel, haproxy, envoy or none",
-            parse_proxy,
-        );
+    pub(super) fn proxy(&mut self) -> &'static Kind {
+        let names: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
+        let expected = format!("one of {}", names.join(", "));
+        let kind = self.parsed("SIDECAR_PROXY", &expected, Kind::named);
         let index = self.settings.len() - 1;
         let is_disabled = self.switch("HAPROXY_DISABLE");
         if self.settings[index].origin != Origin::Default {
@@ -83,15 +79,15 @@ impl Reader<'_> {
             .into_iter()
             .find(|name| self.environment.get(*name).is_some_and(|it| !it.is_empty()));
         let envoy = self.told_of_envoy();
-        let (kind, word, because) = match (envoy, telling) {
-            (Some(name), _) if is_disabled => (ProxyKind::Envoy, "envoy", name),
-            (None, _) if is_disabled => (ProxyKind::None, "none", "HAPROXY_DISABLE"),
-            (_, Some(name)) => (ProxyKind::Haproxy, "haproxy", name),
+        let (word, because) = match (envoy, telling) {
+            (Some(name), _) if is_disabled => ("envoy", name),
+            (None, _) if is_disabled => ("none", "HAPROXY_DISABLE"),
+            (_, Some(name)) => ("haproxy", name),
             (_, None) => return kind,
         };
         word.clone_into(&mut self.settings[index].value);
         self.settings[index].origin = Origin::Variable(because.to_owned());
-        kind
+        Kind::named(word).unwrap_or(kind)
     }
 
     fn path(&mut self, name: &'static str) -> PathBuf {
@@ -144,7 +140,7 @@ mod tests {
     #[test]
     fn defaults_are_go_sidecars_paths_and_runtime_mode() {
         let config = resolve(&[("SIDECAR_PROXY", "haproxy")]).unwrap();
-        assert_eq!(config.proxy, ProxyKind::Haproxy);
+        assert_eq!(config.proxy.name, "haproxy");
         let haproxy = config.haproxy;
         assert_eq!(haproxy.mode, HaproxyMode::Runtime);
         assert_eq!(haproxy.config_file, PathBuf::from("/etc/haproxy.cfg"));
@@ -190,16 +186,16 @@ mod tests {
     fn go_sidecars_haproxy_variables_select_haproxy() {
         let template = ("HAPROXY_TEMPLATE_FILE", "/etc/haproxy.tmpl");
         let config = resolve(&[template]).unwrap();
-        assert_eq!(config.proxy, ProxyKind::Haproxy);
+        assert_eq!(config.proxy.name, "haproxy");
         assert!(
             config
                 .lines()
                 .iter()
                 .any(|it| it == "  * SIDECAR_PROXY: haproxy (environment, HAPROXY_TEMPLATE_FILE)")
         );
-        let kind = |more| resolve(&[template, more]).unwrap().proxy;
-        assert_eq!(kind(("HAPROXY_DISABLE", "true")), ProxyKind::None);
-        assert_eq!(kind(("SIDECAR_PROXY", "builtin")), ProxyKind::Builtin);
+        let kind = |more| resolve(&[template, more]).unwrap().proxy.name;
+        assert_eq!(kind(("HAPROXY_DISABLE", "true")), "none");
+        assert_eq!(kind(("SIDECAR_PROXY", "builtin")), "builtin");
     }
 
     #[test]

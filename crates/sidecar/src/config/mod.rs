@@ -68,21 +68,6 @@ pub enum Discovery {
     Chosen(Vec<SourceName>),
 }
 
-/// Data plane that serves the routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProxyKind {
-    /// The built-in proxy.
-    Builtin,
-    /// A HAProxy on this host.
-    Haproxy,
-    /// An externally managed Envoy on this host, configured over xDS.
-    Envoy,
-    /// Kernel rules for services in mode tcp, the built-in proxy for all others.
-    Kernel,
-    /// No data plane on this host.
-    None,
-}
-
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogFormat {
@@ -119,7 +104,7 @@ pub struct Config {
     /// `SIDECAR_BIND_IP`.
     pub bind_ip: IpAddr,
     /// `SIDECAR_PROXY`.
-    pub proxy: ProxyKind,
+    pub proxy: &'static proxy::kinds::Kind,
     /// `SIDECAR_CGROUP`; `None` for the root.
     pub control_group: Option<PathBuf>,
     /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
@@ -351,7 +336,7 @@ impl Config {
         }
         let mut settings = reader.settings;
         settings.sort_by_key(|setting| VARIABLES.iter().position(|it| it.name == setting.name));
-        if config.proxy != ProxyKind::Haproxy {
+        if config.proxy.name != "haproxy" {
             config.warnings.extend(unused_haproxy_settings(&settings));
         }
         let unreachable = config.unreachable_address();

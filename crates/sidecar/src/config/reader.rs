@@ -14,7 +14,7 @@ use memberlist::CLUSTER_NAME_BYTES_MAX;
 use gotemplate::values::{parse_bool, parse_duration, parse_int, parse_list};
 
 use super::{
-    ConfigError, Discovery, Flags, HIDDEN, Origin, ProxyKind, Seed, Setting,
+    ConfigError, Discovery, Flags, HIDDEN, Origin, Seed, Setting,
     variables::{self, find},
 };
 use discovery::{
@@ -421,17 +421,6 @@ pub(super) fn parse_seed(text: &str, default_port: u16) -> Option<Seed> {
         host: host.to_owned(),
         port,
     })
-}
-
-pub(super) fn parse_proxy(text: &str) -> Option<ProxyKind> {
-    match text {
-        "builtin" => Some(ProxyKind::Builtin),
-        "haproxy" => Some(ProxyKind::Haproxy),
-        "envoy" => Some(ProxyKind::Envoy),
-        "kernel" => Some(ProxyKind::Kernel),
-        "none" => Some(ProxyKind::None),
-        _ => None,
-    }
 }
 
 pub(super) fn parse_versions(text: &str) -> Option<[u8; 3]> {

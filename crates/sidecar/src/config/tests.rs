@@ -24,10 +24,7 @@ fn defaults_match_go_sidecar() {
     assert_eq!(config.bind_ip, "192.168.168.168".parse::<IpAddr>().unwrap());
     assert_eq!(config.discovery, Discovery::Automatic);
     assert_eq!(config.push_pull_interval, Duration::from_secs(20));
-    assert_eq!(
-        (config.gossip_messages, config.proxy),
-        (15, ProxyKind::Builtin)
-    );
+    assert_eq!((config.gossip_messages, config.proxy.name), (15, "builtin"));
     assert!(config.warnings.is_empty());
     assert_eq!(config.settings.len(), VARIABLES.len());
 }
@@ -82,7 +79,7 @@ fn all_errors_are_reported_at_once() {
         .to_string();
     assert_eq!(
         text,
-        r#"SIDECAR_PROXY="nginx" is not usable: expected builtin, kernel, haproxy, envoy or none"#
+        r#"SIDECAR_PROXY="nginx" is not usable: expected one of builtin, kernel, haproxy, envoy, none"#
     );
 }
 
@@ -270,9 +267,9 @@ fn the_printed_configuration_has_the_source_of_each_value() {
 #[test]
 fn a_disabled_haproxy_selects_envoy_or_no_data_plane() {
     let disabled = ("HAPROXY_DISABLE", "true");
-    assert_eq!(resolve(&[disabled]).unwrap().proxy, ProxyKind::None);
+    assert_eq!(resolve(&[disabled]).unwrap().proxy.name, "none");
     let config = resolve(&[disabled, ("SIDECAR_PROXY", "builtin")]).unwrap();
-    assert_eq!(config.proxy, ProxyKind::Builtin);
+    assert_eq!(config.proxy.name, "builtin");
     assert_eq!(
         resolve(&[("HAPROXY_DISABLE", "maybe")]).unwrap_err().len(),
         1

@@ -12,7 +12,7 @@ use super::Running;
 use crate::{
     agent::advertise_address,
     client::{documents::Driven, finding::Finding, kernel},
-    config::{Config, ProxyKind},
+    config::Config,
 };
 use keys::key_file::GossipKeys;
 use net::{
@@ -37,11 +37,11 @@ pub(super) async fn look(config: &Config, running: Option<&Running>) -> Vec<Find
     findings.push(bind_ip(config, running));
     if let Some(driven) = running.and_then(|running| running.local.kernel.as_ref()) {
         findings.extend(kernel::problem(driven).or_else(|| in_use("kernel", "BPF", Some(driven))));
-    } else if config.proxy == ProxyKind::Kernel {
+    } else if config.proxy.name == "kernel" {
         #[cfg(target_os = "linux")]
         findings.push(bpf(config));
     }
-    if config.proxy == ProxyKind::Haproxy {
+    if config.proxy.name == "haproxy" {
         let driven = running.and_then(|it| it.local.haproxy.as_ref());
         findings.push(match in_use("haproxy", "HAProxy", driven) {
             Some(finding) => finding,
@@ -108,7 +108,7 @@ fn advertised(config: &Config) -> Finding {
 
 /// Reports whether the bind address of services exists or can be added.
 fn bind_ip(config: &Config, running: Option<&Running>) -> Finding {
-    if config.proxy == ProxyKind::None {
+    if config.proxy.name == "none" {
         return Finding::ok("bind-ip", "no data plane, so no bind address is needed");
     }
     let wanted = config.bind_ip;
