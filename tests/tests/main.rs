@@ -58,6 +58,7 @@ mod pauses;
 mod planes_agree;
 mod proxy_outlives_agents;
 mod published_ports;
+mod remedies;
 mod restart_without_outage;
 mod schedulers;
 mod serf_cluster;

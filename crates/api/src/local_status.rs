@@ -57,6 +57,7 @@ impl LocalStatus {
     pub fn document(&self) -> Result<String, serde_json::Error> {
         #[derive(Serialize)]
         struct Document<'a> {
+            problems: Vec<problem::Problem>,
             sources: BTreeMap<&'static str, &'a SourceStatus>,
             remarks: Vec<Remarked>,
             checks: &'a BTreeMap<String, CheckStatus>,
@@ -72,6 +73,7 @@ impl LocalStatus {
         let (sources, checks) = (self.sources_rx.borrow(), self.checks_rx.borrow());
         let statuses = sources.sources.iter();
         serde_json::to_string_pretty(&Document {
+            problems: problem::current(),
             sources: statuses.map(|(name, it)| (name.as_str(), it)).collect(),
             remarks: sources.remarks(),
             checks: &checks.by_instance,

@@ -25,15 +25,18 @@ pub use self::queue::{Stderr, flush};
 use crate::config::LogFormat;
 
 /// Crates of this workspace with log statements.
-const OWN_CRATES: [&str; 10] = [
+const OWN_CRATES: [&str; 13] = [
     "sidecar",
     "api",
     "cluster",
     "discovery",
     "dns",
     "health",
+    "history",
+    "keys",
     "memberlist",
     "net",
+    "problem",
     "proxy",
     "routes",
 ];

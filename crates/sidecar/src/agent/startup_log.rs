@@ -15,9 +15,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Agent;
-use crate::config::{Config, Setting, print::shell_word};
+use crate::config::{Config, Setting};
 use keys::key_file::GossipKeys;
 use net::advertise::Advertised;
+use problem::shell_word;
 
 /// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left out, as secrets are
 /// not logged.

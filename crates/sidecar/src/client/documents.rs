@@ -6,9 +6,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use problem::Finding;
 use serde::Deserialize;
-
-use super::finding::Finding;
 
 /// Numbers of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -259,6 +258,7 @@ pub(super) struct Exclusion {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Local {
+    pub(super) problems: Vec<problem::Problem>,
     pub(super) sources: BTreeMap<String, Source>,
     pub(super) remarks: Vec<Remarked>,
     pub(super) checks: BTreeMap<String, Check>,

@@ -15,8 +15,8 @@ use super::{
 };
 use gotemplate::values::{parse_duration, print_duration};
 
-use crate::config::print::shell_word;
 use net::percent_encoded;
+use problem::shell_word;
 
 /// Maximum time to wait for confirmations of hosts.
 const WAIT_MAX: Duration = Duration::from_secs(300);

@@ -1,6 +1,7 @@
 //! Problems of the kernel data plane, for `explain` and `doctor`.
 
-use super::{documents::Driven, finding::Finding};
+use super::documents::Driven;
+use problem::Finding;
 
 /// Reports the missing piece of a running agent's kernel data plane.
 pub(super) fn problem(kernel: &Driven) -> Option<Finding> {

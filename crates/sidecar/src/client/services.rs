@@ -14,8 +14,8 @@ use super::{
     table::Table,
     text::age,
 };
-use crate::config::print::shell_word;
 use net::percent_encoded;
+use problem::shell_word;
 
 /// Command line options.
 #[derive(Debug, Default, Args)]

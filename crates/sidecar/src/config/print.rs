@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Config, ConfigError, HIDDEN, Origin, Setting, variables::find};
+use problem::shell_word;
 
 /// Width of the title and of the closing line, in characters.
 const WIDTH: usize = 50;
@@ -72,15 +73,6 @@ impl Setting {
     pub fn in_shell(&self) -> String {
         format!("{}={}", self.name, shell_word(&self.value))
     }
-}
-
-/// Quotes a text as a single shell argument, if necessary.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+=%".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn origin(setting: &Setting) -> String {

@@ -11,12 +11,12 @@ use std::{
 use anyhow::Context as _;
 use tokio::process::{Child, Command};
 
-use crate::config::print::shell_word;
 use net::{
     connector::Dialer,
     http_client::{HeaderMap, HttpClient},
     resolver::Resolver,
 };
+use problem::shell_word;
 
 /// Number of agents, on 127.0.0.1 and up.
 const AGENTS: u8 = 3;

@@ -5,10 +5,10 @@ use crate::client::{
     Exit,
     api::Agent,
     documents::{Local, Overview, Proxy, Routes, Source},
-    finding::Finding,
     settings::Settings,
 };
 use net::port_owner;
+use problem::Finding;
 
 const LOG: &str = "see its log: journalctl -u sidecar, or docker logs sidecar";
 
@@ -77,6 +77,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
         findings.push(finding.because(failure.to_string()));
         Local::default()
     });
+    findings.extend(local.problems.iter().cloned().map(Finding::from));
     if overview.proxy.plane == "envoy" {
         findings.push(envoy(&local));
     }

@@ -2,10 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::client::{
-    documents::{ClosedPath, Cluster, ClusterSeed, UnreachableInstance},
-    finding::Finding,
-};
+use crate::client::documents::{ClosedPath, Cluster, ClusterSeed, UnreachableInstance};
+use problem::Finding;
 
 /// Maximum number of unreachable instances to show.
 const INSTANCES_MAX: usize = 8;
@@ -171,7 +169,7 @@ mod tests {
         let cluster: Cluster = serde_json::from_value(cluster).unwrap();
         let lines: Vec<String> = look(&cluster)
             .iter()
-            .map(|it| it.line(&Output::kept()))
+            .map(|it| crate::client::finding::line(it, &Output::kept()))
             .collect();
         expect.assert_eq(&lines.join("\n"));
     }

@@ -2,7 +2,8 @@
 //! and it advertises the address of the container to other hosts.
 
 use super::Running;
-use crate::{client::finding::Finding, config::Config};
+use crate::config::Config;
+use problem::Finding;
 
 /// Returns `None` unless the agent is known to have its own network namespace.
 pub(super) fn look(config: &Config, running: Option<&Running>) -> Option<Finding> {

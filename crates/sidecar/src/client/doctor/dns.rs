@@ -12,8 +12,9 @@ use hickory_proto::{
 };
 
 use super::host::unusable;
-use crate::{client::finding::Finding, config::Config};
+use crate::config::Config;
 use net::port_trouble;
+use problem::Finding;
 
 /// Query timeout. A server on this host responds in less than a millisecond.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::Running;
-use crate::{client::finding::Finding, config::Config};
+use crate::config::Config;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
@@ -18,6 +18,7 @@ use net::{
     netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
     resolver::Resolver,
 };
+use problem::Finding;
 
 /// Timeout for the engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(3);

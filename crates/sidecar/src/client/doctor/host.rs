@@ -11,7 +11,7 @@ use std::{
 use super::Running;
 use crate::{
     agent::advertise_address,
-    client::{documents::Driven, finding::Finding, kernel},
+    client::{documents::Driven, kernel},
     config::Config,
 };
 use keys::key_file::GossipKeys;
@@ -19,6 +19,7 @@ use net::{
     bind_address,
     port_trouble::{self, BindProblem},
 };
+use problem::Finding;
 
 /// Variables of the agent, as the package and its unit name it.
 const SETTINGS_FILE: &str = "/etc/default/sidecar";

@@ -24,13 +24,13 @@ use super::{
     Exit, Failure,
     address::{Connection, Place},
     api::Agent,
-    finding::{Finding, Mark},
     output::{Colour, Output},
 };
 use crate::{
     api_beacon,
     config::{AgentFlags, Config, ConfigError, environment},
 };
+use problem::{Finding, Mark};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -67,7 +67,10 @@ pub(super) async fn run(
         });
         output.json(&document.to_string())?;
     } else {
-        let mut lines: Vec<String> = findings.iter().map(|it| it.line(output)).collect();
+        let mut lines: Vec<String> = findings
+            .iter()
+            .map(|it| crate::client::finding::line(it, output))
+            .collect();
         lines.push(match (failed, warnings) {
             (0, 0) => output.paint(Colour::Green, "no problems found"),
             (0, warnings) => format!("0 failed, {warnings} warnings"),

@@ -7,18 +7,14 @@ use jiff::Timestamp;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    client::{
-        address::Place,
-        api::Agent,
-        documents::Overview,
-        finding::{Finding, Mark},
-    },
+    client::{address::Place, api::Agent, documents::Overview},
     config::{Config, Seed},
 };
 use net::{
     connector::{Address, Deadline, DialError, Dialer},
     resolver::Resolver,
 };
+use problem::{Finding, Mark};
 
 /// Default port of the API.
 const API_PORT: u16 = 7777;

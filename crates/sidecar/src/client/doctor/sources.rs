@@ -5,7 +5,6 @@ use std::{io, time::Duration};
 
 use super::Running;
 use crate::{
-    client::finding::{Finding, Mark},
     config::{Config, Discovery},
     static_check,
 };
@@ -15,6 +14,7 @@ use discovery::{
     kubernetes,
 };
 use net::resolver::Resolver;
+use problem::{Finding, Mark};
 
 /// Timeout for listing the pods of a cluster.
 const CLUSTER_WITHIN: Duration = Duration::from_secs(10);

@@ -185,7 +185,10 @@ async fn problems_reported_by_the_agent_are_shown() {
     let (agent, _heads_rx) = scripted::agent(script).await;
     let (findings, overview) = agent::look(&agent).await;
     assert!(overview.is_some());
-    let lines: Vec<String> = findings.iter().map(|it| it.line(&Output::kept())).collect();
+    let lines: Vec<String> = findings
+        .iter()
+        .map(|it| crate::client::finding::line(it, &Output::kept()))
+        .collect();
     let text = lines.join("\n");
     for part in [
         "is not ready: it waits for: checks",

@@ -5,10 +5,9 @@ use std::time::Duration;
 use super::{Part, world::World};
 use crate::client::{
     documents::{Check, Exclusion, Instance},
-    finding::{Finding, Mark},
     text::{age, millis, span},
 };
-use crate::config::print::shell_word;
+use problem::{Finding, Mark, shell_word};
 
 /// Prefix of the arguments of a check that can never run. The reason follows.
 const UNUSABLE: &str = "unusable: ";

@@ -20,7 +20,6 @@ use super::{
     address::Connection,
     api::Agent,
     documents::Instance,
-    finding::{Finding, Mark},
     output::{Colour, Output},
     selection::{by_id, by_name},
     settings::Settings,
@@ -29,6 +28,7 @@ use super::{
 use crate::config::{AgentFlags, environment};
 use discovery::docker::{ContainerDiagnosis, diagnose_containers};
 use net::resolver::Resolver;
+use problem::{Finding, Mark};
 
 /// Maximum number of instances to explain for one service; only the number of the others is shown.
 const INSTANCES_MAX: usize = 50;
@@ -158,7 +158,9 @@ impl Explanation {
                 printable(&self.host)
             ));
             let steps = part.steps.iter();
-            lines.extend(steps.map(|step| format!("  {}", step.line(output))));
+            lines.extend(
+                steps.map(|step| format!("  {}", crate::client::finding::line(step, output))),
+            );
         }
         lines
     }

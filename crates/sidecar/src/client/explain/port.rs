@@ -1,13 +1,8 @@
 //! Explanation of a service port: its claims, its route, and the data plane.
 
 use super::{Part, world::World};
-use crate::{
-    client::{
-        documents::{Instance, Route},
-        finding::Finding,
-    },
-    config::print::shell_word,
-};
+use crate::client::documents::{Instance, Route};
+use problem::{Finding, shell_word};
 
 pub(super) fn explain(port: u16, world: &World) -> Vec<Part> {
     let mut steps = Vec::new();

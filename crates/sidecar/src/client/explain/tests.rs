@@ -380,7 +380,9 @@ fn an_unusable_check_has_no_test_command() {
         let explanation = explain("bbbb1111", world);
         let steps = explanation.parts[0].steps.iter();
         let lines = steps.filter(|it| it.step == "check");
-        lines.map(|it| it.line(&Output::kept())).collect::<Vec<_>>()
+        lines
+            .map(|it| crate::client::finding::line(it, &Output::kept()))
+            .collect::<Vec<_>>()
     };
     expect![[r#"
         ✗ check    HttpGet cannot run: HttpGet needs the URL as its arguments (HealthCheckArgs) → health check "TCP" is not one of HttpGet, Tcp; using HttpGet instead; correct the labels HealthCheck and HealthCheckArgs, and recreate the container"#]]

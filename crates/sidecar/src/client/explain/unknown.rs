@@ -5,11 +5,9 @@ use super::{
     Part,
     world::{World, mentions},
 };
-use crate::{
-    client::{finding::Finding, selection::similar},
-    config::print::shell_word,
-};
+use crate::client::selection::similar;
 use discovery::docker::ContainerDiagnosis;
+use problem::{Finding, shell_word};
 
 /// Maximum number of remarks to show.
 const REMARKS_MAX: usize = 16;

@@ -1,6 +1,5 @@
 //! Documents of an agent that an explanation needs, fetched once.
 
-use crate::config::print::shell_word;
 use discovery::docker::ContainerDiagnosis;
 
 use super::super::{
@@ -9,8 +8,8 @@ use super::super::{
     documents::{
         Check, Failures, Host, Hosts, Instance, Instances, Local, Overview, Proxy, Routes,
     },
-    finding::Finding,
 };
+use problem::{Finding, shell_word};
 
 /// The documents are fetched one after the other, so they may differ by a moment.
 #[derive(Debug, Default)]

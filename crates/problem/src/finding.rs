@@ -1,0 +1,90 @@
+//! One step of `doctor` or `explain`: a fact, or a problem.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Problem, Severity};
+
+/// Result of a step.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Mark {
+    /// No problem.
+    Ok,
+    /// Notable, or not optimal.
+    Warning,
+    /// A problem.
+    Failed,
+}
+
+/// One step of an explanation or diagnosis.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Finding {
+    /// Subject of the step; a stable identifier, for programs.
+    pub step: String,
+    /// Its result.
+    pub state: Mark,
+    /// Description of the result.
+    pub what: String,
+    /// Cause of the result.
+    pub cause: Option<String>,
+    /// Remedy. It ends with the command, if there is one.
+    pub fix: Option<String>,
+    /// The command alone: a line for a shell, or `NAME=value` for a setting of the agent.
+    pub command: Option<String>,
+}
+
+impl Finding {
+    /// Creates a step without a problem.
+    pub fn ok(step: &str, what: impl Into<String>) -> Self {
+        Self::from(Problem::failed(step, what)).passed()
+    }
+
+    /// Turns the step into one without a problem, which keeps cause and remedy as hints.
+    #[must_use]
+    pub fn passed(mut self) -> Self {
+        self.state = Mark::Ok;
+        self
+    }
+}
+
+impl From<Problem> for Finding {
+    fn from(problem: Problem) -> Self {
+        let present = |text: String| (!text.is_empty()).then_some(text);
+        Self {
+            fix: present(problem.advice()),
+            step: problem.part,
+            state: match problem.severity {
+                Severity::Warning => Mark::Warning,
+                Severity::Failed => Mark::Failed,
+            },
+            what: problem.what,
+            cause: present(problem.cause),
+            command: present(problem.command),
+        }
+    }
+}
+
+/// Builders for steps that are no problem of the register.
+impl Finding {
+    pub fn warning(step: &str, what: impl Into<String>) -> Self {
+        Problem::warning(step, what).into()
+    }
+    pub fn failed(step: &str, what: impl Into<String>) -> Self {
+        Problem::failed(step, what).into()
+    }
+    pub fn because(mut self, cause: impl Into<String>) -> Self {
+        self.cause = Some(cause.into());
+        self
+    }
+    pub fn fix(mut self, fix: impl Into<String>) -> Self {
+        self.fix = Some(fix.into());
+        self
+    }
+    pub fn demoted(mut self) -> Self {
+        self.state = self.state.min(Mark::Warning);
+        self
+    }
+}

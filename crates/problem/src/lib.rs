@@ -1,0 +1,147 @@
+//! Problems that an operator can correct, and the register of the current ones.
+//!
+//! The part that knows a fault makes its [`Problem`] and passes it to a [`Reporter`]. The log, `/api/v2/local`, the
+//! metrics, the page, `doctor` and `explain` show that value and add no text of their own. Events without a duration,
+//! such as a dropped message, are plain log lines.
+
+mod finding;
+mod register;
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    finding::{Finding, Mark},
+    register::{Reporter, current},
+};
+
+/// Effect of a problem.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The part works, but probably not as intended.
+    Warning,
+    /// The part does not work. `doctor` exits with 1.
+    #[default]
+    Failed,
+}
+
+/// A fault with its cause and its remedy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Problem {
+    /// Part of the agent, a stable word such as `docker` or `seeds`. It is the `step` of `doctor`.
+    pub part: String,
+    /// Container, seed, peer, port or file concerned; empty if it is the whole part.
+    pub subject: String,
+    /// Effect of the problem.
+    pub severity: Severity,
+    /// The fault, as a sentence that names the subject. It stays the same while the problem lasts.
+    pub what: String,
+    /// Its cause; empty if `what` says it all.
+    pub cause: String,
+    /// The action that ends it.
+    pub remedy: String,
+    /// The remedy as a complete line for a shell, or as `NAME=value` for a setting of the agent; empty if there is none.
+    pub command: String,
+}
+
+impl Problem {
+    /// Creates a problem of a part that does not work.
+    pub fn failed(part: &str, what: impl Into<String>) -> Self {
+        Self {
+            part: part.to_owned(),
+            what: what.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Creates a problem of a part that works nevertheless.
+    pub fn warning(part: &str, what: impl Into<String>) -> Self {
+        Self::failed(part, what).demoted()
+    }
+
+    /// Turns a failure into a warning.
+    #[must_use]
+    pub fn demoted(mut self) -> Self {
+        self.severity = Severity::Warning;
+        self
+    }
+
+    /// Sets the subject.
+    #[must_use]
+    pub fn about(mut self, subject: impl ToString) -> Self {
+        self.subject = subject.to_string();
+        self
+    }
+
+    /// Sets the cause.
+    #[must_use]
+    pub fn because(mut self, cause: impl ToString) -> Self {
+        self.cause = cause.to_string();
+        self
+    }
+
+    /// Sets the remedy.
+    #[must_use]
+    pub fn fix(mut self, remedy: impl Into<String>) -> Self {
+        self.remedy = remedy.into();
+        self
+    }
+
+    /// Sets the command. Values from outside must have passed [`shell_word`].
+    #[must_use]
+    pub fn run(mut self, command: impl Into<String>) -> Self {
+        self.command = command.into();
+        self
+    }
+
+    /// Returns remedy and command as one text.
+    pub fn advice(&self) -> String {
+        joined(&self.remedy, ": ", &self.command)
+    }
+}
+
+/// Formats the problem as one line: `what: cause; remedy: command`.
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fault = joined(&self.what, ": ", &self.cause);
+        f.write_str(&joined(&fault, "; ", &self.advice()))
+    }
+}
+
+impl std::error::Error for Problem {}
+
+fn joined(first: &str, separator: &str, second: &str) -> String {
+    let has_both = !first.is_empty() && !second.is_empty();
+    [first, if has_both { separator } else { "" }, second].concat()
+}
+
+/// Quotes a text as a single shell argument, if necessary.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+=%".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_leaves_out_missing_pieces() {
+        let problem = Problem::failed("dns", "port 53 is in use");
+        assert_eq!(problem.to_string(), "port 53 is in use");
+        let problem = problem.run("kill 7");
+        assert_eq!(problem.to_string(), "port 53 is in use; kill 7");
+        assert_eq!(
+            problem.because("named holds it").fix("stop it").to_string(),
+            "port 53 is in use: named holds it; stop it: kill 7"
+        );
+    }
+}

@@ -1,0 +1,147 @@
+//! Register of the current problems. Like the log, it belongs to the process, and no decision depends on it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use tracing::{info, warn};
+
+use crate::Problem;
+
+/// Maximum number of problems of one reporter, and of a listing.
+const PROBLEMS_MAX: usize = 1000;
+/// Maximum number of log lines about one problem while it lasts.
+const LINES_MAX: usize = 4;
+
+static REGISTER: Mutex<BTreeMap<u64, Vec<Problem>>> = Mutex::new(BTreeMap::new());
+static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the current problems of this process: failures first, then by part and subject.
+pub fn current() -> Vec<Problem> {
+    let register = register();
+    let mut problems: Vec<&Problem> = register.values().flatten().collect();
+    problems.sort_by_key(|problem| {
+        let severity = std::cmp::Reverse(problem.severity);
+        (severity, &problem.part, &problem.subject)
+    });
+    problems.into_iter().take(PROBLEMS_MAX).cloned().collect()
+}
+
+fn register() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
+    REGISTER.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Writer of one part's problems. Dropping it withdraws them without a log line.
+#[derive(Debug)]
+pub struct Reporter {
+    key: u64,
+    /// Logged remedies of each current problem, by its `what`.
+    logged: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Default for Reporter {
+    fn default() -> Self {
+        Self {
+            key: NEXT_KEY.fetch_add(1, Ordering::Relaxed),
+            logged: BTreeMap::new(),
+        }
+    }
+}
+
+impl Reporter {
+    /// Replaces the problems of this reporter. Logs a problem when it begins, when it needs another remedy, and when it
+    /// ends. Causes may alternate between attempts, so a new one is not logged.
+    pub fn set(&mut self, problems: impl IntoIterator<Item = Problem>) {
+        let problems: Vec<Problem> = problems.into_iter().take(PROBLEMS_MAX).collect();
+        if problems.is_empty() && self.logged.is_empty() {
+            return;
+        }
+        let mut ended = std::mem::take(&mut self.logged);
+        for problem in &problems {
+            let (what, remedy) = (&problem.what, problem.advice());
+            let logged = self.logged.entry(what.clone());
+            let logged = logged.or_insert_with(|| ended.remove(what).unwrap_or_default());
+            if logged.len() < LINES_MAX && logged.insert(remedy.clone()) {
+                let [cause, remedy] =
+                    [&problem.cause, &remedy].map(|text| (!text.is_empty()).then_some(&**text));
+                warn!(cause, remedy, "{what}");
+            }
+        }
+        for what in ended.keys() {
+            info!("resolved: {what}");
+        }
+        register().insert(self.key, problems);
+    }
+
+    /// Returns the problems of this reporter.
+    pub fn problems(&self) -> Vec<Problem> {
+        register().get(&self.key).cloned().unwrap_or_default()
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        register().remove(&self.key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io, sync::Arc};
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Log(Arc<Mutex<Vec<u8>>>);
+
+    impl io::Write for Log {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().unwrap().write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// One test: `tracing` caches for all threads whether a line has a subscriber.
+    #[test]
+    fn outage_is_listed_while_it_lasts_and_logged_once_for_each_remedy() {
+        let log = Log::default();
+        let writer = log.clone();
+        let format = tracing_subscriber::fmt().without_time().with_ansi(false);
+        let format = format.with_target(false).with_level(false);
+        let subscriber = format.with_writer(move || writer.clone()).finish();
+        let _default = tracing::subscriber::set_default(subscriber);
+
+        let outage = |cause, remedy| Problem::failed("docker", "down").because(cause).fix(remedy);
+        let (mut labels, mut engine) = (Reporter::default(), Reporter::default());
+        let typo = Problem::warning("docker", "typo");
+        labels.set([typo.clone()]);
+        for _ in 0..1000 {
+            engine.set([outage("refused", "start it")]);
+            engine.set([outage("reset", "start it")]);
+            engine.set([outage("denied", "allow it")]);
+        }
+        assert_eq!(current(), [outage("denied", "allow it"), typo.clone()]);
+        engine.set(None);
+        assert_eq!(current(), [typo]);
+        engine.set([outage("reset", "start it")]);
+        drop((labels, engine));
+        assert_eq!(current(), []);
+
+        let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+        let expected = [
+            "typo",
+            r#"down cause="refused" remedy="start it""#,
+            r#"down cause="denied" remedy="allow it""#,
+            "resolved: down",
+            r#"down cause="reset" remedy="start it""#,
+        ];
+        assert_eq!(log.lines().collect::<Vec<_>>(), expected);
+    }
+}

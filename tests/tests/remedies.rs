@@ -1,0 +1,124 @@
+//! Mistakes of operators and their printed remedies. Each test makes a mistake, types the command that `doctor` or
+//! `explain` prints, and expects that the problem is gone.
+
+mod cluster;
+mod host;
+mod keys;
+mod sources;
+
+use std::{process::Output, sync::Arc, time::Duration};
+
+use blackbox::{Agent, Host, Lab, eventually, sidecar, throughout};
+use rustix::process::Signal;
+use serde_json::Value;
+
+const SETTLED: Duration = Duration::from_secs(45);
+
+/// An operator's shell on a host, as root.
+struct Shell {
+    host: Arc<Host>,
+    variables: Vec<String>,
+}
+
+impl Shell {
+    fn new(lab: &Lab, host: usize) -> Self {
+        lab.script("sudo", "#!/bin/sh\nexec \"$@\"\n");
+        let program = format!("#!/bin/sh\nexec '{}' \"$@\"\n", sidecar().display());
+        lab.script("sidecar", &program);
+        let path = std::env::var("PATH").unwrap_or_default();
+        Self {
+            host: lab.host(host).clone(),
+            variables: vec![format!("PATH={}:{path}", lab.dir().display())],
+        }
+    }
+
+    /// Sets a variable, such as `DOCKER_HOST`.
+    fn with(mut self, name: &str, value: &str) -> Self {
+        self.variables.push(format!("{name}={value}"));
+        self
+    }
+
+    fn run(&self, line: &str) -> Output {
+        let variables = self.variables.iter().map(String::as_str);
+        let command = ["env"].into_iter().chain(variables);
+        let command: Vec<&str> = command.chain(["sh", "-c", line]).collect();
+        self.host.run(&command)
+    }
+
+    /// Types a line that must succeed, and returns its output.
+    fn types(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// Returns the warnings and failures of `sidecar doctor` or `sidecar explain NAME`.
+    fn problems(&self, command: &str) -> Result<Vec<Value>, String> {
+        let output = self.run(&format!("sidecar {command} --json"));
+        let document: Value =
+            serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))?;
+        let parts = document["parts"].as_array().into_iter().flatten();
+        let lists = parts.map(|part| &part["steps"]);
+        let lists = lists.chain([&document["findings"]]);
+        let steps = lists.filter_map(Value::as_array).flatten();
+        Ok(steps
+            .filter(|step| step["state"] != "ok")
+            .cloned()
+            .collect())
+    }
+
+    /// Waits until the command reports a problem with this text and a command as its remedy, and returns that.
+    fn remedy(&self, command: &str, text: &str) -> String {
+        eventually(&format!("{command} reports {text:?}"), SETTLED, || {
+            let problems = self.problems(command)?;
+            let mut matching = problems.iter().filter(|problem| mentions(problem, text));
+            let remedy = matching.find_map(|problem| problem["command"].as_str());
+            remedy
+                .map(str::to_owned)
+                .ok_or_else(|| format!("{problems:#?}"))
+        })
+    }
+
+    /// Waits until the command no longer reports a problem with this text, and it does not return at once.
+    fn expect_gone(&self, command: &str, text: &str) {
+        let is_gone = || {
+            let mut problems = self.problems(command)?.into_iter();
+            let problem = problems.find(|problem| mentions(problem, text));
+            problem.map_or(Ok(()), |problem| Err(problem.to_string()))
+        };
+        eventually(&format!("{text:?} is gone"), SETTLED, is_gone);
+        throughout(&format!("{text:?} stays away"), SETTLED / 45, is_gone);
+    }
+
+    /// Types the remedy for the problem with this text, and expects that the problem is gone.
+    fn corrects(&self, command: &str, text: &str) {
+        self.types(&self.remedy(command, text));
+        self.expect_gone(command, text);
+    }
+
+    /// Restarts the agent with the settings that `doctor` prints as the remedy, and expects that the problem is gone.
+    fn corrects_setting(&self, agent: &mut Agent, text: &str) {
+        self.restart_with(agent, &self.remedy("doctor", text));
+        self.expect_gone("doctor", text);
+    }
+
+    /// Restarts an agent with settings in the syntax of a shell: `NAME=value NAME='other value'`.
+    fn restart_with(&self, agent: &mut Agent, settings: &str) {
+        for setting in self.types(&format!("printf '%s\\n' {settings}")).lines() {
+            let (name, value) = setting.split_once('=').expect("a setting");
+            agent.set(name, value);
+        }
+        agent.signal(Signal::USR1);
+        agent.ends(SETTLED);
+        agent.restart();
+        eventually("the agent is ready", SETTLED, || agent.expect_ready());
+    }
+}
+
+fn mentions(problem: &Value, text: &str) -> bool {
+    let fields = [&problem["what"], &problem["cause"]].map(Value::as_str);
+    fields
+        .into_iter()
+        .flatten()
+        .any(|field| field.contains(text))
+}

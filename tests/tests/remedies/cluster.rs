@@ -1,0 +1,1 @@
+//! Mistakes in joining a cluster.

@@ -1,0 +1,1 @@
+//! Mistakes in the set-up of a host and its data plane.

@@ -1,0 +1,1 @@
+//! Mistakes with join lines, secrets and the state directory.

@@ -1,0 +1,1 @@
+//! Mistakes with Docker, Kubernetes, the static file and health checks.
