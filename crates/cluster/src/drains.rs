@@ -15,16 +15,15 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
+use net::backoff::Backoff;
 
 use super::clock::{ClockOffset, TOLERANCE};
 
 /// Identity of an instance: host and ID.
 pub type InstanceKey = (String, String);
 
-/// Time between the two steps: five gossip rounds, in which all members receive the first one.
-const STEP: Duration = Duration::from_secs(1);
-/// Maximum time between the two steps, after several rounds.
-const STEP_MAX: Duration = Duration::from_secs(16);
+/// Time between the two steps: at first five gossip rounds, in which all members receive the first one.
+const STEP_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 /// Maximum rounds of the two steps for one return. A peer that still reports `Draining` afterwards
 /// has not just missed a step.
 const ROUNDS_MAX: u8 = 6;
@@ -94,7 +93,14 @@ struct PendingReturn {
     /// End of the first step, while it lasts.
     step_until: Option<Instant>,
     rounds: u8,
+    pauses: Backoff,
 }
+
+const NEW_RETURN: PendingReturn = PendingReturn {
+    step_until: None,
+    rounds: 0,
+    pauses: STEP_PAUSES,
+};
 
 /// All drains of this host.
 #[derive(Debug)]
@@ -190,11 +196,7 @@ impl Drains {
         if self.active.remove(key).is_some() {
             self.changed = true;
         }
-        let fresh = PendingReturn {
-            step_until: None,
-            rounds: 0,
-        };
-        self.returns.insert(key.clone(), fresh);
+        self.returns.insert(key.clone(), NEW_RETURN);
     }
 
     /// Removes the drain of an instance that has gone.
@@ -207,16 +209,12 @@ impl Drains {
 
     /// Starts the two steps, again if necessary. Returns `false` after the last round.
     pub(super) fn step(&mut self, key: &InstanceKey, now: Now) -> bool {
-        let entry = self.returns.entry(key.clone()).or_insert(PendingReturn {
-            step_until: None,
-            rounds: 0,
-        });
+        let entry = self.returns.entry(key.clone()).or_insert(NEW_RETURN);
         if entry.rounds >= ROUNDS_MAX {
             return false;
         }
-        let pause = (STEP * (1 << entry.rounds)).min(STEP_MAX);
         entry.rounds += 1;
-        entry.step_until = Some(now.monotonic + pause);
+        entry.step_until = Some(now.monotonic + entry.pauses.next_pause());
         true
     }
 

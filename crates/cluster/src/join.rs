@@ -16,16 +16,29 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::status::{ClusterStatus, SeedStatus};
-use net::{bind_address, resolver::Resolver};
+use net::{backoff::Backoff, bind_address, resolver::Resolver};
 
 /// First pause after an attempt that left seeds missing.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Longest pause while this host is alone.
 const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Longest pause while there are other members and only some seeds are missing.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The default of `SIDECAR_BIND_PORT`.
 const GOSSIP_PORT: u16 = 7946;
+/// Pauses between attempts, see [`next_pause`].
+pub const BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
+
+/// Returns the pause after an attempt. `is_complete` states that all seeds are joined.
+pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
+    if is_complete {
+        *backoff = Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX);
+    }
+    match is_alone {
+        true => backoff.next_pause_up_to(RETRY_INTERVAL_ALONE_MAX),
+        false => backoff.next_pause(),
+    }
+}
 
 /// A host to join.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -172,7 +185,8 @@ impl Joiner {
     pub async fn run(mut self, first_attempt: impl AsyncFnOnce(), shutdown: CancellationToken) {
         self.attempt().await;
         first_attempt().await;
-        let mut pause = RETRY_INTERVAL_MIN;
+        let mut backoff = BACKOFF;
+        let mut pause = backoff.next_pause();
         while !self.seeds.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
             let due = Instant::now() + pause.mul_f64(jitter);
@@ -183,7 +197,7 @@ impl Joiner {
                     Ok(()) = members.changed(), if !self.seed_errors.is_empty() => self.remove_joined_errors(),
                     Ok(()) = self.advertise_rx.changed() => {
                         // The seeds may be reachable from the new address.
-                        pause = RETRY_INTERVAL_MIN;
+                        backoff = BACKOFF;
                         break;
                     }
                     () = tokio::time::sleep_until(due) => break,
@@ -191,16 +205,7 @@ impl Joiner {
             }
             let complete = self.attempt().await;
             let alone = self.gossip.members().len() <= 1;
-            let longest = if alone {
-                RETRY_INTERVAL_ALONE_MAX
-            } else {
-                RETRY_INTERVAL_MAX
-            };
-            pause = if complete {
-                longest
-            } else {
-                (pause * 2).min(longest)
-            };
+            pause = next_pause(&mut backoff, complete, alone);
         }
     }
 

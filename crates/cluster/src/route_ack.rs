@@ -23,14 +23,13 @@ use std::{
 };
 
 use catalog::{Service, Snapshot, Timestamp, Upkeep};
+use net::backoff::Backoff;
 use routes::PortKey;
 
 use super::drains::InstanceKey;
 
-/// First pause before a request is repeated; it doubles ...
-const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// ... up to this.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(4);
+/// Pauses before a request is repeated.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 /// Maximum requests sent at once, and the time until the next ones: all answers return to this
 /// host.
 const BURST_REQUESTS_MAX: usize = 64;
@@ -175,8 +174,8 @@ struct Inquiry {
     until: Instant,
     /// Set once the subject is final; then the requests start.
     is_asked: bool,
-    /// Agents without an answer: time of the next request, and the pause after it.
-    unanswered: BTreeMap<String, (Instant, Duration)>,
+    /// Agents without an answer: time of the next request, and the pauses after it.
+    unanswered: BTreeMap<String, (Instant, Backoff)>,
     /// The result so far.
     applied: Applied,
 }
@@ -255,11 +254,9 @@ impl RouteAcks {
             let name = name.to_string();
             if is_own {
                 // Nothing is sent to this host itself.
-                inquiry
-                    .unanswered
-                    .insert(name, (now + within, RETRY_INTERVAL_MIN));
+                inquiry.unanswered.insert(name, (now + within, BACKOFF));
             } else if *upkeep == Upkeep::Membership && (!is_routing || supports(&name)) {
-                inquiry.unanswered.insert(name, (now, RETRY_INTERVAL_MIN));
+                inquiry.unanswered.insert(name, (now, BACKOFF));
             } else {
                 inquiry.applied.not_asked.push(name);
             }
@@ -406,13 +403,12 @@ impl RouteAcks {
                     version: None,
                 });
             }
-            for (name, (at, pause)) in &mut inquiry.unanswered {
+            for (name, (at, backoff)) in &mut inquiry.unanswered {
                 if room == 0 {
                     break;
                 }
                 if *name != us && *at <= now {
-                    *at = now + *pause;
-                    *pause = (*pause * 2).min(RETRY_INTERVAL_MAX);
+                    *at = now + backoff.next_pause();
                     room -= 1;
                     self.next_burst = Some(now + BURST_INTERVAL);
                     outputs.push(AckOutput::Request {

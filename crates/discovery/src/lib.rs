@@ -2,7 +2,6 @@
 
 pub mod binding;
 pub mod docker;
-mod jitter;
 pub mod kubernetes;
 mod lines;
 pub mod static_file;

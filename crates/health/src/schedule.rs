@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use net::backoff::Backoff;
 use tokio::time::Instant;
 
 /// Pause after the first failed check of a new instance. It doubles with every failure, up to the
@@ -19,8 +20,8 @@ pub(super) struct Schedule {
     /// The first steady wait. It differs between instances, so that those discovered together are
     /// not checked together for ever.
     first_wait: Option<Duration>,
-    /// The next pause while the instance is new.
-    retry: Option<Duration>,
+    /// The pauses while the instance is new.
+    retry: Option<Backoff>,
 }
 
 impl Schedule {
@@ -36,7 +37,7 @@ impl Schedule {
         Self {
             interval,
             first_wait: Some(first_wait),
-            retry: Some(RETRY_FIRST),
+            retry: Some(Backoff::new(RETRY_FIRST, interval)),
         }
     }
 
@@ -45,12 +46,9 @@ impl Schedule {
     /// Pauses of a new instance count from the end, so that checks that time out do not follow each
     /// other without a break; steady checks from the beginning, so that slow ones are not rarer.
     pub(super) fn due(&mut self, started: Instant, ended: Instant, healthy: bool) -> Instant {
-        if let Some(retry) = self
-            .retry
-            .filter(|retry| !healthy && *retry < self.interval)
-        {
-            self.retry = Some(retry * 2);
-            return ended + retry;
+        let pause = self.retry.as_mut().map(Backoff::next_pause);
+        if let Some(pause) = pause.filter(|pause| !healthy && *pause < self.interval) {
+            return ended + pause;
         }
         self.retry = None;
         let wait = self.first_wait.take().unwrap_or(self.interval);

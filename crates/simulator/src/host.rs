@@ -19,16 +19,14 @@ use memberlist::{
 
 use super::watch::SpreadWatch;
 use cluster::{
-    anti_entropy, metadata,
+    anti_entropy,
+    join::{self, RETRY_INTERVAL_MAX},
+    metadata,
     replica::Replica,
     state_machine::{Action, Core, Counters},
 };
 use health::LocalUpdate;
-
-/// Pauses between attempts to join the missing seeds, as in the agent.
-const JOIN_PAUSE: Duration = Duration::from_secs(1);
-const JOIN_PAUSE_ALONE_MAX: Duration = Duration::from_secs(10);
-const JOIN_PAUSE_MAX: Duration = Duration::from_secs(60);
+use net::backoff::Backoff;
 
 /// Wall clock of a host, derived from virtual time.
 #[derive(Debug, Clone, Copy)]
@@ -67,7 +65,7 @@ pub(super) struct Host {
     join_attempted: bool,
     /// Time of the next attempt to join the missing seeds.
     join_at: Option<Instant>,
-    join_pause: Duration,
+    join_pauses: Backoff,
     starts: u64,
     watch: Rc<RefCell<SpreadWatch>>,
 }
@@ -103,8 +101,8 @@ impl Host {
             seeds: settings.seeds,
             joined: true,
             join_attempted: true,
-            join_at: Some(now + JOIN_PAUSE_MAX.mul_f64(settings.id as f64 % 64.0 / 64.0)),
-            join_pause: JOIN_PAUSE_MAX,
+            join_at: Some(now + RETRY_INTERVAL_MAX.mul_f64(settings.id as f64 % 64.0 / 64.0)),
+            join_pauses: Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX),
             starts: 1,
             watch: settings.watch,
         };
@@ -246,17 +244,8 @@ impl Host {
             })
             .collect();
         let alone = self.snapshot().members.size() <= 1;
-        let longest = if alone {
-            JOIN_PAUSE_ALONE_MAX
-        } else {
-            JOIN_PAUSE_MAX
-        };
-        self.join_pause = if missing.is_empty() {
-            longest
-        } else {
-            (2 * self.join_pause).min(longest)
-        };
-        self.join_at = Some(now + self.join_pause);
+        let pause = join::next_pause(&mut self.join_pauses, missing.is_empty(), alone);
+        self.join_at = Some(now + pause);
         missing
     }
 
@@ -339,7 +328,7 @@ impl Application for Host {
             joined: false,
             join_attempted: false,
             join_at: Some(now),
-            join_pause: JOIN_PAUSE / 2,
+            join_pauses: join::BACKOFF,
             starts,
             watch: self.watch.clone(),
         }

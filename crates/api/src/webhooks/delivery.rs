@@ -26,6 +26,7 @@ use tracing::{info, warn};
 
 use super::{ListenerStatus, cookies::Cookies};
 use net::{
+    backoff::Backoff,
     http_client::{HttpClient, without_credentials},
     repeated_failure::RepeatedFailure,
 };
@@ -42,9 +43,8 @@ const RETRY_DELAYS: [Duration; 6] = [
     Duration::from_millis(300),
     Duration::from_millis(400),
 ];
-/// Range of the later pauses, which double from one to the next.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The later pauses.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// One listener.
 pub(super) struct Delivery {
@@ -58,15 +58,6 @@ pub(super) struct Delivery {
     pub(super) sent: Timestamp,
     /// Losses of changes, for the log.
     pub(super) lag: RepeatedFailure,
-}
-
-/// Returns the pause after this number of consecutive failures.
-fn retry_delay(failures: usize) -> Duration {
-    let quick = RETRY_DELAYS.get(failures.saturating_sub(1)).copied();
-    quick.unwrap_or_else(|| {
-        let doublings = (failures - RETRY_DELAYS.len() - 1).min(16);
-        (BACKOFF_MIN * (1 << doublings)).min(BACKOFF_MAX)
-    })
 }
 
 impl Drop for Delivery {
@@ -111,7 +102,7 @@ impl Delivery {
         changes_rx: &mut Receiver<Change>,
         shown: &mut ListenerStatus,
     ) {
-        let mut failures = 0;
+        let (mut failures, mut backoff) = (0, BACKOFF);
         while let Err(trouble) = self.post(&change).await {
             failures += 1;
             shown.failed += 1;
@@ -123,7 +114,8 @@ impl Delivery {
                     trouble, "listener does not accept events; retrying with the latest one"
                 );
             }
-            sleep(retry_delay(failures)).await;
+            let quick = RETRY_DELAYS.get(failures - 1).copied();
+            sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
             if failures >= RETRY_DELAYS.len() {
                 change = self.newest(changes_rx, shown).unwrap_or(change);
             }

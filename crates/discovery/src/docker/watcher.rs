@@ -24,9 +24,8 @@ use super::{
     stop, summary,
     types::{Container, EngineEvent, EventAction, Listing, short_id},
 };
-use crate::{
-    Crash, EngineHealth, Instance, SourceEvent, SourceName, SourceSender, jitter::jittered,
-};
+use crate::{Crash, EngineHealth, Instance, SourceEvent, SourceName, SourceSender};
+use net::backoff::{Backoff, jittered};
 use net::resolver::Resolver;
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
@@ -124,7 +123,7 @@ impl DockerWatcher {
 
     /// Runs sessions one after the other; returns when the receiver of events is closed.
     pub(super) async fn run(&mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let Err(end) = self.run_session().await;
             let SessionEnd::Client(error) = end else {
@@ -136,7 +135,7 @@ impl DockerWatcher {
             let now = Instant::now();
             let listed_at = self.listed_at.take();
             if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_AFTER) {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
             }
             let lost_at = *self.lost_at.get_or_insert(now);
             // An engine behind an old mount runs, and its containers with it.
@@ -159,10 +158,11 @@ impl DockerWatcher {
             let held = hold.filter(|_| !self.is_expired);
             let left = held.map(|hold| hold.saturating_sub(lost_at.elapsed()));
             if self.retries_at_once(&error) {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
             }
-            sleep(pause(backoff, left)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            // The pause does not exceed the end of the hold.
+            let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
+            sleep(jittered(backoff.next_pause()).min(longest)).await;
         }
     }
 
@@ -526,12 +526,6 @@ impl DockerWatcher {
             .await
             .map_err(|_| SessionEnd::ReceiverClosed)
     }
-}
-
-/// Delay before the next attempt, which does not exceed the end of the hold.
-fn pause(backoff: Duration, left: Option<Duration>) -> Duration {
-    let pause = jittered(backoff);
-    left.map_or(pause, |left| pause.min(left.max(BACKOFF_MIN)))
 }
 
 /// Waits for a deadline, and without one for ever.

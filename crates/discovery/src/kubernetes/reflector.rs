@@ -10,11 +10,10 @@ use super::{
     transport::{ApiError, ApiResponse, Connector, Transport},
     watch::{Event, ListWatch, Selection, WATCH_SECONDS, WatchError},
 };
-use crate::jitter::jittered;
+use net::backoff::{Backoff, jittered};
 
 /// Minimum and maximum delay before a retry, unless the server asks for more.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// A watch that lasted this long was not refused, so the back-off starts over.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
 /// Failures that may pass by themselves are reported when they last this long.
@@ -91,7 +90,7 @@ struct ReflectorTask<T> {
     failing_since: Option<(Instant, bool)>,
     /// Pause that the server requested with its last answer.
     retry_after: Option<Duration>,
-    backoff: Duration,
+    backoff: Backoff,
     /// Time of the next attempt.
     next_at: Instant,
     /// Time of the next listing while the watches work.
@@ -107,7 +106,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             opened_at: None,
             failing_since: None,
             retry_after: None,
-            backoff: BACKOFF_MIN,
+            backoff: BACKOFF,
             next_at: Instant::now(),
             relist_at: Instant::now() + jittered(RELIST_INTERVAL),
         }
@@ -138,11 +137,10 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             return Some(ReflectorEvent::Listing);
         }
         if opened_at.is_some_and(|at| now - at >= BACKOFF_RESET_AFTER) {
-            self.backoff = BACKOFF_MIN;
+            self.backoff.reset();
         }
         let pause = self.retry_after.take().unwrap_or_default();
-        self.next_at = now + jittered(self.backoff).max(pause);
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.next_at = now + jittered(self.backoff.next_pause()).max(pause);
         // The time without a server does not count for its first answers.
         let has_answered = matches!(error, ReflectorError::Watch(_));
         self.failing_since.take_if(|it| it.1 != has_answered);

@@ -21,7 +21,7 @@ use super::{
     lock,
     redirects::Redirects,
 };
-use crate::plane::Backoff;
+use net::backoff::Backoff;
 
 /// First pause before a retry to open a port; doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(100);

@@ -14,7 +14,8 @@ use super::{
     syslog,
     traffic::Counters,
 };
-use crate::plane::{Backoff, NextCheck, Plane, Planes, Report, Schedule, Served};
+use crate::plane::{NextCheck, Plane, Planes, Report, Schedule, Served};
+use net::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);

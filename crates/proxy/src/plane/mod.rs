@@ -7,22 +7,19 @@
 //! all views and selects its routes. Each has its own task, so a slow reload of HAProxy delays no UDP route. A host
 //! serves the oldest routes that one of them reports.
 
-mod backoff;
 mod report;
 #[cfg(test)]
 mod tests;
 
 use std::{sync::Arc, time::Duration};
 
+use net::backoff::Backoff;
 use routes::View;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub use self::{
-    backoff::Backoff,
-    report::{Detail, Report, Reports, Served},
-};
+pub use self::report::{Detail, Report, Reports, Served};
 
 /// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check
 /// replaces the request.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use net::backoff::Backoff;
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -19,7 +20,7 @@ use super::{
 /// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// First and longest delay between attempts to reconnect.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Interval between checks whether the reader has closed the output.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Widths of the columns service, instance and host. They are fixed, since later lines are not known yet.
@@ -63,7 +64,7 @@ impl Watcher {
     async fn watch(&mut self, output: &mut Output) -> Result<Exit, Failure> {
         let mut events = self.open().await?;
         let mut lost = None;
-        let mut pause = PAUSES.0;
+        let mut backoff = BACKOFF;
         loop {
             if let Some(since) = lost.take() {
                 let away = Instant::now().duration_since(since);
@@ -72,7 +73,7 @@ impl Watcher {
                     millis(away.as_secs_f64() * 1000.0)
                 ));
             }
-            let trouble = self.follow(&mut events, output, &mut pause).await?;
+            let trouble = self.follow(&mut events, output, &mut backoff).await?;
             let since = *lost.insert(Instant::now());
             tell(&format!(
                 "lost the connection to {}: {trouble}; reconnecting",
@@ -80,10 +81,9 @@ impl Watcher {
             ));
             let mut told = String::new();
             events = loop {
-                if wait(pause, output).await {
+                if wait(backoff.next_pause(), output).await {
                     return Ok(Exit::Ok);
                 }
-                pause = (pause * 2).min(PAUSES.1);
                 match self.open().await {
                     Ok(events) => break events,
                     // A rejected client stays rejected, so do not retry.
@@ -111,7 +111,7 @@ impl Watcher {
         &mut self,
         answer: &mut net::http_client::Answer,
         output: &mut Output,
-        pause: &mut Duration,
+        backoff: &mut Backoff,
     ) -> Result<String, Failure> {
         let mut events = Events::default();
         let mut heard = Instant::now();
@@ -127,7 +127,7 @@ impl Watcher {
                 Err(_) => continue,
             };
             heard = Instant::now();
-            *pause = PAUSES.0;
+            backoff.reset();
             match events.take(&piece) {
                 Ok(events) => {
                     for event in events {

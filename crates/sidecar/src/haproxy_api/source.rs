@@ -7,8 +7,8 @@ use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
 use super::mirror::StateDocument;
+use net::backoff::Backoff;
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
-use proxy::plane::Backoff;
 
 /// Fetch timeout, as in the original.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

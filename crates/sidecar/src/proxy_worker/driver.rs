@@ -28,11 +28,11 @@ use super::{
     socket::{self, SocketError},
 };
 use crate::process::ends_with_parent;
-use net::repeated_failure::RepeatedFailure;
+use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus, PortStatus},
     kernel,
-    plane::{Backoff, NextCheck, Plane, Report},
+    plane::{NextCheck, Plane, Report},
 };
 use routes::{Routes, View};
 

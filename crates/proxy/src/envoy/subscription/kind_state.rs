@@ -8,6 +8,7 @@ use std::{
 
 use super::{Protocol, Rejection, Request, WAIT_MAX, shortened};
 use crate::envoy::resources::{Kind, Resource, Resources};
+use net::backoff::Backoff;
 
 /// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
 /// use. It doubles from the first value up to the maximum.
@@ -46,7 +47,7 @@ pub(super) struct RejectedResource {
     /// Whether the resource is being sent again and not answered yet.
     is_offered: bool,
     retry_at: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// State of one resource type.
@@ -282,7 +283,8 @@ impl KindState {
         }
         if let [(name, Some(resource))] = sets.as_slice() {
             let before = self.refused.get(name);
-            let pause = before.map_or(RETRY_FIRST, |it| (it.pause * 2).min(RETRY_MAX));
+            let first = Backoff::new(RETRY_FIRST, RETRY_MAX);
+            let mut backoff = before.map_or(first, |before| before.backoff);
             let what = Rejection {
                 kind: self.kind,
                 name: name.clone(),
@@ -292,8 +294,8 @@ impl KindState {
             let refused = RejectedResource {
                 what: what.clone(),
                 is_offered: false,
-                retry_at: now + pause,
-                pause,
+                retry_at: now + backoff.next_pause(),
+                backoff,
             };
             self.refused.insert(name.clone(), refused);
             self.uncertain.remove(name);

@@ -37,8 +37,8 @@ use crate::{
         without_itself,
     },
     lock,
-    plane::Backoff,
 };
+use net::backoff::Backoff;
 
 /// Time for which the socket of a running HAProxy may have no listener.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(1);

@@ -1,0 +1,110 @@
+//! Exponential backoff for steps that fail, and for processes that exit soon after their start.
+
+use std::time::Duration;
+
+use rand::{TryRng as _, rngs::SysRng};
+use tokio::time::Instant;
+
+/// Time without an attempt, after the end of a pause, that resets the backoff.
+const STABLE_TIME: Duration = Duration::from_secs(10);
+
+/// Pauses between attempts, each twice as long as the one before. Only [`Backoff::delay`] and [`Backoff::pending`] read
+/// the clock, so pure code can use the rest.
+#[derive(Debug, Clone, Copy)]
+pub struct Backoff {
+    first: Duration,
+    max: Duration,
+    pause: Duration,
+    due: Option<Instant>,
+}
+
+impl Backoff {
+    /// Creates a backoff whose first attempt is due at once.
+    pub const fn new(first: Duration, max: Duration) -> Self {
+        Self {
+            first,
+            max,
+            pause: first,
+            due: None,
+        }
+    }
+
+    /// Returns the length of the next pause.
+    pub fn next_pause(&mut self) -> Duration {
+        self.next_pause_up_to(self.max)
+    }
+
+    /// The same with another maximum, for a caller whose patience changes.
+    pub fn next_pause_up_to(&mut self, max: Duration) -> Duration {
+        let pause = self.pause.min(max);
+        self.pause = pause.saturating_mul(2);
+        pause
+    }
+
+    /// Begins the next pause and returns its end.
+    pub fn delay(&mut self) -> Instant {
+        let stable_time = STABLE_TIME.max(self.max);
+        if self.due.is_some_and(|due| due.elapsed() > stable_time) {
+            self.reset();
+        }
+        let due = Instant::now() + self.next_pause();
+        *self.due.insert(due)
+    }
+
+    /// Returns the end of the pause that [`Backoff::delay`] has begun; `None` if an attempt is due.
+    pub fn pending(&self) -> Option<Instant> {
+        self.due.filter(|due| *due > Instant::now())
+    }
+
+    /// Makes the next pause the shortest one.
+    pub fn reset(&mut self) {
+        self.pause = self.first;
+    }
+}
+
+/// Between half of `delay` and all of it, so that hosts do not retry in step, for example after an
+/// upgrade of all hosts.
+pub fn jittered(delay: Duration) -> Duration {
+    // Without randomness from the kernel there is no jitter, which is harmless.
+    let random = SysRng.try_next_u32().unwrap_or(u32::MAX);
+    delay.mul_f64(0.5 + 0.5 * f64::from(random) / f64::from(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn pauses_double_up_to_the_maximum() {
+        let mut backoff = Backoff::new(SECOND, 5 * SECOND);
+        let pauses = [(); 5].map(|()| backoff.next_pause().as_secs());
+        assert_eq!(pauses, [1, 2, 4, 5, 5]);
+        assert_eq!(backoff.next_pause_up_to(60 * SECOND), 10 * SECOND);
+        backoff.reset();
+        assert_eq!(backoff.next_pause(), SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quiet_time_resets_the_delay() {
+        let mut backoff = Backoff::new(SECOND, 5 * SECOND);
+        for (quiet, pause) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
+            tokio::time::advance(quiet * SECOND).await;
+            assert_eq!(backoff.pending(), None);
+            let due = backoff.delay();
+            assert_eq!(due - Instant::now(), pause * SECOND);
+            assert_eq!(backoff.pending(), Some(due));
+            tokio::time::advance(pause * SECOND).await;
+        }
+    }
+
+    #[test]
+    fn waits_are_jittered_between_half_and_all() {
+        let longest = Duration::from_secs(5);
+        for _ in 0..1000 {
+            let delay = jittered(longest);
+            assert!((longest / 2..=longest).contains(&delay), "{delay:?}");
+        }
+    }
+}
