@@ -386,12 +386,6 @@ impl Registry {
 impl Inputs {
     /// Returns the next input, or a tick at `deadline`; `None` when the agent has ended.
     async fn next(&mut self, deadline: Option<Instant>) -> Option<Input> {
-        let tick = async {
-            match deadline {
-                Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             command = self.commands_rx.recv() => command.map(Input::Command),
             Some(update) = self.local_rx.recv() => Some(Input::Local(update)),
@@ -400,7 +394,7 @@ impl Inputs {
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),
-            () = tick => Some(Input::Tick),
+            () = net::task::until(deadline.map(Into::into)) => Some(Input::Tick),
         }
     }
 

@@ -248,14 +248,8 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
 /// folded to 48) over host, name, image, ports and eight zero bytes, each text followed by a byte that no text contains.
 /// Peers see the ID: changing the algorithm renames every static service of a cluster.
 fn stable_id(service: &Service) -> String {
-    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
-    const PRIME: u64 = 0x0000_0100_0000_01b3;
-    let mut hash = OFFSET_BASIS;
-    let mut add = |bytes: &[u8]| {
-        for byte in bytes {
-            hash = (hash ^ u64::from(*byte)).wrapping_mul(PRIME);
-        }
-    };
+    let mut bytes = Vec::new();
+    let mut add = |part: &[u8]| bytes.extend_from_slice(part);
     for text in [&service.hostname, &service.name, &service.image] {
         add(text.as_bytes());
         add(&[0xff]);
@@ -269,6 +263,7 @@ fn stable_id(service: &Service) -> String {
         add(&[0xff]);
     }
     add(&[0; 8]);
+    let hash = net::fnv1a(bytes);
     format!("{:012x}", (hash >> 48) ^ (hash & 0xffff_ffff_ffff))
 }
 

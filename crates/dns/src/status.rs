@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -61,7 +61,7 @@ pub struct Board {
 impl Board {
     fn lock(&self) -> MutexGuard<'_, DnsStatus> {
         // Each change is complete in itself, so that a panic leaves nothing half done.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.state)
     }
 
     /// The present state.

@@ -28,10 +28,8 @@ impl Schedule {
     /// `id` determines the phase of the steady checks: always the same one, so that a run can be
     /// repeated.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
-        // FNV-1a, over the few bytes of an id. Ids that differ little differ only in its low bits.
-        let hash = id.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        });
+        // Ids that differ little differ only in the low bits of the hash.
+        let hash = net::fnv1a(id.bytes());
         let phase = u32::try_from((hash ^ (hash >> 32)) & 0xffff).unwrap_or_default();
         let first_wait = interval / 2 + (interval / 2 / (1 << 16)) * phase;
         Self {

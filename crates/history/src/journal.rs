@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -26,7 +26,7 @@ impl History {
 
     pub(super) fn journal(&self) -> MutexGuard<'_, Journal> {
         // Each change of the journal is complete in itself, so it is usable after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.0)
     }
 
     /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service, only its events and

@@ -11,7 +11,7 @@ use std::{
     net::SocketAddr,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
@@ -236,7 +236,7 @@ impl KeyStore {
 
     fn state(&self) -> MutexGuard<'_, KeyState> {
         // Each change is complete in itself, so the state is valid after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.state)
     }
 
     /// Checks a [`Proof`] that the caller may change the keys. Blocks.
@@ -281,7 +281,7 @@ impl KeyStore {
         let Some(directory) = &self.directory else {
             return;
         };
-        let mut logged = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = net::lock(&self.saving);
         if self.state().is_stored {
             return;
         }

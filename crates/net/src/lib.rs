@@ -30,6 +30,7 @@ pub mod resolver;
 pub mod secret_file;
 pub mod shell_words;
 pub mod suggest;
+pub mod task;
 #[cfg(test)]
 mod test_tls;
 #[cfg(test)]
@@ -40,6 +41,8 @@ pub mod user_file;
 // The sources of `test_tls` and `test_witness` are also part of the tests of `sidecar`, where this crate has its name.
 #[cfg(test)]
 extern crate self as net;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -55,9 +58,26 @@ pub fn percent_encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
+/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// FNV-1a with 64 bits: a hash that is the same in every build of this program.
+pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {
+    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hash_equals_the_published_vector() {
+        assert_eq!(fnv1a(*b"foobar"), 0x8594_4171_f739_67e8);
+    }
 
     #[test]
     fn path_segments_and_query_values_are_encoded() {

@@ -6,7 +6,7 @@
 //! leader has been waited for. If another process inherits the orphans there is nothing to do, which
 //! one system call per command detects.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rustix::process::{Pid, WaitOptions, waitpgid};
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,7 +26,7 @@ impl ProcessReaper {
         if reap_group(group) {
             return;
         }
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = crate::lock(&self.0);
         if groups.len() == GROUPS_MAX {
             groups.remove(0);
             tracing::debug!("health check commands leave too many processes behind");
@@ -44,7 +44,7 @@ impl ProcessReaper {
             }
         };
         while let Some(Some(())) = shutdown.run_until_cancelled(ended.recv()).await {
-            let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut groups = crate::lock(&self.0);
             groups.retain(|group| !reap_group(*group));
         }
     }

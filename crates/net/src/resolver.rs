@@ -17,7 +17,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -176,7 +176,7 @@ impl Inner {
     /// The system's settings, read again after a change.
     fn system(&self) -> Arc<SystemConfig> {
         let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileStamp::of(path));
-        let mut system = self.system.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut system = crate::lock(&self.system);
         if let Some(system) = &*system
             && system.stamps == stamps
         {
@@ -215,14 +215,14 @@ impl SystemConfig {
         if absolute == "localhost" || absolute.ends_with(".localhost") {
             return Some(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = crate::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
     }
 
     fn cache_addresses(&self, name: &str, addresses: Vec<IpAddr>, ttl: Duration) {
         let now = Instant::now();
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = crate::lock(&self.cache);
         if cache.len() >= CACHED_NAMES_MAX {
             cache.retain(|_, (expiry, _)| now < *expiry);
         }

@@ -49,8 +49,7 @@ fn read_with(
 /// As [`read`].
 pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     let path = path.to_owned();
-    let reading = tokio::task::spawn_blocking(move || read(&path, bytes_max));
-    reading.await.map_err(io::Error::other)?
+    crate::task::blocking(move || read(&path, bytes_max)).await
 }
 
 /// Reason why a file is no text.

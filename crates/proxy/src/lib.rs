@@ -12,10 +12,9 @@ pub mod nft;
 pub mod plane;
 pub mod traffic;
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::net::{IpAddr, SocketAddr};
+
+use net::lock;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.
@@ -23,9 +22,4 @@ fn is_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
     let same_host =
         |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && ip.is_loopback());
     endpoint.port() == listener.port() && same_host(endpoint.ip())
-}
-
-/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,7 @@
 use std::{
     fmt,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -134,7 +134,7 @@ impl Access {
         let refused = self.authorize(client, head).err()?;
         if let (AccessError::WrongToken, Some(client)) = (&refused, client) {
             let peer = client.peer.ip().to_canonical();
-            let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut warnings = net::lock(&self.warnings);
             if warnings.allows(&peer.to_string(), Instant::now()) {
                 warn!(%peer, "refused a request with a wrong API token");
             }

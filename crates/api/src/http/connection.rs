@@ -4,7 +4,7 @@ use std::{
     convert::Infallible,
     io,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
@@ -58,7 +58,7 @@ pub(super) async fn serve<S>(
                 handler.handle(&head).await
             };
             if answer.extensions().get::<StreamingResponse>().is_some() {
-                permit.lock().unwrap_or_else(PoisonError::into_inner).take();
+                net::lock(permit).take();
             }
             Ok::<_, Infallible>(answer)
         }

@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     io::Write as _,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use bytes::Bytes;
@@ -126,11 +126,7 @@ impl CachedDocuments {
     pub(super) fn of_service(&self, form: ServiceDocument, name: &str) -> Option<Bytes> {
         let instances = self.service(name)?;
         // The cache holds at most one entry per service and form: names without instances have returned above.
-        let of_services = || {
-            self.of_services
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let of_services = || net::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {
             return Some(document.clone());
@@ -190,7 +186,7 @@ impl DocumentCache {
     /// Returns the documents of the newest snapshot, never of an older one than returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().catalog.clone();
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = net::lock(&self.latest);
         if newest.version > latest.snapshot.version {
             *latest = Arc::new(CachedDocuments::of(newest));
         }

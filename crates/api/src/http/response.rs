@@ -114,13 +114,6 @@ pub(super) fn unless_known(head: &Parts, tag: &str, answer: impl FnOnce() -> Res
     with_etag(answer(), tag)
 }
 
-/// FNV-1a hash for entity tags: it needs no table and does not depend on the compiler.
-pub(super) fn fnv1a(bytes: impl Iterator<Item = u8>) -> u64 {
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    })
-}
-
 /// Adds the entity tag, and requires clients to revalidate each time.
 pub(super) fn with_etag(mut answer: Response, tag: &str) -> Response {
     answer

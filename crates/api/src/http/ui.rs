@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tracing::{info, warn};
 
-use super::response::fnv1a;
+use net::fnv1a;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";

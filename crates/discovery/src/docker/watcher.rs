@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{Crash, EngineHealth, Instance, SourceEvent, SourceName, SourceSender};
 use net::backoff::{Backoff, jittered};
-use net::resolver::Resolver;
+use net::{resolver::Resolver, task::until};
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -525,13 +525,5 @@ impl DockerWatcher {
             .send((SourceName::Docker, event))
             .await
             .map_err(|_| SessionEnd::ReceiverClosed)
-    }
-}
-
-/// Waits for a deadline, and without one for ever.
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }

@@ -26,12 +26,9 @@ mod test_recordings;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, future::pending, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::{
-    sync::watch::Sender,
-    time::{Instant, sleep_until},
-};
+use tokio::{sync::watch::Sender, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -44,6 +41,7 @@ use self::{
     watch::{Event, Selection},
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources};
+use net::task::until;
 use net::{connector::Dialer, resolver::Resolver};
 
 pub use self::access::Access;
@@ -262,12 +260,5 @@ impl KubernetesSource {
         self.report.expired(self.store.instances());
         let update = self.store.withdraw_all();
         self.send_update(update).await
-    }
-}
-
-async fn until(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at).await,
-        None => pending().await,
     }
 }

@@ -53,8 +53,7 @@ impl Agent {
         self.tasks.spawn(async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                // Fails only if the task panics, which it does not.
-                let _ = tokio::task::spawn_blocking(net::resolved_link::unregister).await;
+                let _ = net::task::blocking(net::resolved_link::unregister).await;
             }
         });
     }

@@ -1,7 +1,7 @@
 //! HTTP server of the companion, with the three routes and the messages of the original.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Instant,
 };
 
@@ -37,7 +37,7 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
         // A panic cannot leave a partial state, as documents are replaced as a whole.
-        self.mirror.lock().unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.mirror)
     }
 
     /// Returns the router.

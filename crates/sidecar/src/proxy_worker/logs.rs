@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use tokio::sync::Notify;
@@ -25,8 +25,7 @@ struct Shared {
 impl Logs {
     fn lines(&self) -> MutexGuard<'_, VecDeque<String>> {
         // A panic cannot leave a partial state, as each lock covers one push or pop.
-        let lines = self.shared.lines.lock();
-        lines.unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.shared.lines)
     }
 
     /// Waits for the oldest line and removes it. Cancel safe.

@@ -7,7 +7,7 @@ use std::{
     collections::VecDeque,
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, SystemTime},
@@ -191,7 +191,7 @@ impl EventLog {
 
     fn content(&self) -> MutexGuard<'_, LogContent> {
         // A poisoned lock is usable: each change of the content is a single insertion.
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
+        net::lock(&self.content)
     }
 
     /// Returns an identifier that is unique to this start of the agent on this host.
@@ -368,7 +368,7 @@ impl EventLog {
                 () = tokio::time::sleep_until(limiter.next_wakeup), if limiter.is_due() => {
                     limiter.wake(&self.wakeups_tx);
                 }
-                () = sleep_until_due(hosts_due), if hosts_due.is_some() => {
+                () = net::task::until(hosts_due) => {
                     hosts_due = None;
                     next_hosts_event = Instant::now() + HOSTS_INTERVAL_MIN;
                     let document = hosts.document();
@@ -447,13 +447,6 @@ impl WakeupLimiter {
                 .saturating_mul(readers)
                 .min(WAKEUP_PAUSE_MAX);
         }
-    }
-}
-
-async fn sleep_until_due(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 

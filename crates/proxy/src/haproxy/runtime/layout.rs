@@ -193,15 +193,11 @@ impl Layout {
 
     /// Returns the description that only a HAProxy with this layout reports.
     pub(super) fn description(&self) -> String {
-        // FNV-1a: the hash must be the same in every build of this program.
         // Earlier builds do not know `is_silent`, and have to recognize the layout after a downgrade.
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();
-        let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-        });
-        format!("{DESCRIPTION_PREFIX}{hash:016x}")
+        format!("{DESCRIPTION_PREFIX}{:016x}", net::fnv1a(text.bytes()))
     }
 }
 
