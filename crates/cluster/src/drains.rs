@@ -16,6 +16,7 @@ use std::{
 
 use catalog::{Now, Timestamp};
 use net::backoff::Backoff;
+use serde::{Deserialize, Serialize};
 
 use super::clock::{ClockOffset, TOLERANCE};
 
@@ -47,8 +48,8 @@ pub enum DrainOrder {
     Undrain,
 }
 
-/// A drain, as stored for the next agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A drain, as stored for the next agent. This is the format of the file: fields may be added, but never changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     /// Host that announces the instance.
     pub hostname: String,

@@ -10,26 +10,28 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
+use net::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
 
-use super::{metadata, state_file};
+use super::metadata;
 use crate::join::Seed;
 
-const FILE: &str = "members.json";
+const FILE: StateFile = StateFile {
+    name: "members.json",
+    // 768 members with the longest names.
+    bytes_max: 384 << 10,
+    kind: Kind::Plain,
+    loss: "the agent finds its cluster only by the seeds",
+};
 const VERSION: u32 = 1;
-/// Maximum file size: 768 members with the longest names.
-const FILE_BYTES_MAX: u64 = 384 << 10;
 /// Maximum live members in the file, maximum failed ones, and maximum that left. Each live or failed one leads to all others.
 const MEMBERS_MAX: usize = 256;
 /// Lists of seeds with a stored identity.
@@ -112,19 +114,21 @@ impl KnownMembers {
     }
 
     /// Loads the file in `directory`, as the previous agent left it.
-    pub fn load(&mut self, directory: &Path) {
-        match state_file::read_json(&directory.join(FILE), FILE_BYTES_MAX) {
-            Ok(written) => self.inherit(&Self {
-                written,
-                ..self.clone()
-            }),
-            Err(error) => debug!(%error, "no list of members from an earlier run"),
+    pub fn load(&mut self, directory: &StateDirectory) {
+        let stored = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?));
+        if let Some(stored) = stored {
+            self.adopt(&stored);
         }
     }
 
-    /// Takes the parts of the previous agent's state that are valid for this host and its settings.
+    /// Continues the state of the previous agent without a file, as simulated hosts do.
     pub fn inherit(&mut self, previous: &Self) {
-        let (own, stored) = (&mut self.written, &previous.written);
+        self.adopt(&previous.written);
+    }
+
+    /// Takes the parts of the previous agent's state that are valid for this host and its settings.
+    fn adopt(&mut self, stored: &MembersFile) {
+        let own = &mut self.written;
         let Some((name, ip)) = &own.host else { return };
         let is_copy = stored
             .host
@@ -188,7 +192,12 @@ impl KnownMembers {
     }
 
     /// Writes the members after each change, and a last time at `shutdown`.
-    pub async fn keep(mut self, directory: PathBuf, gossip: Handle, shutdown: CancellationToken) {
+    pub async fn keep(
+        mut self,
+        state: StateDirectory,
+        gossip: Handle,
+        shutdown: CancellationToken,
+    ) {
         let mut members_rx = gossip.members_changed();
         let mut is_running = true;
         while is_running {
@@ -198,12 +207,9 @@ impl KnownMembers {
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
             if self.update(&members, gossip.lost().await) {
-                let (directory, document) = (directory.clone(), self.written.clone());
-                let wrote = tokio::task::spawn_blocking(move || write(&directory, &document)).await;
-                if let Ok(Err(error)) = wrote {
-                    // The drains are in the same directory, and their error is logged as a warning.
-                    debug!(%error, "cannot write the list of members");
-                }
+                // Plain values can always be encoded.
+                let content = serde_json::to_vec(&self.written).unwrap_or_default();
+                state.save_async(FILE, content).await;
             }
             // The next agent must know the identity, and that there are peers.
             let essence =
@@ -264,10 +270,6 @@ impl KnownMembers {
     }
 }
 
-fn write(directory: &Path, document: &MembersFile) -> io::Result<()> {
-    state_file::replace(directory, FILE, &serde_json::to_vec(document)?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -284,8 +286,13 @@ mod tests {
             port: 7946,
         };
         let mut known = KnownMembers::new("default", &[seed], name, [10, 0, 0, host].into());
-        known.load(directory.path());
+        known.load(&StateDirectory::open(directory.path(), true));
         known
+    }
+
+    fn write(directory: &std::path::Path, known: &KnownMembers) {
+        let content = serde_json::to_vec(&known.written).unwrap();
+        FILE.write(directory, &content, None).unwrap();
     }
 
     fn lost(name: &str, failed: Option<u64>) -> Lost {
@@ -304,7 +311,7 @@ mod tests {
         assert_eq!(known.lost(), []);
         assert!(known.update(&[], vec![lost("a", None), lost("b", Some(100))]));
         assert!(!known.update(&[], vec![lost("a", None), lost("b", Some(170))]));
-        write(directory.path(), &known.written).unwrap();
+        write(directory.path(), &known);
         let found = load(&directory, "one").lost();
         assert_eq!(found[0], lost("a", None));
         let failed = found[1].failed.unwrap().as_secs();
@@ -325,7 +332,7 @@ mod tests {
             ..lost("b", Some(100))
         };
         assert!(known.update(&[], vec![lost("a", None), left]));
-        write(directory.path(), &known.written).unwrap();
+        write(directory.path(), &known);
         let found = load(&directory, "one").lost();
         assert_eq!(found[0], lost("a", None));
         assert!(found[1].has_left && found[1].name == "b");
@@ -336,7 +343,7 @@ mod tests {
     fn a_damaged_or_future_file_counts_as_empty() {
         let directory = tempfile::tempdir().unwrap();
         for text in ["", "{}", "[]", r#"{"version":2,"members":[]}"#] {
-            fs::write(directory.path().join(FILE), text).unwrap();
+            fs::write(directory.path().join(FILE.name), text).unwrap();
             let known = load(&directory, "one");
             assert_eq!(known.lost(), [], "{text}");
         }
@@ -359,7 +366,7 @@ mod tests {
             versions: memberlist::Versions::OURS,
         };
         known.update(&[own], vec![lost("a", None)]);
-        write(directory.path(), &known.written).unwrap();
+        write(directory.path(), &known);
     }
 
     #[test]
@@ -393,7 +400,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let text = r#"{"version":1,"cluster":"default","seeds":["one:7946"],
         "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
-        fs::write(directory.path().join(FILE), text).unwrap();
+        fs::write(directory.path().join(FILE.name), text).unwrap();
         let known = load(&directory, "one");
         assert!(known.is_same_host && known.had_peers());
         assert_eq!(known.lost()[0], lost("a", None));

@@ -14,10 +14,10 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 pub use super::drains::{DrainOrder, InstanceKey};
 use super::{
     change_log::ChangeLog,
+    drains_file::Kept,
     readiness::{ReadinessGate, StartupProgress},
     replica::Commanded,
     route_ack::{Applied, RoutedState, Routing, Subject},
-    state_file::Kept,
     state_machine::{Action, Core, MemberChange},
     suspend::SuspendDetector,
     timings::{Timing, Timings},

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use catalog::{Service, Status, Timestamp};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use serde::{Deserialize, Serialize};
 
 /// Maximum length of the evidence of a failed check, in bytes.
 const REASON_BYTES_MAX: usize = 300;
@@ -13,7 +13,6 @@ const REASON_BYTES_MAX: usize = 300;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Time of the event: the stamp of the record, or the time at which this agent noticed a lost member.
-    #[serde(deserialize_with = "timestamp")]
     pub at: Timestamp,
     /// The host that the event is about.
     pub host: String,
@@ -84,7 +83,9 @@ impl Event {
                 version: service.version().to_owned(),
                 previous,
                 status: service.status,
-                reason: reason.map(|reason| shortened(&reason)),
+                reason: reason.map(|reason| {
+                    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
+                }),
             },
             delay_us: Some(micros(delay)),
         }
@@ -113,29 +114,9 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Truncates the evidence of a check.
-fn shortened(reason: &str) -> String {
-    let mut end = reason.len().min(REASON_BYTES_MAX);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    reason[..end].to_owned()
-}
-
-fn timestamp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    text.parse().map_err(D::Error::custom)
-}
-
-fn parse_status(text: &str) -> Option<Status> {
-    let mut all = (0..=4).map(Status::from_wire);
-    all.find(|status| status.to_string() == text)
-}
-
 mod status {
-    use serde::de::Error as _;
-
-    use super::{Deserialize, Deserializer, Serializer, Status, parse_status};
+    use catalog::Status;
+    use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
     pub(super) fn serialize<S: Serializer>(
         status: &Status,
@@ -148,7 +129,9 @@ mod status {
         deserializer: D,
     ) -> Result<Status, D::Error> {
         let text = String::deserialize(deserializer)?;
-        parse_status(&text).ok_or_else(|| D::Error::custom("unknown status"))
+        let mut all = (0..=4).map(Status::from_wire);
+        let status = all.find(|status| status.to_string() == text);
+        status.ok_or_else(|| D::Error::custom("unknown status"))
     }
 }
 

@@ -2,92 +2,77 @@
 //! the lines are old, the file is written anew.
 
 use std::{
-    fs::{File, OpenOptions},
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
-    path::{Path, PathBuf},
+    fs::OpenOptions,
+    io::{self, Write as _},
     sync::Arc,
 };
 
-use cluster::state_file;
-use serde::{Deserialize, Serialize};
+use net::state_file::{Kind, StateDirectory, StateFile};
+use serde::Deserialize;
 
 use super::{event::Event, journal::EVENTS_MAX};
 
-const NAME: &str = "history.jsonl";
+const FILE: StateFile = StateFile {
+    name: "history.jsonl",
+    // All lines at their longest.
+    bytes_max: 64 << 20,
+    kind: Kind::Plain,
+    loss: "the history of the agent lacks earlier events",
+};
 const VERSION: u32 = 1;
 /// Maximum number of lines, old ones included.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
-/// Maximum number of bytes that are read: all lines at their longest.
-const BYTES_MAX: u64 = 64 << 20;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Header {
     version: u32,
 }
 
-/// The file of one agent.
-#[derive(Debug)]
-pub(super) struct HistoryFile {
-    directory: PathBuf,
-    /// Number of events in the file; `None` if it has to be written anew.
+/// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may be incomplete. Blocks.
+pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
+    let events = directory.load(FILE, |content| {
+        let mut lines = content.split(|byte| *byte == b'\n');
+        let header: Header = serde_json::from_slice(lines.next().unwrap_or_default())?;
+        if header.version != VERSION {
+            return Err(io::Error::other("it is of another version"));
+        }
+        let events = lines.filter_map(|line| serde_json::from_slice(line).ok());
+        Ok(events.collect())
+    });
+    events.unwrap_or_default()
+}
+
+/// Appends `new` to a file with so many `lines`, or writes `all` anew. Returns the number of events in the file. It is
+/// `None` at the start and after an error: the end of the file may be incomplete, so nothing can be appended. Blocks.
+pub(super) fn write(
+    directory: &StateDirectory,
     lines: Option<usize>,
+    new: &[Arc<Event>],
+    all: &[Arc<Event>],
+) -> Option<usize> {
+    let path = directory.path()?.join(FILE.name);
+    let append = |content: Vec<u8>| {
+        OpenOptions::new()
+            .append(true)
+            .open(path)?
+            .write_all(&content)
+    };
+    let lines = lines.map(|lines| lines + new.len());
+    if lines.is_some_and(|lines| lines <= LINES_MAX) && append(encode("", new)).is_ok() {
+        return lines;
+    }
+    let content = encode(&format!("{{\"version\":{VERSION}}}\n"), all);
+    directory.save(FILE, content).then_some(all.len())
 }
 
-impl HistoryFile {
-    /// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may be incomplete.
-    pub(super) fn load(directory: PathBuf) -> (Self, Vec<Event>) {
-        let events = read(&directory.join(NAME)).unwrap_or_default();
-        // The end of the file may be incomplete, so nothing can be appended to it.
-        let lines = None;
-        (Self { directory, lines }, events)
-    }
-
-    /// Appends `new`, or writes `all` anew.
-    pub(super) fn write(&mut self, new: &[Arc<Event>], all: &[Arc<Event>]) -> io::Result<()> {
-        let appended = self.lines.filter(|lines| lines + new.len() <= LINES_MAX);
-        // After an error, the end of the file is unknown.
-        self.lines = None;
-        let lines = match appended {
-            Some(lines) => {
-                let path = self.directory.join(NAME);
-                let mut file = OpenOptions::new().append(true).open(path)?;
-                file.write_all(&encode(new)?)?;
-                lines + new.len()
-            }
-            None => {
-                let mut text = serde_json::to_vec(&Header { version: VERSION })?;
-                text.push(b'\n');
-                text.extend(encode(all)?);
-                state_file::replace(&self.directory, NAME, &text)?;
-                all.len()
-            }
-        };
-        self.lines = Some(lines);
-        Ok(())
-    }
-}
-
-fn encode(events: &[Arc<Event>]) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
+fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {
+    let mut content = Vec::from(header);
     for event in events {
-        serde_json::to_writer(&mut text, event)?;
-        text.push(b'\n');
+        // Plain values can always be encoded.
+        let _ = serde_json::to_writer(&mut content, event);
+        content.push(b'\n');
     }
-    Ok(text)
-}
-
-fn read(path: &Path) -> io::Result<Vec<Event>> {
-    let file = BufReader::new(File::open(path)?.take(BYTES_MAX));
-    let mut lines = file.split(b'\n');
-    let header = lines.next().transpose()?.unwrap_or_default();
-    let header: Header = serde_json::from_slice(&header)?;
-    if header.version != VERSION {
-        return Ok(Vec::new());
-    }
-    let events = lines.map_while(Result::ok);
-    Ok(events
-        .filter_map(|line| serde_json::from_slice(&line).ok())
-        .collect())
+    content
 }
 
 #[cfg(test)]
@@ -102,38 +87,37 @@ mod tests {
         events.collect()
     }
 
-    fn loaded(directory: &Path) -> Vec<Arc<Event>> {
-        let (_, events) = HistoryFile::load(directory.to_owned());
-        events.into_iter().map(Arc::new).collect()
+    fn loaded(directory: &StateDirectory) -> Vec<Arc<Event>> {
+        load(directory).into_iter().map(Arc::new).collect()
     }
 
     #[test]
     fn stored_events_are_loaded_and_malformed_lines_skipped() {
-        let directory = tempfile::tempdir().unwrap();
-        let (mut file, none) = HistoryFile::load(directory.path().to_owned());
-        assert_eq!(none, []);
-        file.write(&events(0..2), &events(0..2)).unwrap();
-        file.write(&events(2..3), &events(0..3)).unwrap();
-        assert_eq!(loaded(directory.path()), events(0..3));
-        let path = directory.path().join(NAME);
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        assert_eq!(loaded(&directory), []);
+        let lines = write(&directory, None, &events(0..2), &events(0..2));
+        write(&directory, lines, &events(2..3), &events(0..3));
+        assert_eq!(loaded(&directory), events(0..3));
+        let path = path.path().join(FILE.name);
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.starts_with("{\"version\":1}\n"), "{text}");
         std::fs::write(&path, &text[..text.len() - 20]).unwrap();
-        assert_eq!(loaded(directory.path()), events(0..2));
+        assert_eq!(loaded(&directory), events(0..2));
         std::fs::write(&path, text.replace("\"version\":1}", "\"version\":2}")).unwrap();
-        assert_eq!(loaded(directory.path()), []);
+        assert_eq!(loaded(&directory), []);
     }
 
     #[test]
     fn old_lines_are_removed_after_some_time() {
-        let directory = tempfile::tempdir().unwrap();
-        let (mut file, _) = HistoryFile::load(directory.path().to_owned());
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
         let kept = events(0..3);
-        file.write(&kept, &kept).unwrap();
+        let lines = write(&directory, None, &kept, &kept);
         let many = events(3..LINES_MAX as u64);
-        file.write(&many, &many).unwrap();
-        assert_eq!(loaded(directory.path()).len(), LINES_MAX);
-        file.write(&events(7..8), &kept).unwrap();
-        assert_eq!(loaded(directory.path()), kept);
+        let lines = write(&directory, lines, &many, &many);
+        assert_eq!(loaded(&directory).len(), LINES_MAX);
+        write(&directory, lines, &events(7..8), &kept);
+        assert_eq!(loaded(&directory), kept);
     }
 }

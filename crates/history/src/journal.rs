@@ -54,13 +54,8 @@ impl History {
     /// Returns the evidence with which an instance last became unhealthy.
     pub(super) fn last_failure(&self, host: &str, id: &str) -> Option<String> {
         let journal = self.journal();
-        let mut events = journal.events().rev();
-        events.find_map(|event| match &event.incident {
-            Incident::Instance {
-                id: other, reason, ..
-            } if other == id && event.host == host => reason.clone(),
-            _ => None,
-        })
+        let mut changes = journal.changes_of(host, id);
+        changes.find_map(|(_, reason)| reason.map(str::to_owned))
     }
 }
 
@@ -104,7 +99,8 @@ impl Journal {
         };
         let services = snapshot.services().filter(|it| it.updated > newest);
         let missed = services.filter_map(|service| {
-            let known = self.last_status(&service.hostname, &service.id);
+            let known = self.changes_of(&service.hostname, &service.id).next();
+            let known = known.map(|(status, _)| status);
             // Another agent derives the return of an instance from that of its host; this one has a new record.
             let previous = known.filter(|it| *it != Status::Tombstone);
             let previous = previous.unwrap_or(Status::Unknown);
@@ -120,13 +116,13 @@ impl Journal {
         missed
     }
 
-    fn last_status(&self, host: &str, id: &str) -> Option<Status> {
-        let mut events = self.events.iter().rev();
-        events.find_map(|event| match &event.incident {
-            Incident::Instance {
-                id: other, status, ..
-            } if other == id && event.host == host => Some(*status),
-            _ => None,
+    /// Returns the statuses of an instance with their evidence, newest first.
+    fn changes_of(&self, host: &str, id: &str) -> impl Iterator<Item = (Status, Option<&str>)> {
+        let events = self.events.iter().rev();
+        let events = events.filter(move |event| event.host == host && event.instance() == Some(id));
+        events.filter_map(|event| match &event.incident {
+            Incident::Instance { status, reason, .. } => Some((*status, reason.as_deref())),
+            Incident::Host { .. } => None,
         })
     }
 }

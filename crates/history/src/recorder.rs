@@ -1,11 +1,15 @@
 //! Task that records all events that this agent observes, and writes them to the state directory.
 
-use std::{path::PathBuf, sync::Arc, time::Duration, time::SystemTime};
+use std::{sync::Arc, time::Duration, time::SystemTime};
 
 use catalog::{Change, Status, Timestamp};
 use cluster::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
 use memberlist::NodeState;
+use net::{
+    state_file::StateDirectory,
+    task::{blocking, until},
+};
 use routes::{View, routing_begins};
 use tokio::{
     sync::{
@@ -15,11 +19,11 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{
     event::{Event, HostState},
-    file::HistoryFile,
+    file,
     journal::{History, Journal},
 };
 
@@ -60,27 +64,28 @@ fn now() -> Timestamp {
     SystemTime::now().into()
 }
 
-/// Events that are not on disk yet, and the file.
+/// Events that are not on disk yet.
+#[derive(Default)]
 struct Writer {
-    file: Option<HistoryFile>,
+    directory: StateDirectory,
+    /// See [`file::write`].
+    lines: Option<usize>,
     pending: Vec<Arc<Event>>,
     due: Option<Instant>,
-    has_failed: bool,
 }
 
 impl Recorder {
-    /// Loads the history of the previous agent from the state directory. Blocks.
-    pub fn load(directory: Option<PathBuf>) -> (Arc<History>, HistoryStore) {
-        let (file, events) = directory.map(HistoryFile::load).unzip();
-        let journal = Journal::of(events.unwrap_or_default(), now());
-        (Arc::new(History::new(journal)), HistoryStore(file))
+    /// Loads the history of the previous agent from the state directory.
+    pub async fn load(directory: StateDirectory) -> Arc<History> {
+        let events = blocking(move || file::load(&directory)).await;
+        Arc::new(History::new(Journal::of(events, now())))
     }
 
     /// Records events until `shutdown`. Instances found at the start are no events.
     pub async fn run(
         mut self,
         history: Arc<History>,
-        store: HistoryStore,
+        directory: StateDirectory,
         shutdown: CancellationToken,
     ) {
         let begun = shutdown.run_until_cancelled(routing_begins(&mut self.views_rx));
@@ -88,10 +93,8 @@ impl Recorder {
             return;
         }
         let mut writer = Writer {
-            file: store.0,
-            pending: Vec::new(),
-            due: None,
-            has_failed: false,
+            directory,
+            ..Writer::default()
         };
         self.changes_rx = self.changes_rx.resubscribe();
         self.members_rx = self.members_rx.resubscribe();
@@ -104,7 +107,7 @@ impl Recorder {
             let event = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                () = sleep_until(writer.due) => {
+                () = until(writer.due) => {
                     writer.write(&history).await;
                     continue;
                 }
@@ -151,53 +154,25 @@ impl Recorder {
     }
 }
 
-/// The opened history file.
-#[derive(Debug)]
-pub struct HistoryStore(Option<HistoryFile>);
-
 impl Writer {
     fn add(&mut self, history: &History, event: Event) {
         let mut journal = history.journal();
         journal.add(event, now());
-        if self.file.is_some() {
+        if self.directory.path().is_some() {
             self.pending.extend(journal.events().next_back().cloned());
             self.due.get_or_insert_with(|| Instant::now() + WRITE_DELAY);
         }
     }
 
-    /// Writes the pending events. After an error, all events are written with the next ones.
-    async fn write(&mut self, history: &Arc<History>) {
+    /// Writes the pending events.
+    async fn write(&mut self, history: &History) {
         self.due = None;
         let new = std::mem::take(&mut self.pending);
-        let Some(mut file) = self.file.take_if(|_| !new.is_empty()) else {
-            return;
-        };
-        let history = history.clone();
-        let writing = tokio::task::spawn_blocking(move || {
+        if !new.is_empty() {
             let all: Vec<_> = history.journal().events().cloned().collect();
-            let wrote = file.write(&new, &all);
-            (file, wrote)
-        });
-        // Fails only if the task panics, which it does not.
-        let Ok((file, wrote)) = writing.await else {
-            return;
-        };
-        self.file = Some(file);
-        match wrote {
-            Err(error) if !self.has_failed => {
-                self.has_failed = true;
-                warn!(%error, "cannot save the history: a restarted agent will not know the latest events");
-            }
-            Err(_) => {}
-            Ok(()) => self.has_failed = false,
+            let (directory, lines) = (self.directory.clone(), self.lines);
+            self.lines = blocking(move || file::write(&directory, lines, &new, &all)).await;
         }
-    }
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -253,8 +228,12 @@ mod tests {
             members_rx,
             checks_rx,
         };
-        let (history, store) = Recorder::load(None);
-        let running = recorder.run(history.clone(), store, CancellationToken::new());
+        let history = Arc::new(History::default());
+        let running = recorder.run(
+            history.clone(),
+            StateDirectory::default(),
+            CancellationToken::new(),
+        );
         let publish = async move {
             // The recorder has subscribed by now.
             changes_tx.send(found).expect("it is received");

@@ -17,6 +17,7 @@ use std::{
 use cluster::metadata::{self, Kind};
 use futures_util::{StreamExt as _, stream};
 use memberlist::{JoinError, Key, Member};
+use net::task::blocking;
 use rand::{TryRng as _, rngs::SysRng};
 use zeroize::Zeroizing;
 
@@ -184,9 +185,6 @@ pub enum ChangeError {
     /// The new key is not in use yet.
     #[error("the new key is not in use yet: run `sidecar join-token --rotate` again first")]
     Unused,
-    /// The agent could not replace its keys.
-    #[error("the agent cannot use the next keys: its log has the reason")]
-    Failed,
     /// The keys were changed elsewhere at the same time.
     #[error("another change of the keys was faster: run the command again")]
     Overtaken,
@@ -237,7 +235,7 @@ pub async fn change(
         if is_done || run.has_blocker(&problems) {
             return Ok(ChangeReport { is_done, problems });
         }
-        run.replace(document, next).await?;
+        run.replace(document, next).await;
     }
     Err(ChangeError::Overtaken)
 }
@@ -266,20 +264,16 @@ impl Run<'_> {
             KeyChange::Open if document.protection == Protection::Private => next,
             _ => None,
         };
-        self.replace(document, first).await
+        self.replace(document, first).await;
+        Ok(())
     }
 
     /// Replaces the keys, unless they have changed in the meantime: all hosts must have the ones before.
-    async fn replace(
-        &self,
-        before: KeyDocument,
-        new: Option<KeyDocument>,
-    ) -> Result<(), ChangeError> {
-        let Some(new) = new else { return Ok(()) };
+    async fn replace(&self, before: KeyDocument, new: Option<KeyDocument>) {
+        let Some(new) = new else { return };
         let store = self.store.clone();
-        let replacing = tokio::task::spawn_blocking(move || store.replace(&before, new));
         // The next round sees whether another change was faster.
-        replacing.await.map(drop).map_err(|_| ChangeError::Failed)
+        blocking(move || store.replace(&before, new)).await;
     }
 
     fn has_blocker(&self, problems: &Problems) -> bool {
@@ -321,8 +315,7 @@ impl Run<'_> {
         let away = away.difference(&present);
         problems.extend(away.map(|name| (name.clone(), Problem::Away)));
         let store = self.store.clone();
-        let is_stored = tokio::task::spawn_blocking(move || store.survives_restart());
-        if !is_stored.await.unwrap_or_default() {
+        if !blocking(move || store.survives_restart()).await {
             problems.insert(self.store.host().to_owned(), Problem::NotStoredHere);
         }
         problems

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     fs::{self, DirBuilder, File},
-    io::{self, Read as _},
+    io,
     net::SocketAddr,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -16,16 +16,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{metadata, state_file};
+use cluster::metadata;
 use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
 use memberlist::{Handle, JoinError, Key, KeysInUse};
+use net::{
+    lock,
+    state_file::{Kind, StateDirectory, StateFile},
+    task::blocking,
+};
 use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use zeroize::Zeroizing;
 
 use super::{
     document::{KeyDocument, Protection, StoredKeys},
@@ -34,14 +38,17 @@ use super::{
 
 /// Name of the file in the state directory.
 pub const FILE: &str = "gossip-keys.json";
-/// Name that an unreadable file gets.
-const UNREADABLE_FILE: &str = "gossip-keys.json.unreadable";
-/// Name that the file gets when the keys of another cluster replace it.
-const REPLACED_FILE: &str = "gossip-keys.json.replaced";
+const KEYS: StateFile = StateFile {
+    name: FILE,
+    // Sixteen valid keys and as many retired ones.
+    bytes_max: 64 << 10,
+    kind: Kind::Secret,
+    loss: "the agent uses the key in SIDECAR_JOIN",
+};
+/// Suffix that the file gets when the keys of another cluster replace it.
+const REPLACED: &str = "replaced";
 /// Directory of proofs in the state directory. Only the agent's user and root can read their names.
 const PROOFS: &str = "key-changes";
-/// Maximum size of the file, in bytes: sixteen valid keys and as many retired ones.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Length of a proof.
 const PROOF_BYTES: usize = 16;
 /// Time between two exchanges with random members.
@@ -54,23 +61,16 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The keys of this agent.
 #[derive(Debug)]
 pub struct KeyStore {
-    directory: Option<PathBuf>,
+    directory: StateDirectory,
     /// Key of the join token.
     token: Key,
-    state: Mutex<KeyState>,
-    /// Held while the file is written. Contains the logged error of the latest attempt.
-    saving: Mutex<Option<String>>,
+    document: Mutex<KeyDocument>,
+    /// The document on disk. Locked while the file is written.
+    saved: Mutex<Option<KeyDocument>>,
     /// Name of this host.
     host: String,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
-}
-
-#[derive(Debug)]
-struct KeyState {
-    document: KeyDocument,
-    /// Whether the document is on disk.
-    is_stored: bool,
 }
 
 /// Question of one agent to another.
@@ -117,14 +117,12 @@ pub(super) async fn absent(gossip: &Handle) -> BTreeSet<String> {
 /// # Errors
 /// If the file exists but cannot be read, or is invalid.
 pub fn read(directory: &Path) -> io::Result<Option<StoredKeys>> {
-    let file = match File::open(directory.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file?,
-    };
-    let mut text = Zeroizing::new(String::new());
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "it is not a key document");
-    StoredKeys::decode(&text).map(Some).ok_or_else(invalid)
+    KEYS.read(directory, parse)
+}
+
+fn parse(content: &[u8]) -> io::Result<StoredKeys> {
+    let keys = str::from_utf8(content).ok().and_then(StoredKeys::decode);
+    keys.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not a key document"))
 }
 
 /// Proof that a process may change the keys of the agent with this state directory. Valid once, and until it is dropped.
@@ -171,62 +169,32 @@ impl Drop for Proof {
 /// If the file cannot be written.
 pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    set_aside(directory, REPLACED_FILE);
     let token = None;
-    write(directory, &StoredKeys { document, token })
-}
-
-/// Renames the file, which may have the only copy of a key that is in use.
-fn set_aside(directory: &Path, name: &str) {
-    // Without a file there is nothing to keep.
-    let _ = fs::rename(directory.join(FILE), directory.join(name));
-}
-
-/// Stores keys, readable only for their owner.
-fn write(directory: &Path, keys: &StoredKeys) -> io::Result<()> {
-    state_file::replace_secret(directory, FILE, keys.encode().as_bytes())
-}
-
-/// Creates the directory of proofs. Removes those of commands that were killed.
-fn prepare_proofs(directory: &Path) {
-    let proofs = directory.join(PROOFS);
-    let _ = fs::remove_dir_all(&proofs);
-    // If that fails, no command can change the keys, and reports this directory.
-    let _ = DirBuilder::new().mode(0o700).create(proofs);
+    let content = StoredKeys { document, token }.encode();
+    KEYS.write(directory, content.as_bytes(), Some(REPLACED))
 }
 
 impl KeyStore {
     /// Loads the keys for an agent that starts with `token`. Blocks. Without a usable directory, the keys of the token
     /// apply again after each restart.
-    pub fn open(directory: Option<PathBuf>, token: &JoinToken, host: &str) -> Self {
-        let stored = directory.as_deref().map(read).transpose();
-        let stored = stored.unwrap_or_else(|error| {
-            warn!(%error, "cannot read the stored gossip keys; using the key in SIDECAR_JOIN");
-            if let Some(directory) = &directory {
-                set_aside(directory, UNREADABLE_FILE);
-            }
-            None
-        });
-        let stored = stored.flatten();
+    pub fn open(directory: StateDirectory, token: &JoinToken, host: &str) -> Self {
+        let stored = directory.load(KEYS, parse);
         let document = KeyDocument::resumed(stored.as_ref(), token);
-        if let Some(directory) = &directory {
-            prepare_proofs(directory);
-            if stored.is_some_and(|stored| stored.document != document) {
-                info!(
-                    "SIDECAR_JOIN is of another cluster: the previous gossip keys are now in {REPLACED_FILE}"
-                );
-                set_aside(directory, REPLACED_FILE);
-            }
+        if stored.is_some_and(|stored| stored.document != document) {
+            info!(
+                "SIDECAR_JOIN is of another cluster: the previous gossip keys are now in {FILE}.{REPLACED}"
+            );
+            directory.back_up(KEYS, REPLACED);
         }
-        let is_stored = false;
+        if let Some(path) = directory.path() {
+            // Commands that were killed have left their proofs.
+            let _ = fs::remove_dir_all(path.join(PROOFS));
+        }
         let store = Self {
             directory,
             token: token.key.clone(),
-            state: Mutex::new(KeyState {
-                document,
-                is_stored,
-            }),
-            saving: Mutex::default(),
+            document: Mutex::new(document),
+            saved: Mutex::default(),
             host: host.to_owned(),
             gossip: OnceLock::new(),
         };
@@ -234,23 +202,18 @@ impl KeyStore {
         store
     }
 
-    fn state(&self) -> MutexGuard<'_, KeyState> {
-        // Each change is complete in itself, so the state is valid after a panic.
-        net::lock(&self.state)
-    }
-
     /// Checks a [`Proof`] that the caller may change the keys. Blocks.
     pub fn accepts(&self, proof: &str) -> bool {
         let is_proof = HEXLOWER
             .decode(proof.as_bytes())
             .is_ok_and(|bytes| bytes.len() == PROOF_BYTES);
-        let directory = self.directory.as_ref().filter(|_| is_proof);
+        let directory = self.directory.path().filter(|_| is_proof);
         directory.is_some_and(|it| fs::remove_file(it.join(PROOFS).join(proof)).is_ok())
     }
 
     /// Returns the current document.
     pub fn document(&self) -> KeyDocument {
-        self.state().document.clone()
+        lock(&self.document).clone()
     }
 
     /// Uses these keys for gossip, now that it has started.
@@ -266,53 +229,43 @@ impl KeyStore {
 
     /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
     pub(super) fn survives_restart(&self) -> bool {
-        self.save();
-        let state = self.state();
-        let has_token_key = self.token == *state.document.primary();
-        state.is_stored || (has_token_key && !state.document.has_next())
+        let document = self.document();
+        self.save() || (self.token == *document.primary() && !document.has_next())
     }
 
     pub(super) fn gossip(&self) -> Option<&Handle> {
         self.gossip.get()
     }
 
-    /// Writes the newest document, unless it is on disk.
-    fn save(&self) {
-        let Some(directory) = &self.directory else {
-            return;
-        };
-        let mut logged = net::lock(&self.saving);
-        if self.state().is_stored {
-            return;
+    /// Writes the newest document, unless it is on disk. Returns whether it is on disk now.
+    fn save(&self) -> bool {
+        let mut saved = lock(&self.saved);
+        let (document, token) = (self.document(), Some(self.token.clone()));
+        if saved.as_ref() != Some(&document) {
+            let keys = StoredKeys { document, token };
+            let is_saved = self.directory.save(KEYS, keys.encode().as_bytes().into());
+            *saved = is_saved.then_some(keys.document);
         }
-        let keys = StoredKeys {
-            document: self.document(),
-            token: Some(self.token.clone()),
-        };
-        let error = write(directory, &keys).err().map(|it| it.to_string());
-        if let Some(error) = error.as_ref().filter(|_| *logged != error) {
-            warn!(%error, "cannot save the gossip keys: after a restart, this agent uses the key in SIDECAR_JOIN");
+        if let Some(path) = self.directory.path() {
+            // Repeated, as the state directory may have been repaired. Without proofs, a command reports this directory.
+            let _ = DirBuilder::new().mode(0o700).create(path.join(PROOFS));
         }
-        let mut state = self.state();
-        if state.document == keys.document {
-            state.is_stored = error.is_none();
-        }
-        *logged = error;
+        saved.is_some()
     }
 
     /// Applies a document if it is newer. Blocks.
     pub(super) fn adopt(&self, new: KeyDocument) -> bool {
-        let state = self.state();
-        new.supersedes(&state.document) && self.apply(state, new)
+        let current = lock(&self.document);
+        new.supersedes(&current) && self.apply(current, new)
     }
 
     /// Applies a document if the current one is still `before`. Blocks.
     pub(super) fn replace(&self, before: &KeyDocument, new: KeyDocument) -> bool {
-        let state = self.state();
-        state.document == *before && self.apply(state, new)
+        let current = lock(&self.document);
+        *current == *before && self.apply(current, new)
     }
 
-    fn apply(&self, mut state: MutexGuard<'_, KeyState>, new: KeyDocument) -> bool {
+    fn apply(&self, mut current: MutexGuard<'_, KeyDocument>, new: KeyDocument) -> bool {
         if let Some(gossip) = self.gossip.get() {
             let (incoming, outgoing) = (new.verifies_incoming(), new.verifies_outgoing());
             if let Err(error) = gossip.replace_encryption(new.keyring(), incoming, outgoing) {
@@ -330,9 +283,8 @@ impl KeyStore {
             revision = new.revision,
             keys, "gossip keys changed: {protection}"
         );
-        state.document = new;
-        state.is_stored = false;
-        drop(state);
+        *current = new;
+        drop(current);
         self.save();
         true
     }
@@ -379,8 +331,7 @@ impl KeyStore {
             .map_err(|_| failed("stream_unexpected", "it does not support changes of keys"))?;
         if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
             let store = self.clone();
-            // Fails only if the task panics, which it does not.
-            let _ = tokio::task::spawn_blocking(move || store.adopt(theirs)).await;
+            blocking(move || store.adopt(theirs)).await;
         }
         Ok(answer)
     }
@@ -451,25 +402,35 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         fs::write(path(FILE), "of a later version").unwrap();
-        let store = KeyStore::open(Some(directory.path().to_owned()), &token(1), "web-01");
+        let store = KeyStore::open(
+            StateDirectory::open(directory.path(), true),
+            &token(1),
+            "web-01",
+        );
         assert_eq!(*store.document().primary(), token(1).key);
         let stored = read(directory.path()).unwrap().unwrap();
         assert_eq!(stored.document, store.document());
-        let kept = fs::read_to_string(path(UNREADABLE_FILE)).unwrap();
+        let kept = fs::read_to_string(path("gossip-keys.json.unreadable")).unwrap();
         assert_eq!(kept, "of a later version");
     }
 
     #[test]
     fn the_keys_of_another_cluster_are_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |fill| KeyStore::open(Some(directory.path().to_owned()), &token(fill), "web-01");
+        let open = |fill| {
+            KeyStore::open(
+                StateDirectory::open(directory.path(), true),
+                &token(fill),
+                "web-01",
+            )
+        };
         let text = |name| fs::read_to_string(directory.path().join(name)).unwrap();
         open(1);
         let before = text(FILE);
         assert_eq!(*open(2).document().primary(), token(2).key);
-        assert_eq!(text(REPLACED_FILE), before);
+        assert_eq!(text("gossip-keys.json.replaced"), before);
         begin(directory.path(), KeyDocument::of(&token(3))).unwrap();
-        assert_ne!(text(REPLACED_FILE), before);
+        assert_ne!(text("gossip-keys.json.replaced"), before);
     }
 
     #[test]
@@ -477,7 +438,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let missing = Proof::create(directory.path()).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        let open = || KeyStore::open(Some(directory.path().to_owned()), &token(1), "web-01");
+        let open = || {
+            KeyStore::open(
+                StateDirectory::open(directory.path(), true),
+                &token(1),
+                "web-01",
+            )
+        };
         let store = open();
         let proofs = directory.path().join(PROOFS);
         let mode = fs::metadata(&proofs).unwrap().permissions().mode();

@@ -29,6 +29,7 @@ pub mod resolved_link;
 pub mod resolver;
 pub mod secret_file;
 pub mod shell_words;
+pub mod state_file;
 pub mod suggest;
 pub mod task;
 #[cfg(test)]

@@ -195,7 +195,7 @@ impl Agent {
         let config = &self.config;
         let first_view = View::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
-        let stored = self.load_state().await?;
+        let stored = self.load_state().await;
         let gossip = self
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;

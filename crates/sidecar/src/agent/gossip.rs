@@ -15,7 +15,7 @@ use cluster::{
     suspend::SuspendDetector,
 };
 use memberlist::StartError;
-use net::{advertise::Advertised, port_trouble};
+use net::{advertise::Advertised, port_trouble, state_file::StateDirectory, task::blocking};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 
@@ -58,7 +58,7 @@ impl Agent {
             tester: tester.clone(),
             responder: responder.clone(),
         };
-        let keys = self.open_keys().await;
+        let keys = self.open_keys(stored.directory.clone()).await;
         let config = self
             .gossip_config(advertised, keys.as_deref(), &stored.members)
             .await?;
@@ -73,11 +73,9 @@ impl Agent {
         if stored.members.is_same_host {
             handle.add_lost(stored.members.lost()).await;
         }
-        if let Some(directory) = stored.directory.clone() {
-            let members = stored.members.clone();
-            self.tasks
-                .spawn(members.keep(directory, handle.clone(), self.shutdown.clone()));
-        }
+        let (members, directory) = (stored.members.clone(), stored.directory.clone());
+        self.tasks
+            .spawn(members.keep(directory, handle.clone(), self.shutdown.clone()));
         let status_tx = &self.statuses.cluster_tx;
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone());
@@ -105,19 +103,12 @@ impl Agent {
     }
 
     /// Loads the keys of a host with a join token.
-    async fn open_keys(&self) -> Option<Arc<KeyStore>> {
+    async fn open_keys(&self, directory: StateDirectory) -> Option<Arc<KeyStore>> {
         let GossipKeys::Token(token) = &self.config.gossip_security.keys else {
             return None;
         };
-        let (token, directory) = (token.clone(), self.config.state_dir.clone());
-        let host = self.config.node_name.clone();
-        let opening = tokio::task::spawn_blocking(move || {
-            // If that fails, the store reports that it cannot write.
-            let _ = directory.as_ref().map(std::fs::create_dir_all);
-            KeyStore::open(directory, &token, &host)
-        });
-        // Fails only if the task panics, which it does not.
-        opening.await.ok().map(Arc::new)
+        let (token, host) = (token.clone(), self.config.node_name.clone());
+        Some(blocking(move || Arc::new(KeyStore::open(directory, &token, &host))).await)
     }
 
     /// Follows changes of the keys, and answers the questions of other agents about them.

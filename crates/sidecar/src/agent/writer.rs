@@ -1,19 +1,21 @@
 //! Start-up of the catalog's writer, and of the state files that keep drains over a restart.
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use catalog::Change;
 use cluster::{
     drains::Drain,
+    drains_file::{self, Kept},
     known_members::KnownMembers,
     registry::{self, Command, DrainRequest, Inputs, Outputs, Registry, RoutingRequest},
     replica::Replica,
     route_ack::RoutedState,
-    state_file::{self, Kept},
     state_machine::{Core, Counters, MemberChange},
 };
 use discovery::SourceName;
 use health::LocalUpdate;
+use keys::key_file::GossipKeys;
+use net::{state_file::StateDirectory, task::blocking};
 use routes::{RouteDeriver, View};
 use tokio::sync::{broadcast, mpsc, watch};
 
@@ -22,8 +24,7 @@ use crate::config::Origin;
 
 /// State that the previous agent has left.
 pub(super) struct StoredState {
-    /// The state directory, if it is usable.
-    pub(super) directory: Option<PathBuf>,
+    pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
     drains: Option<Vec<Drain>>,
 }
@@ -48,7 +49,7 @@ pub(super) struct Writer {
 
 impl Agent {
     /// Opens the state directory.
-    pub(super) async fn load_state(&self) -> anyhow::Result<StoredState> {
+    pub(super) async fn load_state(&self) -> StoredState {
         let wanted = self.config.state_dir.clone();
         let is_chosen = self.config.settings.iter().any(|setting| {
             setting.name == "SIDECAR_STATE_DIR" && setting.origin != Origin::Default
@@ -60,19 +61,21 @@ impl Agent {
             &config.node_name,
             self.advertised(),
         );
-        let opened = tokio::task::spawn_blocking(move || {
-            let directory = state_file::open(wanted.as_deref(), is_chosen);
-            let drains = directory.as_deref().and_then(state_file::load);
-            if let Some(directory) = &directory {
-                members.load(directory);
-            }
+        let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
+        let stored = blocking(move || {
+            let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
+            let directory = directory.unwrap_or_default();
+            let drains = drains_file::load(&directory);
+            members.load(&directory);
             StoredState {
                 directory,
                 members,
                 drains,
             }
         });
-        Ok(opened.await?)
+        let stored = stored.await;
+        self.spawn(stored.directory.clone().retry());
+        stored
     }
 
     /// Starts the only task that changes the catalog.
@@ -92,7 +95,7 @@ impl Agent {
         let (written_tx, drains_written_rx) = watch::channel(0);
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         self.tasks
-            .spawn(state_file::keep(directory, kept_rx, written_tx, shutdown));
+            .spawn(drains_file::keep(directory, kept_rx, written_tx, shutdown));
         let counters = Arc::new(Counters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
         let mut replica = Replica::new(name, cluster, sources, registry::now())

@@ -388,7 +388,8 @@ mod tests {
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
-            KeyStore::open(Some(self.0.path().to_owned()), token, "h1").document()
+            let directory = net::state_file::StateDirectory::open(self.0.path(), true);
+            KeyStore::open(directory, token, "h1").document()
         }
 
         fn store(&self, document: KeyDocument) {

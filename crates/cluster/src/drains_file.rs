@@ -1,0 +1,135 @@
+//! Drains of this host on disk, for the next agent.
+//!
+//! The cluster knows the drains, too, but a host without peers cannot ask it, and no record
+//! contains the end of a drain.
+
+use net::state_file::{Kind, StateDirectory, StateFile};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::drains::Drain;
+
+const FILE: StateFile = StateFile {
+    name: "drains.json",
+    // Some hundred bytes for each drain.
+    bytes_max: 4 << 20,
+    // The next agent takes drains from the cluster only if there is no file.
+    kind: Kind::Current,
+    loss: "the agent has only those drains that the cluster remembers",
+};
+
+/// The drains to store. Its serialised form is the file.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Kept {
+    /// Increases with each change.
+    #[serde(skip)]
+    pub revision: u64,
+    /// All drains of this host.
+    pub drains: Vec<Drain>,
+}
+
+/// Loads the drains that the previous agent stored. Returns `None` if there is no readable file. Blocks.
+pub fn load(directory: &StateDirectory) -> Option<Vec<Drain>> {
+    let kept: Kept = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?))?;
+    Some(kept.drains)
+}
+
+/// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is also published without
+/// a directory and after a failed write: no request waits for a disk.
+pub async fn keep(
+    directory: StateDirectory,
+    mut kept_rx: watch::Receiver<Kept>,
+    written_tx: watch::Sender<u64>,
+    shutdown: CancellationToken,
+) {
+    // A change that arrives together with the shutdown is written, too.
+    while tokio::select! {
+        biased;
+        changed = kept_rx.changed() => changed.is_ok(),
+        () = shutdown.cancelled() => false,
+    } {
+        let kept = kept_rx.borrow_and_update().clone();
+        // Plain values can always be encoded.
+        let content = serde_json::to_vec(&kept).unwrap_or_default();
+        directory.save_async(FILE, content).await;
+        written_tx.send_replace(kept.revision);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{super::testing::now, *};
+
+    fn drains() -> Vec<Drain> {
+        let drain = |id: &str, until| Drain {
+            hostname: "h\"1".into(),
+            id: id.into(),
+            until,
+        };
+        vec![drain("1", None), drain("2", Some(now(700).wall))]
+    }
+
+    #[test]
+    fn format_is_stable() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        assert_eq!(load(&directory), None);
+        let text = r#"{"drains":[{"hostname":"h","id":"1","until":null},{"hostname":"h","id":"2","until":"2026-02-03T09:15:27.5Z"}]}"#;
+        fs::write(path.path().join(FILE.name), text).unwrap();
+        let (revision, drains) = (7, load(&directory).unwrap());
+        assert_eq!(
+            serde_json::to_string(&Kept { revision, drains }).unwrap(),
+            text
+        );
+    }
+
+    #[test]
+    fn a_malformed_file_counts_as_missing() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        for text in [
+            "",
+            "{}",
+            "[]",
+            r#"{"drains":[{"hostname":"h","id":"1","until":"noon"}]}"#,
+        ] {
+            fs::write(path.path().join(FILE.name), text).unwrap();
+            assert_eq!(load(&directory), None, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn every_change_is_written_and_published() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(path.path(), true);
+        let (kept_tx, kept_rx) = watch::channel(Kept::default());
+        let (written_tx, mut written_rx) = watch::channel(0);
+        let shutdown = CancellationToken::new();
+        let task = tokio::spawn(keep(
+            directory.clone(),
+            kept_rx,
+            written_tx,
+            shutdown.clone(),
+        ));
+        kept_tx.send_replace(Kept {
+            revision: 1,
+            drains: drains(),
+        });
+        written_rx
+            .wait_for(|revision| *revision == 1)
+            .await
+            .unwrap();
+        assert_eq!(load(&directory), Some(drains()));
+        // The last change is written even if it arrives at shutdown.
+        kept_tx.send_replace(Kept {
+            revision: 2,
+            drains: Vec::new(),
+        });
+        shutdown.cancel();
+        task.await.unwrap();
+        assert_eq!(load(&directory), Some(vec![]));
+    }
+}

@@ -1,0 +1,367 @@
+//! Files of the state directory, which an agent leaves for the next one.
+//!
+//! A file is replaced atomically, so it is always complete. One that cannot be read counts as missing. Content that cannot
+//! be saved stays in memory and is written again after growing pauses; meanwhile the directory has one [`Problem`].
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind, Read as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use problem::{Problem, Reporter, shell_word};
+use tokio::{sync::Notify, time::sleep_until};
+use tracing::{info, warn};
+use zeroize::Zeroizing;
+
+use crate::{backoff::Backoff, lock, task::blocking};
+
+/// Created to test whether the directory is writable.
+const PROBE_FILE: &str = "write-test";
+/// Pauses before a failed write is repeated.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+
+/// Description of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StateFile {
+    /// Name in the directory.
+    pub name: &'static str,
+    /// Maximum number of bytes that are read.
+    pub bytes_max: u64,
+    /// Value of an old or damaged copy.
+    pub kind: Kind,
+    /// Effect if an agent starts without the file, for messages.
+    pub loss: &'static str,
+}
+
+/// Treatment of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// An old copy stays until it can be replaced.
+    Plain,
+    /// An old copy is worse than none, so it is removed if it cannot be replaced.
+    Current,
+    /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is renamed.
+    Secret,
+}
+
+impl StateFile {
+    /// Reads and parses the file; `None` if there is none. Blocks.
+    ///
+    /// # Errors
+    /// If it cannot be read, or `parse` rejects its content or its version.
+    pub fn read<T>(
+        self,
+        directory: &Path,
+        parse: impl FnOnce(&[u8]) -> io::Result<T>,
+    ) -> io::Result<Option<T>> {
+        let Some(file) = if_present(File::open(directory.join(self.name)))? else {
+            return Ok(None);
+        };
+        let mut content = Zeroizing::new(Vec::new());
+        file.take(self.bytes_max).read_to_end(&mut content)?;
+        parse(&content).map(Some)
+    }
+
+    /// Replaces the file. With a `backup`, the old file stays under its name with this suffix. Blocks.
+    ///
+    /// # Errors
+    /// If the new file cannot be written or renamed.
+    pub fn write(self, directory: &Path, content: &[u8], backup: Option<&str>) -> io::Result<()> {
+        let path = directory.join(self.name);
+        let beside = |suffix| directory.join(format!("{}.{suffix}", self.name));
+        let mode = if self.kind == Kind::Secret {
+            0o600
+        } else {
+            0o666
+        };
+        let replace = || {
+            let new = beside("new");
+            // A left-over file would keep its mode.
+            if_present(fs::remove_file(&new))?;
+            let mut options = OpenOptions::new();
+            let mut file = options.write(true).create_new(true).mode(mode).open(&new)?;
+            file.write_all(content)?;
+            file.sync_all()?;
+            if let Some(suffix) = backup {
+                if_present(fs::rename(&path, beside(suffix)))?;
+            }
+            fs::rename(&new, &path)?;
+            File::open(directory)?.sync_all()
+        };
+        match replace() {
+            // On a full disk, the space of the old file may be enough for the new one.
+            Err(_) if self.kind == Kind::Current && fs::remove_file(&path).is_ok() => replace(),
+            result => result,
+        }
+    }
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The state directory of a running agent. Cheap to clone. The default has no directory, and stores nothing.
+#[derive(Clone, Default)]
+pub struct StateDirectory(Option<Arc<Shared>>);
+
+struct Shared {
+    path: PathBuf,
+    /// Whether the directory was writable at the start.
+    was_writable: bool,
+    /// Locked while files are written.
+    pending: Mutex<Pending>,
+    failed: Notify,
+}
+
+#[derive(Default)]
+struct Pending {
+    /// Newest content of each file that is not on disk yet.
+    contents: BTreeMap<StateFile, Zeroizing<Vec<u8>>>,
+    /// Suffixes under which files are kept when they are replaced next.
+    backups: BTreeMap<StateFile, &'static str>,
+    reporter: Reporter,
+}
+
+/// Hides the contents, which may be secrets.
+impl fmt::Debug for StateDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "StateDirectory({:?})", self.path())
+    }
+}
+
+impl StateDirectory {
+    /// Creates the directory if it is missing. If it is not writable, that is a problem if it `is_required`; otherwise
+    /// the agent runs without it. Blocks.
+    pub fn open(path: &Path, is_required: bool) -> Self {
+        let failure = fs::create_dir_all(path).and_then(|()| probe(path)).err();
+        if let Some(error) = failure.as_ref().filter(|_| !is_required) {
+            info!(
+                directory = %path.display(), %error,
+                "no directory for persistent state: drains end when this agent stops, unless the \
+                 cluster remembers them; set another directory in SIDECAR_STATE_DIR"
+            );
+            return Self::default();
+        }
+        let shared = Shared {
+            path: path.to_owned(),
+            was_writable: failure.is_none(),
+            pending: Mutex::default(),
+            failed: Notify::new(),
+        };
+        shared.report(&mut lock(&shared.pending), failure);
+        Self(Some(Arc::new(shared)))
+    }
+
+    /// Returns the path, if there is a directory.
+    pub fn path(&self) -> Option<&Path> {
+        self.0.as_ref().map(|shared| &*shared.path)
+    }
+
+    /// Returns what the previous agent has stored. Logs why an existing file is of no use. Blocks.
+    pub fn load<T>(
+        &self,
+        file: StateFile,
+        parse: impl FnOnce(&[u8]) -> io::Result<T>,
+    ) -> Option<T> {
+        let (shared, is_secret) = (self.0.as_ref()?, file.kind == Kind::Secret);
+        // The previous agent probably could not write either, so its files are out of date.
+        if !shared.was_writable && !is_secret {
+            return None;
+        }
+        file.read(&shared.path, parse).unwrap_or_else(|error| {
+            let path = shared.path.join(file.name);
+            warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss);
+            if is_secret {
+                self.back_up(file, "unreadable");
+            }
+            None
+        })
+    }
+
+    /// Keeps the present file under its name with this suffix when it is replaced.
+    pub fn back_up(&self, file: StateFile, suffix: &'static str) {
+        if let Some(shared) = &self.0 {
+            lock(&shared.pending).backups.insert(file, suffix);
+        }
+    }
+
+    /// Replaces a file. Returns whether the content is on disk now. Blocks.
+    pub fn save(&self, file: StateFile, content: Vec<u8>) -> bool {
+        let Some(shared) = &self.0 else { return false };
+        let mut pending = lock(&shared.pending);
+        pending.contents.insert(file, Zeroizing::new(content));
+        shared.flush(&mut pending);
+        !pending.contents.contains_key(&file)
+    }
+
+    /// The same for asynchronous tasks.
+    pub async fn save_async(&self, file: StateFile, content: Vec<u8>) -> bool {
+        let directory = self.clone();
+        blocking(move || directory.save(file, content)).await
+    }
+
+    /// Repeats failed writes, without end.
+    pub async fn retry(self) {
+        let mut backoff = BACKOFF;
+        while let Some(shared) = self.0.clone() {
+            shared.failed.notified().await;
+            sleep_until(backoff.delay()).await;
+            blocking(move || shared.flush(&mut lock(&shared.pending))).await;
+        }
+    }
+}
+
+impl Shared {
+    /// Writes all pending contents. Without any, tests whether that is possible.
+    fn flush(&self, pending: &mut Pending) {
+        let mut failure = None;
+        if pending.contents.is_empty() {
+            failure = probe(&self.path).err();
+        }
+        pending.contents.retain(|file, content| {
+            let backup = pending.backups.get(file).copied();
+            let Err(error) = file.write(&self.path, content, backup) else {
+                pending.backups.remove(file);
+                return false;
+            };
+            failure = Some(error);
+            true
+        });
+        self.report(pending, failure);
+    }
+
+    fn report(&self, pending: &mut Pending, failure: Option<io::Error>) {
+        let problem = failure.map(|error| {
+            self.failed.notify_one();
+            let losses = pending.contents.keys();
+            let losses = losses.map(|file| format!("; after a restart, {}", file.loss));
+            let cause = format!("{error}{}", losses.collect::<String>());
+            unwritable(&self.path, error.kind()).because(cause)
+        });
+        pending.reporter.set(problem);
+    }
+}
+
+fn probe(directory: &Path) -> io::Result<()> {
+    let probe = directory.join(PROBE_FILE);
+    File::create(&probe).and_then(|_| fs::remove_file(&probe))
+}
+
+fn unwritable(directory: &Path, kind: ErrorKind) -> Problem {
+    let path = directory.to_string_lossy();
+    let what = format!("cannot write to SIDECAR_STATE_DIR {path}");
+    let problem = Problem::warning("state", what).about(&path);
+    let (user, path) = (rustix::process::geteuid().as_raw(), shell_word(&path));
+    match kind {
+        ErrorKind::NotFound | ErrorKind::PermissionDenied => problem
+            .fix("make it a directory of the agent's user")
+            .run(format!("sudo install -d -m 700 -o {user} {path}")),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => problem.fix("free space on its disk"),
+        _ => problem.fix("mount a writable disk there, or set another directory"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    fn file(kind: Kind) -> StateFile {
+        StateFile {
+            name: "file",
+            bytes_max: 100,
+            kind,
+            loss: "it is lost",
+        }
+    }
+
+    fn text(content: &[u8]) -> io::Result<String> {
+        String::from_utf8(content.to_vec()).map_err(io::Error::other)
+    }
+
+    fn problems(directory: &StateDirectory) -> Vec<Problem> {
+        let shared = directory.0.as_ref().unwrap();
+        lock(&shared.pending).reporter.problems()
+    }
+
+    #[test]
+    fn saved_content_is_loaded_and_nothing_else_is_left() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("state");
+        let (directory, secret) = (StateDirectory::open(&path, true), file(Kind::Secret));
+        assert_eq!(directory.load(secret, text), None);
+        assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
+        assert_eq!(directory.load(secret, text).unwrap(), "two");
+        let mode = fs::metadata(path.join("file"))
+            .unwrap()
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o777, 0o600);
+        assert_eq!(fs::read_dir(&path).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn old_copy_of_a_current_file_is_removed_if_it_cannot_be_replaced() {
+        for (kind, left) in [(Kind::Current, None), (Kind::Plain, Some("old"))] {
+            let path = tempfile::tempdir().unwrap();
+            let directory = StateDirectory::open(path.path(), true);
+            assert!(directory.save(file(kind), "old".into()));
+            // The file cannot be written, as on a full disk.
+            fs::create_dir(path.path().join("file.new")).unwrap();
+            assert!(!directory.save(file(kind), "new".into()));
+            assert_eq!(directory.load(file(kind), text).as_deref(), left);
+        }
+    }
+
+    #[test]
+    fn damaged_secret_is_kept_even_if_the_first_write_fails() {
+        let path = tempfile::tempdir().unwrap();
+        let (directory, secret) = (StateDirectory::open(path.path(), true), file(Kind::Secret));
+        let path = |name| path.path().join(name);
+        fs::write(path("file"), b"\xff").unwrap();
+        assert_eq!(directory.load(secret, text), None);
+        fs::create_dir(path("file.new")).unwrap();
+        assert!(!directory.save(secret, "one".into()));
+        fs::remove_dir(path("file.new")).unwrap();
+        assert!(directory.save(secret, "two".into()) && directory.save(secret, "three".into()));
+        assert_eq!(fs::read(path("file.unreadable")).unwrap(), b"\xff");
+    }
+
+    #[test]
+    fn unusable_directory_is_a_problem_only_if_it_is_required() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(StateDirectory::open(file.path(), false).path(), None);
+        assert_eq!(problems(&StateDirectory::open(file.path(), true)).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_write_is_a_problem_until_a_retry_succeeds() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("state");
+        let (directory, plain) = (StateDirectory::open(&path, true), file(Kind::Plain));
+        tokio::spawn(directory.clone().retry());
+        fs::remove_dir(&path).unwrap();
+        assert!(!directory.save(plain, "old".into()) && !directory.save(plain, "new".into()));
+        // Time is paused: it advances only while no write runs.
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        let [problem] = &problems(&directory)[..] else {
+            panic!("one problem");
+        };
+        assert!(problem.cause.ends_with("it is lost"), "{problem}");
+        assert!(problem.command.starts_with("sudo install -d"), "{problem}");
+        fs::create_dir(&path).unwrap();
+        tokio::time::sleep(Duration::from_secs(16)).await;
+        assert_eq!(problems(&directory), []);
+        assert_eq!(directory.load(plain, text).unwrap(), "new");
+    }
+}
