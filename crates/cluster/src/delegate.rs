@@ -9,7 +9,9 @@ use routes::View;
 use tokio::sync::watch;
 
 use super::{
-    anti_entropy, metadata, query::QueryResponder, reach::ReachResponder, suspend::SuspendDetector,
+    anti_entropy, metadata,
+    query::{QueryResponder, Topic},
+    suspend::SuspendDetector,
 };
 
 /// Provides gossip with the catalog for state exchanges.
@@ -19,8 +21,6 @@ pub struct CatalogDelegate {
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Detects that this process was stopped or suspended for too long.
     pub awake: Arc<SuspendDetector>,
-    /// Connection tests for other hosts.
-    pub tester: Arc<ReachResponder>,
     /// Answers to questions of other agents.
     pub responder: Arc<QueryResponder>,
 }
@@ -55,7 +55,7 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.responder.answer_secret(theirs)
+        self.responder.answer(Topic::Keys, theirs)
     }
 
     fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
@@ -67,12 +67,9 @@ impl memberlist::Delegate for CatalogDelegate {
 
     fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let snapshot = self.view_rx.borrow().catalog.clone();
-        if let Some(report) = self.tester.answer(&snapshot, theirs) {
-            return Some(report);
-        }
-        if let Some(answer) = self.responder.answer(&snapshot, theirs) {
-            return Some(answer);
-        }
-        anti_entropy::brief_reply(&snapshot, theirs, SystemTime::now().into(), members)
+        let reply = self.responder.reply(&snapshot, theirs);
+        reply.or_else(|| {
+            anti_entropy::brief_reply(&snapshot, theirs, SystemTime::now().into(), members)
+        })
     }
 }

@@ -1,11 +1,17 @@
-//! Questions of one agent to another that are answered on the connection of the question, such as for the history of a
-//! service. The application defines questions and answers.
+//! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
+//! history, or the gossip keys. All answers are JSON.
+//!
+//! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
 
-use std::{fmt, sync::OnceLock};
+use std::{fmt, net::SocketAddr, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use catalog::Snapshot;
+use futures_util::{StreamExt as _, stream};
 use memberlist::{Handle, JoinError, Member};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+use tracing::debug;
 
 use super::{
     anti_entropy::{Message, MessageHeader},
@@ -13,81 +19,139 @@ use super::{
     registry::now,
 };
 
-/// Returns the answer to a question; `None` if it is not understood. Called on blocking threads.
+/// Maximum number of members that are asked at a time.
+const CONCURRENT_MAX: usize = 32;
+/// [`JoinError::kind`] for a member that runs another program, or a version without the question.
+pub const UNSUPPORTED: &str = "unsupported";
+
+/// Subject of a question. It determines the messages on the wire, and the answerer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// Whether the member can connect to the asking host, see [`super::reach`].
+    Reach,
+    /// Events and evidence of checks.
+    History,
+    /// Gossip keys. Question and answer are always encrypted, see [`Handle::ask_secret`].
+    Keys,
+}
+
+/// A question to other agents.
+#[derive(Clone, Copy)]
+pub struct Question<'a> {
+    /// Name of this host.
+    pub from: &'a str,
+    /// Its subject.
+    pub topic: Topic,
+    /// Its content, in the format of the topic.
+    pub body: &'a [u8],
+}
+
+/// Hides the content, which may be a secret.
+impl fmt::Debug for Question<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.topic.fmt(f)
+    }
+}
+
+/// Asks the members, and returns each with its answer. Each member has `within` to answer.
+pub async fn ask<T: DeserializeOwned>(
+    gossip: &Handle,
+    members: Vec<Member>,
+    question: Question<'_>,
+    within: Duration,
+) -> Vec<(Member, Result<T, JoinError>)> {
+    let answers = stream::iter(members).map(|member| async move {
+        let is_supported = match question.topic {
+            Topic::Reach => metadata::tests_reach(&member.meta),
+            Topic::History | Topic::Keys => metadata::supports_queries(&member.meta),
+        };
+        let answer = match is_supported {
+            true => ask_at(gossip, member.addr, question, within).await,
+            false => Err(failure(UNSUPPORTED, "it does not support the question")),
+        };
+        if let Err(error) = &answer {
+            debug!(peer = member.name, ?question, %error, "no answer");
+        }
+        (member, answer)
+    });
+    answers.buffer_unordered(CONCURRENT_MAX).collect().await
+}
+
+/// Asks the agent at an address, which need not be a member.
+///
+/// # Errors
+/// If there is no valid answer in time.
+pub async fn ask_at<T: DeserializeOwned>(
+    gossip: &Handle,
+    address: SocketAddr,
+    question: Question<'_>,
+    within: Duration,
+) -> Result<T, JoinError> {
+    let invalid = || failure("stream_unexpected", "its answer is not valid");
+    let exchange = async {
+        let body = Bytes::copy_from_slice(question.body);
+        let message = match question.topic {
+            Topic::Keys => return gossip.ask_secret(address, body).await,
+            Topic::Reach => Message::Reach,
+            Topic::History => Message::Query { question: body },
+        };
+        let (from, clock) = (question.from.to_owned(), now().wall);
+        let message = message.encode(&MessageHeader { from, clock });
+        match Message::decode(&gossip.ask(address, message).await?) {
+            Ok((_, Message::Reached { report: answer } | Message::QueryAnswer { answer })) => {
+                Ok(answer)
+            }
+            _ => Err(invalid()),
+        }
+    };
+    let answer = timeout(within, exchange).await;
+    let answer = answer.map_err(|_| failure("stream_timeout", "no answer in time"))??;
+    // The parser's message is dropped: it may quote a secret.
+    serde_json::from_slice(&answer).map_err(|_| invalid())
+}
+
+fn failure(kind: &'static str, reason: &str) -> JoinError {
+    let reason = reason.to_owned();
+    JoinError { kind, reason }
+}
+
+/// Returns the answer to the content of a question; `None` if there is none. Called on blocking threads. For
+/// [`Topic::Reach`], the content is the name of the asking host.
 pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
-/// Answers the questions of other agents.
+/// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
-pub struct QueryResponder {
-    /// Set once the application has started.
-    answerer: OnceLock<Answerer>,
-    /// Answers questions that arrive encrypted.
-    secret_answerer: OnceLock<Answerer>,
-}
+pub struct QueryResponder([OnceLock<Answerer>; 3]);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QueryResponder").finish_non_exhaustive()
+        f.write_str("QueryResponder")
     }
 }
 
 impl QueryResponder {
-    /// Begins to answer questions.
-    pub fn start(&self, answerer: Answerer) {
-        // The application starts once.
-        let _ = self.answerer.set(answerer);
+    /// Begins to answer the questions of a topic.
+    pub fn start(&self, topic: Topic, answerer: Answerer) {
+        // Each part of the agent starts once.
+        let _ = self.0[topic as usize].set(answerer);
     }
 
-    /// Begins to answer secret questions, see [`Handle::ask_secret`].
-    pub fn start_secrets(&self, answerer: Answerer) {
-        // The application starts once.
-        let _ = self.secret_answerer.set(answerer);
+    /// Returns the answer to the content of a question.
+    pub fn answer(&self, topic: Topic, body: &Bytes) -> Option<Bytes> {
+        self.0[topic as usize].get()?(body)
     }
 
-    /// Returns the reply to a message that arrived encrypted, if it is a secret question.
-    pub fn answer_secret(&self, message: &Bytes) -> Option<Bytes> {
-        self.secret_answerer.get()?(message)
-    }
-
-    /// Returns the reply to `message`, if it is a question.
-    pub fn answer(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
-        let (_, Message::Query { question }) = Message::decode(message).ok()? else {
-            return None;
+    /// Returns the reply to `message`, if it is a question that needs no encryption.
+    pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
+        let reply = match Message::decode(message).ok()? {
+            (head, Message::Reach) => Message::Reached {
+                report: self.answer(Topic::Reach, &head.from.into())?,
+            },
+            (_, Message::Query { question }) => Message::QueryAnswer {
+                answer: self.answer(Topic::History, &question)?,
+            },
+            _ => return None,
         };
-        let answer = self.answerer.get()?(&question)?;
-        let header = MessageHeader::of(snapshot, now().wall);
-        Some(Message::QueryAnswer { answer }.encode(&header))
-    }
-}
-
-/// Reason why a member has not answered a question.
-#[derive(Debug, thiserror::Error)]
-pub enum QueryError {
-    /// The member runs another program, or a version without questions.
-    #[error("it runs a version without this question")]
-    Unsupported,
-    /// No connection, or no answer.
-    #[error(transparent)]
-    Exchange(#[from] JoinError),
-}
-
-/// Asks a member.
-///
-/// # Errors
-/// If the member does not support questions or does not answer.
-pub async fn ask(
-    gossip: &Handle,
-    snapshot: &Snapshot,
-    member: &Member,
-    question: Bytes,
-) -> Result<Bytes, QueryError> {
-    if !metadata::supports_queries(&member.meta) {
-        return Err(QueryError::Unsupported);
-    }
-    let message = Message::Query { question }.encode(&MessageHeader::of(snapshot, now().wall));
-    let reply = gossip.ask(member.addr, message).await?;
-    match Message::decode(&reply) {
-        Ok((_, Message::QueryAnswer { answer })) => Ok(answer),
-        _ => Err(QueryError::Unsupported),
+        Some(reply.encode(&MessageHeader::of(snapshot, now().wall)))
     }
 }

@@ -9,31 +9,26 @@ use std::{
     collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
-use bytes::Bytes;
 use catalog::{Protocol, Service, Snapshot};
 use memberlist::Member;
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::{
     net::TcpStream,
-    sync::watch,
+    sync::{Semaphore, watch},
     task::JoinSet,
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::{
-    anti_entropy::{Message, MessageHeader},
     metadata,
-    registry::now,
+    query::{self, Answerer, Question, Topic},
 };
 use crate::status::{ClusterStatus, Reachability, ReachabilityState, UnreachableInstance};
 use net::half_open;
@@ -47,6 +42,8 @@ const ENDPOINTS_MAX: usize = 16;
 const TESTS_MAX: usize = 4;
 /// Connect timeout. Linux repeats a lost connection request after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Timeout for a report, including the connection of the request.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval of the checks whether a round is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between rounds while the result stays, and after a new failure or while the gossip address is unreachable.
@@ -113,42 +110,19 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
     }
 }
 
-/// Handles test requests of other hosts.
-#[derive(Debug, Default)]
-pub struct ReachResponder {
-    /// Set once gossip has started.
-    gossip: OnceLock<memberlist::Handle>,
-    tests: AtomicUsize,
-}
-
-impl ReachResponder {
-    /// Provides the member table.
-    pub fn start(&self, gossip: memberlist::Handle) {
-        // Gossip starts once.
-        let _ = self.gossip.set(gossip);
-    }
-
-    /// Returns the answer to `question`, if it is a test request. Blocks until the connections are tested, so it must
-    /// be called where blocking is allowed, inside a runtime.
-    pub fn answer(&self, snapshot: &Snapshot, question: &Bytes) -> Option<Bytes> {
-        let (head, Message::Reach) = Message::decode(question).ok()? else {
-            return None;
-        };
-        let member = self.gossip.get()?.member(&head.from)?;
-        let is_free = self.tests.fetch_add(1, Ordering::Relaxed) < TESTS_MAX;
-        let report = is_free.then(|| {
-            let all = Vec::from_iter(endpoints(snapshot, &head.from));
-            let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
-            let test = test(member.addr, chosen.collect());
-            tokio::runtime::Handle::current().block_on(test)
-        });
-        self.tests.fetch_sub(1, Ordering::Relaxed);
-        let report = serde_json::to_vec(&report?).ok()?;
-        let report = Message::Reached {
-            report: report.into(),
-        };
-        Some(report.encode(&MessageHeader::of(snapshot, now().wall)))
-    }
+/// Returns the answerer for test requests of other hosts. It blocks until the connections are tested.
+pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>) -> Answerer {
+    let tests = Semaphore::new(TESTS_MAX);
+    Box::new(move |host| {
+        let member = gossip.member(str::from_utf8(host).ok()?)?;
+        let _permit = tests.try_acquire().ok()?;
+        let snapshot = view_rx.borrow().catalog.clone();
+        let all = Vec::from_iter(endpoints(&snapshot, &member.name));
+        let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
+        let test = test(member.addr, chosen.collect());
+        let report = tokio::runtime::Handle::current().block_on(test);
+        Some(serde_json::to_vec(&report).ok()?.into())
+    })
 }
 
 async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachReport {
@@ -219,10 +193,10 @@ impl ReachProber {
                 continue;
             }
             let others = peers.split_off(1);
-            let mut reports = self.request_reports(&snapshot, &peers).await;
+            let mut reports = self.request_reports(&snapshot.hostname, peers).await;
             let is_confirmed = asked.as_ref() == Some(&facts) && self.confirms_result(&reports);
             if !is_confirmed {
-                reports.extend(self.request_reports(&snapshot, &others).await);
+                reports.extend(self.request_reports(&snapshot.hostname, others).await);
             }
             reports.sort_by(|a, b| a.0.cmp(&b.0));
             let is_reachable = self.publish_result(reports);
@@ -260,31 +234,16 @@ impl ReachProber {
         members
     }
 
-    async fn request_reports(
-        &self,
-        snapshot: &Snapshot,
-        peers: &[Member],
-    ) -> Vec<(String, ReachReport)> {
-        let question = Message::Reach.encode(&MessageHeader::of(snapshot, now().wall));
-        let own = self.own_address();
-        let mut asked = JoinSet::new();
-        for peer in peers {
-            let (gossip, question) = (self.gossip.clone(), question.clone());
-            let (name, address) = (peer.name.clone(), peer.addr);
-            asked.spawn(async move {
-                let answer = gossip.ask(address, question).await;
-                let answer = answer.inspect_err(|error| debug!(peer = name, %error, "no report"));
-                match Message::decode(&answer.ok()?).ok()? {
-                    (_, Message::Reached { report }) => {
-                        let report: ReachReport = serde_json::from_slice(&report).ok()?;
-                        // The peer may not know the new address of this host yet.
-                        (report.address == Some(own)).then_some((name, report))
-                    }
-                    _ => None,
-                }
-            });
-        }
-        asked.join_all().await.into_iter().flatten().collect()
+    async fn request_reports(&self, from: &str, peers: Vec<Member>) -> Vec<(String, ReachReport)> {
+        let (topic, body, own) = (Topic::Reach, &[], self.own_address());
+        let question = Question { from, topic, body };
+        let answers = query::ask(&self.gossip, peers, question, REPORT_TIMEOUT).await;
+        let reports = answers.into_iter().filter_map(|(peer, report)| {
+            let report: ReachReport = report.ok()?;
+            // The peer may not know the new address of this host yet.
+            (report.address == Some(own)).then_some((peer.name, report))
+        });
+        reports.collect()
     }
 
     /// Publishes the result of the reports, and logs a change. Returns whether the gossip

@@ -4,21 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use catalog::{Service, Snapshot, Timestamp};
-use cluster::query;
-use futures_util::{StreamExt as _, stream};
+use cluster::query::{self, Topic};
 use health::Checks;
-use memberlist::{Handle, Member};
+use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, time::timeout};
-use tracing::debug;
+use tokio::sync::watch;
 
 use super::{event::Event, journal::History, merge::Report, recorder::failure};
 
 /// Maximum number of events in an answer.
 pub const EVENTS_MAX: usize = 1000;
-/// Maximum number of agents that are asked, and of questions at a time.
+/// Maximum number of agents that are asked.
 const HOSTS_MAX: usize = 256;
-const CONCURRENT_MAX: usize = 32;
 /// Timeout for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -119,18 +116,10 @@ impl ClusterHistory {
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
         };
         let asked = PeerQuestion::History(question.clone());
-        let answers = members.into_iter().map(async |member| {
-            let events = match self.ask(snapshot, &member, &asked).await {
-                Some(PeerAnswer::History(events)) => Some(events),
-                _ => None,
-            };
-            (member.name, events)
-        });
-        let mut answers = stream::iter(answers).buffer_unordered(CONCURRENT_MAX);
-        while let Some((from, events)) = answers.next().await {
-            match events {
-                Some(events) => collected.reports.push(Report { from, events }),
-                None => collected.unanswered.push(from),
+        for (Member { name: from, .. }, answer) in self.ask(snapshot, members, &asked).await {
+            match answer {
+                Ok(PeerAnswer::History(events)) => collected.reports.push(Report { from, events }),
+                _ => collected.unanswered.push(from),
             }
         }
         collected.unanswered.sort_unstable();
@@ -152,28 +141,24 @@ impl ClusterHistory {
         let member = self.gossip.as_ref()?.member(host)?;
         let (host, id) = (host.clone(), id.clone());
         let question = PeerQuestion::Failure { host, id };
-        match self.ask(snapshot, &member, &question).await? {
-            PeerAnswer::Failure(evidence) => evidence,
-            PeerAnswer::History(_) => None,
+        match self.ask(snapshot, vec![member], &question).await.pop()? {
+            (_, Ok(PeerAnswer::Failure(evidence))) => evidence,
+            _ => None,
         }
     }
 
     async fn ask(
         &self,
         snapshot: &Snapshot,
-        member: &Member,
+        members: Vec<Member>,
         question: &PeerQuestion,
-    ) -> Option<PeerAnswer> {
-        let text = serde_json::to_vec(question).ok()?;
-        let asked = query::ask(self.gossip.as_ref()?, snapshot, member, text.into());
-        match timeout(ANSWER_TIMEOUT, asked).await {
-            Ok(Ok(answer)) => serde_json::from_slice(&answer).ok(),
-            Ok(Err(error)) => {
-                debug!(host = member.name, %error, "no answer about its history");
-                None
-            }
-            Err(_) => None,
-        }
+    ) -> Vec<(Member, Result<PeerAnswer, JoinError>)> {
+        let (Some(gossip), Ok(body)) = (&self.gossip, &serde_json::to_vec(question)) else {
+            return Vec::new();
+        };
+        let (from, topic) = (&*snapshot.hostname, Topic::History);
+        let question = query::Question { from, topic, body };
+        query::ask(gossip, members, question, ANSWER_TIMEOUT).await
     }
 }
 

@@ -14,8 +14,10 @@ use std::{
     sync::Arc,
 };
 
-use cluster::metadata::{self, Kind};
-use futures_util::{StreamExt as _, stream};
+use cluster::{
+    metadata::{self, Kind},
+    query::UNSUPPORTED,
+};
 use memberlist::{JoinError, Key, Member};
 use net::task::blocking;
 use rand::{TryRng as _, rngs::SysRng};
@@ -28,8 +30,6 @@ use super::{
 
 /// Length of a new key, in bytes.
 const KEY_BYTES: usize = 32;
-/// Maximum number of members that are asked at a time.
-const CONCURRENT_MAX: usize = 32;
 /// Maximum number of times that the keys are distributed for one change. Without others, it takes three.
 const ROUNDS_MAX: usize = 10;
 
@@ -290,27 +290,19 @@ impl Run<'_> {
         };
         let mut problems = Problems::new();
         let mut away = absent(gossip).await;
-        let members = gossip.members();
+        let mut members = gossip.members();
         let present: BTreeSet<String> = members.iter().map(|it| it.name.clone()).collect();
-        let others = members.into_iter();
-        let others = others.filter(|it| it.name != self.store.host());
-        let asked = others.map(async |member| {
-            let given = self.give_to(&member).await;
-            (member.name, given)
-        });
-        let mut asked = stream::iter(asked).buffer_unordered(CONCURRENT_MAX);
-        while let Some((name, given)) = asked.next().await {
-            let problem = match given {
+        members.retain(|member| member.name != self.store.host());
+        for (member, answer) in self.store.exchange(gossip, members).await {
+            let problem = match answer {
                 Ok(answer) => {
                     let problem = self.problem_of_answer(&answer, document);
                     away.extend(answer.absent);
                     problem
                 }
-                Err(problem) => Some(problem),
+                Err(error) => Some(problem_of(&member, error)),
             };
-            if let Some(problem) = problem {
-                problems.insert(name, problem);
-            }
+            problems.extend(problem.map(|problem| (member.name, problem)));
         }
         let away = away.difference(&present);
         problems.extend(away.map(|name| (name.clone(), Problem::Away)));
@@ -319,17 +311,6 @@ impl Run<'_> {
             problems.insert(self.store.host().to_owned(), Problem::NotStoredHere);
         }
         problems
-    }
-
-    /// Exchanges documents with a member.
-    async fn give_to(&self, member: &Member) -> Result<KeyAnswer, Problem> {
-        match metadata::kind(&member.meta) {
-            Kind::Ours if metadata::supports_queries(&member.meta) => {}
-            Kind::Ours => return Err(Problem::Older),
-            kind => return Err(Problem::Foreign(kind)),
-        }
-        let answer = self.store.exchange(member.addr).await;
-        answer.map_err(problem_of)
     }
 
     fn problem_of_answer(&self, answer: &KeyAnswer, document: &KeyDocument) -> Option<Problem> {
@@ -351,11 +332,12 @@ impl Run<'_> {
     }
 }
 
-fn problem_of(error: JoinError) -> Problem {
-    if error.suggests_other_keys() {
-        Problem::NoKey
-    } else {
-        Problem::Silent(error.reason)
+fn problem_of(member: &Member, error: JoinError) -> Problem {
+    match metadata::kind(&member.meta) {
+        Kind::Ours if error.kind == UNSUPPORTED => Problem::Older,
+        Kind::Ours if error.suggests_other_keys() => Problem::NoKey,
+        Kind::Ours => Problem::Silent(error.reason),
+        kind => Problem::Foreign(kind),
     }
 }
 

@@ -16,10 +16,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::metadata;
+use cluster::{
+    metadata,
+    query::{self, Question, Topic},
+};
 use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
-use memberlist::{Handle, JoinError, Key, KeysInUse};
+use memberlist::{Handle, JoinError, Key, KeysInUse, Member};
 use net::{
     lock,
     state_file::{Kind, StateDirectory, StateFile},
@@ -29,7 +32,7 @@ use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::{
     document::{KeyDocument, Protection, StoredKeys},
@@ -307,39 +310,49 @@ impl KeyStore {
         serde_json::to_vec(&answer).ok().map(Bytes::from)
     }
 
-    /// Exchanges documents with the agent at this address. Both have the newer one afterwards.
+    /// Returns the content of a question with the current document.
+    fn question(&self) -> Vec<u8> {
+        let gossip_keys = self.document().encode().to_string();
+        serde_json::to_vec(&KeyQuestion { gossip_keys }).unwrap_or_default()
+    }
+
+    /// Applies the newest document in these answers, if it is newer than the current one.
+    async fn adopt_newest(self: &Arc<Self>, answers: Vec<&KeyAnswer>) {
+        let texts = answers
+            .iter()
+            .filter_map(|answer| answer.gossip_keys.as_deref());
+        let newer = |a: KeyDocument, b: KeyDocument| if b.supersedes(&a) { b } else { a };
+        if let Some(newest) = texts.filter_map(KeyDocument::decode).reduce(newer) {
+            let store = self.clone();
+            blocking(move || store.adopt(newest)).await;
+        }
+    }
+
+    /// Exchanges documents with these members. Both sides of an exchange have the newer one afterwards.
     pub(super) async fn exchange(
         self: &Arc<Self>,
-        with: SocketAddr,
-    ) -> Result<KeyAnswer, JoinError> {
-        let failed = |kind, reason: &str| JoinError {
-            kind,
-            reason: reason.to_owned(),
-        };
-        let question = KeyQuestion {
-            gossip_keys: self.document().encode().to_string(),
-        };
-        let question = serde_json::to_vec(&question).unwrap_or_default();
-        let Some(gossip) = self.gossip.get() else {
-            return Err(failed("stopped", "gossip has not started"));
-        };
-        let asked = timeout(ANSWER_TIMEOUT, gossip.ask_secret(with, question.into()));
-        let answer = asked
-            .await
-            .map_err(|_| failed("stream_timeout", "no answer in time"))??;
-        let answer: KeyAnswer = serde_json::from_slice(&answer)
-            .map_err(|_| failed("stream_unexpected", "it does not support changes of keys"))?;
-        if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
-            let store = self.clone();
-            blocking(move || store.adopt(theirs)).await;
-        }
-        Ok(answer)
+        gossip: &Handle,
+        members: Vec<Member>,
+    ) -> Vec<(Member, Result<KeyAnswer, JoinError>)> {
+        let (from, topic, body) = (&self.host, Topic::Keys, &self.question());
+        let question = Question { from, topic, body };
+        let answers = query::ask(gossip, members, question, ANSWER_TIMEOUT).await;
+        let valid = answers.iter().flat_map(|(_, answer)| answer).collect();
+        self.adopt_newest(valid).await;
+        answers
     }
 
     /// Asks agents that refuse this one for newer keys. Returns whether there are any: then they may accept it.
-    pub async fn renew(self: Arc<Self>, from: Vec<SocketAddr>) -> bool {
+    pub async fn renew(self: Arc<Self>, seeds: Vec<SocketAddr>) -> bool {
+        let Some(gossip) = self.gossip() else {
+            return false;
+        };
         let before = self.document().revision;
-        join_all(from.into_iter().map(|address| self.exchange(address))).await;
+        let (from, topic, body) = (&self.host, Topic::Keys, &self.question());
+        let question = Question { from, topic, body };
+        let ask = |seed| query::ask_at(gossip, seed, question, ANSWER_TIMEOUT);
+        let answers = join_all(seeds.into_iter().map(ask)).await;
+        self.adopt_newest(answers.iter().flatten().collect()).await;
         self.document().revision != before
     }
 
@@ -353,12 +366,8 @@ impl KeyStore {
                 members_rx.mark_unchanged();
                 let mut members = gossip.members();
                 members.retain(|it| it.name != self.host && metadata::supports_queries(&it.meta));
-                let Some(member) = members.choose(&mut rand::rng()) else {
-                    continue;
-                };
-                if let Err(error) = self.exchange(member.addr).await {
-                    debug!(host = member.name, %error, "no exchange of gossip keys");
-                }
+                let chosen = Vec::from_iter(members.choose(&mut rand::rng()).cloned());
+                self.exchange(&gossip, chosen).await;
             }
         };
         shutdown.run_until_cancelled(follow).await;

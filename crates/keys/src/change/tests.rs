@@ -3,7 +3,7 @@
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use cluster::query::QueryResponder;
+use cluster::query::{QueryResponder, Topic};
 use memberlist::{Handle, Keyring};
 use tempfile::TempDir;
 
@@ -30,7 +30,7 @@ impl memberlist::Delegate for Responder {
     }
 
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.0.answer_secret(theirs)
+        self.0.answer(Topic::Keys, theirs)
     }
 }
 
@@ -62,7 +62,7 @@ impl Agent {
         store.attach(gossip.clone());
         let answering = store.clone();
         let answer = move |question: &Bytes| answering.answer(question);
-        responder.0.start_secrets(Box::new(answer));
+        responder.0.start(Topic::Keys, Box::new(answer));
         Self {
             name,
             gossip,
@@ -183,7 +183,7 @@ async fn hosts_with_their_own_keys_follow_each_step_before_the_next() {
     let (own, responder) = member("own", Keyring::new(token(1).key), &[&a]).await;
     let answering = own.clone();
     let answer = move |question: &Bytes| answer_with_own_keys(&answering.keys(), question);
-    responder.0.start_secrets(Box::new(answer));
+    responder.0.start(Topic::Keys, Box::new(answer));
     a.until_members_are(2).await;
     let problem = |problem| [("own", Problem::Own(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();

@@ -8,8 +8,8 @@ use cluster::{
     join::Joiner,
     known_members::KnownMembers,
     metadata, paths,
-    query::QueryResponder,
-    reach::{ReachProber, ReachResponder},
+    query::{QueryResponder, Topic},
+    reach::{self, ReachProber},
     readiness::JOIN_WITHIN,
     registry::Command,
     suspend::SuspendDetector,
@@ -50,12 +50,10 @@ impl Agent {
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> anyhow::Result<Gossip> {
         let awake = Arc::new(SuspendDetector::new());
-        let tester = Arc::new(ReachResponder::default());
         let responder = Arc::new(QueryResponder::default());
         let state = CatalogDelegate {
             view_rx: views_rx.clone(),
             awake: awake.clone(),
-            tester: tester.clone(),
             responder: responder.clone(),
         };
         let keys = self.open_keys(stored.directory.clone()).await;
@@ -79,7 +77,8 @@ impl Agent {
         let status_tx = &self.statuses.cluster_tx;
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone());
-        tester.start(handle.clone());
+        let tester = reach::answerer(handle.clone(), views_rx.clone());
+        responder.start(Topic::Reach, tester);
         let asker = ReachProber {
             gossip: handle.clone(),
             view_rx: views_rx.clone(),
@@ -122,14 +121,14 @@ impl Agent {
         if let Some(keys) = keys {
             keys.attach(gossip.clone());
             let answering = keys.clone();
-            responder.start_secrets(Box::new(move |question| answering.answer(question)));
+            let answer = move |question: &_| answering.answer(question);
+            responder.start(Topic::Keys, Box::new(answer));
             self.tasks.spawn(keys.follow(gossip.clone(), shutdown));
             return;
         }
         let answering = gossip.clone();
-        responder.start_secrets(Box::new(move |question| {
-            answer_with_own_keys(&answering.keys(), question)
-        }));
+        let answer = move |question: &_| answer_with_own_keys(&answering.keys(), question);
+        responder.start(Topic::Keys, Box::new(answer));
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
             let follow = key_file::follow(path.clone(), gossip.clone(), shutdown);
             self.tasks.spawn(follow);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catalog::Change;
-use cluster::state_machine::MemberChange;
+use cluster::{query::Topic, state_machine::MemberChange};
 use history::{
     Recorder,
     collect::{self, ClusterHistory},
@@ -36,7 +36,7 @@ impl Agent {
             .spawn(recorder.run(own.clone(), directory, shutdown));
         let (answering, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
         let answer = move |question: &_| collect::answer(&answering, &checks_rx, question);
-        gossip.responder.start(Box::new(answer));
+        gossip.responder.start(Topic::History, Box::new(answer));
         ClusterHistory {
             own,
             gossip: Some(gossip.handle.clone()),
