@@ -48,8 +48,6 @@ use catalog::{
 use data_encoding::BASE64;
 use memberlist::STREAM_USER_BYTES_MAX;
 
-use super::route_ack::Routing;
-
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
 /// numbers its message types from 0.
 pub(super) const MAGIC: u8 = 0xd1;
@@ -146,19 +144,12 @@ pub enum Message {
     Outline(Outline),
     /// Requests the records of these hosts, given by their numbers in outlines.
     Want(Vec<u64>),
-    /// Asks whether the receiver routes by this record; see [`super::route_ack`].
+    /// Asks the receiver to confirm once its routes follow these records; see [`super::route_ack`].
     Confirm {
         /// Request ID, chosen by the sender.
         number: u64,
-        /// The record, as a JSON list.
-        record: Bytes,
-    },
-    /// Asks the receiver to confirm once it routes to all of these instances, or to none; see [`super::route_ack`].
-    ConfirmRouting {
-        /// Request ID, chosen by the sender.
-        number: u64,
-        /// Whether the receiver has to route to all instances or to none.
-        is_routed: bool,
+        /// Whether the receiver has to route to all instances or to none; `None` if only the version of one record counts.
+        is_routed: Option<bool>,
         /// The records, as JSON.
         records: Bytes,
     },
@@ -188,9 +179,13 @@ pub enum Message {
 
 /// Reason for dropping a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode a message of an exchange: {what}")]
-pub struct MessageDecodeError {
-    what: &'static str,
+pub enum MessageDecodeError {
+    /// The message ends within its head, or is of another protocol.
+    #[error("cannot decode the head of a message of an exchange")]
+    Head,
+    /// The kind is unknown, or the body does not fit it.
+    #[error("cannot decode a message of an exchange: kind {0:?} is unknown, or its body malformed")]
+    Body(char),
 }
 
 impl Message {
@@ -217,16 +212,17 @@ impl Message {
             Self::Answer { records } => (ANSWER, records.to_vec()),
             Self::Outline(outline) => (OUTLINE, outline.to_bytes()),
             Self::Want(hosts) => (WANT, hosts.iter().flat_map(|it| it.to_le_bytes()).collect()),
-            Self::Confirm { number, record } => {
-                (CONFIRM, [&number.to_le_bytes()[..], record].concat())
-            }
-            Self::ConfirmRouting {
+            Self::Confirm {
                 number,
                 is_routed,
                 records,
             } => {
-                let head = [&number.to_le_bytes()[..], &[u8::from(*is_routed)]].concat();
-                (CONFIRM_ROUTING, [&head[..], records].concat())
+                let kind = is_routed.map_or(CONFIRM, |_| CONFIRM_ROUTING);
+                let flag = is_routed.map(u8::from);
+                (
+                    kind,
+                    [&number.to_le_bytes(), flag.as_slice(), records].concat(),
+                )
             }
             Self::Confirmed { number } => (CONFIRMED, number.to_le_bytes().to_vec()),
             Self::Reach => (REACH, Vec::new()),
@@ -244,77 +240,63 @@ impl Message {
     ///
     /// # Errors The message is truncated, too long, or of an unknown kind.
     pub fn decode(bytes: &Bytes) -> Result<(MessageHeader, Self), MessageDecodeError> {
-        let unreadable = |what| MessageDecodeError { what };
-        let rest = match bytes.get(..2) {
-            Some(&[MAGIC, _]) => bytes.slice(2..),
-            _ => return Err(unreadable("no head")),
+        let [MAGIC, kind, ..] = **bytes else {
+            return Err(MessageDecodeError::Head);
         };
-        let (head, rest) = MessageHeader::read(&rest).ok_or_else(|| unreadable("head"))?;
-        let message = match bytes[1] {
+        let (head, body) =
+            MessageHeader::read(&bytes.slice(2..)).ok_or(MessageDecodeError::Head)?;
+        let message = Self::decode_body(kind, body).ok_or(MessageDecodeError::Body(kind.into()))?;
+        Ok((head, message))
+    }
+
+    fn decode_body(kind: u8, body: Bytes) -> Option<Self> {
+        Some(match kind {
             ROOT => {
-                let (records, rest) = read_number(&rest).ok_or_else(|| unreadable("root"))?;
+                let (records, rest) = read_number(&body)?;
                 let members = match rest {
                     [] => None,
-                    rest => match read_number(rest) {
-                        Some((members, [])) => Some(members),
-                        _ => return Err(unreadable("root of members")),
-                    },
+                    rest => Some(only_number(rest)?),
                 };
                 Self::Root { records, members }
             }
-            SAME => match read_members(&rest) {
-                Some((members, rest)) if rest.is_empty() => Self::Same { members },
-                _ => return Err(unreadable("members")),
+            SAME => match read_members(&body)? {
+                (members, []) => Self::Same { members },
+                _ => return None,
             },
             DIGEST => {
-                let (members, rest) = read_members(&rest).ok_or_else(|| unreadable("members"))?;
-                let digest = Digest::from_bytes(&rest).ok_or_else(|| unreadable("digest"))?;
-                Self::Digest {
-                    members,
-                    digest: Box::new(digest),
+                let (members, rest) = read_members(&body)?;
+                let digest = Box::new(Digest::from_bytes(rest)?);
+                Self::Digest { members, digest }
+            }
+            OFFER => Self::Offer {
+                buckets: decode_buckets(body.get(..BUCKETS_BYTES)?)?,
+                records: body.slice(BUCKETS_BYTES..),
+            },
+            ANSWER => Self::Answer { records: body },
+            OUTLINE => Self::Outline(Outline::from_bytes(&body)?),
+            WANT => Self::Want(body.chunks(8).map(only_number).collect::<Option<_>>()?),
+            CONFIRM | CONFIRM_ROUTING => {
+                let (number, rest) = read_number(&body)?;
+                let (is_routed, records) = match rest {
+                    records if kind == CONFIRM => (None, records),
+                    [flag @ (0 | 1), records @ ..] => (Some(*flag == 1), records),
+                    _ => return None,
+                };
+                Self::Confirm {
+                    number,
+                    is_routed,
+                    records: body.slice_ref(records),
                 }
             }
-            OFFER => {
-                let buckets = rest.get(..BUCKETS_BYTES).and_then(decode_buckets);
-                let buckets = buckets.ok_or_else(|| unreadable("buckets"))?;
-                let records = rest.slice(BUCKETS_BYTES..);
-                Self::Offer { buckets, records }
-            }
-            ANSWER => Self::Answer { records: rest },
-            OUTLINE => {
-                let outline = Outline::from_bytes(&rest);
-                Self::Outline(outline.ok_or_else(|| unreadable("outline"))?)
-            }
-            WANT => match rest.as_chunks() {
-                (hosts, []) => Self::Want(hosts.iter().copied().map(u64::from_le_bytes).collect()),
-                _ => return Err(unreadable("hosts")),
-            },
-            CONFIRM => match read_number(&rest) {
-                Some((number, record)) => Self::Confirm {
-                    number,
-                    record: rest.slice_ref(record),
-                },
-                None => return Err(unreadable("number")),
-            },
-            CONFIRM_ROUTING => match read_number(&rest) {
-                Some((number, [is_routed @ (0 | 1), records @ ..])) => Self::ConfirmRouting {
-                    number,
-                    is_routed: *is_routed == 1,
-                    records: rest.slice_ref(records),
-                },
-                _ => return Err(unreadable("routing")),
-            },
-            CONFIRMED => match read_number(&rest) {
-                Some((number, [])) => Self::Confirmed { number },
-                _ => return Err(unreadable("number")),
+            CONFIRMED => Self::Confirmed {
+                number: only_number(&body)?,
             },
             REACH => Self::Reach,
-            REACHED => Self::Reached { report: rest },
-            QUERY => Self::Query { question: rest },
-            QUERY_ANSWER => Self::QueryAnswer { answer: rest },
-            _ => return Err(unreadable("kind")),
-        };
-        Ok((head, message))
+            REACHED => Self::Reached { report: body },
+            QUERY => Self::Query { question: body },
+            QUERY_ANSWER => Self::QueryAnswer { answer: body },
+            _ => return None,
+        })
     }
 }
 
@@ -364,14 +346,18 @@ fn read_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_le_bytes(*number), rest))
 }
 
-fn read_members(bytes: &Bytes) -> Option<(TableComparison, Bytes)> {
+fn only_number(bytes: &[u8]) -> Option<u64> {
+    bytes.try_into().ok().map(u64::from_le_bytes)
+}
+
+fn read_members(bytes: &[u8]) -> Option<(TableComparison, &[u8])> {
     let all = [
         TableComparison::Same,
         TableComparison::Differ,
         TableComparison::NotCompared,
     ];
     let members = all.get(usize::from(*bytes.first()?))?;
-    Some((*members, bytes.slice(1..)))
+    Some((*members, &bytes[1..]))
 }
 
 /// Opening message to another agent. `clock` is this host's wall clock. `members` is the digest of
@@ -560,27 +546,18 @@ pub fn answers<'a>(
     answers
 }
 
-/// Message that asks whether the receiver routes by this record.
-pub fn confirm_request(head: &MessageHeader, number: u64, record: &Service) -> Bytes {
+/// Returns a [`Message::Confirm`].
+pub fn confirm_request(number: u64, is_routed: Option<bool>, records: &[Arc<Service>]) -> Message {
     let mut batch = RecordBatch::default();
-    batch.push(record);
-    let record = batch.take();
-    Message::Confirm { number, record }.encode(head)
-}
-
-/// Message that asks whether the receiver routes to these instances.
-pub fn confirm_routing_request(head: &MessageHeader, number: u64, routing: &Routing) -> Bytes {
-    let mut batch = RecordBatch::default();
-    for record in routing.records.iter() {
+    for record in records {
         // All fit: their number is limited.
         batch.push(record);
     }
-    let message = Message::ConfirmRouting {
+    Message::Confirm {
         number,
-        is_routed: routing.is_routed,
+        is_routed,
         records: batch.take(),
-    };
-    message.encode(head)
+    }
 }
 
 /// A JSON list of records under construction.

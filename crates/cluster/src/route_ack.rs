@@ -321,12 +321,12 @@ impl RouteAcks {
         &self.routed
     }
 
-    /// Returns the messages that are due. `settled` returns the key and the stamp of the record of
+    /// Returns the messages that are due. `settled` returns the record of
     /// an own instance once it has its final status; `held` returns any record.
     pub(super) fn poll(
         &mut self,
         snapshot: &Snapshot,
-        settled: impl Fn(&str) -> Option<(InstanceKey, Timestamp)>,
+        settled: impl Fn(&str) -> Option<Expected>,
         held: impl Fn(&InstanceKey) -> Option<Held>,
         now: Instant,
     ) -> Vec<AckOutput> {
@@ -365,7 +365,7 @@ impl RouteAcks {
     fn ask(
         &mut self,
         snapshot: &Snapshot,
-        settled: impl Fn(&str) -> Option<(InstanceKey, Timestamp)>,
+        settled: impl Fn(&str) -> Option<Expected>,
         now: Instant,
         outputs: &mut Vec<AckOutput>,
     ) {
@@ -380,14 +380,7 @@ impl RouteAcks {
                 .retain(|name, _| snapshot.members.contains_key(name.as_str()));
             if !inquiry.is_asked {
                 let expected = match &inquiry.subject {
-                    Subject::OwnRecord(id) => settled(id).map(|(key, stamp)| {
-                        let is_routed = None;
-                        vec![Expected {
-                            key,
-                            stamp,
-                            is_routed,
-                        }]
-                    }),
+                    Subject::OwnRecord(id) => settled(id).map(|expected| vec![expected]),
                     Subject::Routing(routing) => Some(routing.expected()),
                 };
                 let Some(expected) = expected else {
@@ -423,16 +416,10 @@ impl RouteAcks {
 
     /// Ends inquiries that have all answers or have timed out.
     fn conclude(&mut self, us: &str, now: Instant, outputs: &mut Vec<AckOutput>) {
-        let is_over = |inquiry: &Inquiry| inquiry.unanswered.is_empty() || inquiry.until <= now;
-        let over = self
-            .inquiries
-            .iter()
-            .filter(|(_, inquiry)| is_over(inquiry));
-        let over: Vec<u64> = over.map(|(number, _)| *number).collect();
-        for number in over {
-            let Some(inquiry) = self.inquiries.remove(&number) else {
-                continue;
-            };
+        let over = self.inquiries.extract_if(.., |_, inquiry| {
+            inquiry.unanswered.is_empty() || inquiry.until <= now
+        });
+        for (number, inquiry) in over {
             self.pending_acks
                 .retain(|pending| pending.to != us || pending.number != number);
             let mut applied = inquiry.applied;
@@ -515,7 +502,7 @@ mod tests {
     }
 
     fn look(route_acks: &mut RouteAcks, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
-        let settled = |_: &str| Some((key(), stamp(7)));
+        let settled = |_: &str| version(stamp(7)).pop();
         route_acks.poll(snapshot, settled, |_| held(stamp(7)), now)
     }
 

@@ -35,7 +35,7 @@ use super::{
     metadata::{self, Kind},
     readiness::ReturningPeers,
     replica::{Commanded, RecordBroadcast, Replica},
-    route_ack::{AckOutput, Applied, Held, RouteAcks, RoutedState, Subject},
+    route_ack::{AckOutput, Applied, Expected, Held, RouteAcks, RoutedState, Subject},
     status_update::StatusUpdate,
     sync_scheduler::SyncScheduler,
     timings::Timings,
@@ -305,11 +305,7 @@ impl Core {
     /// Sends due requests and confirmations about records and routes.
     fn send_acks(&mut self, now: Now) {
         let replica = &self.replica;
-        let settled = |id: &str| {
-            let record = replica.settled_record(id)?;
-            let key = (record.hostname.clone(), record.id.clone());
-            Some((key, record.updated))
-        };
+        let settled = |id: &str| Some(Expected::of(replica.settled_record(id)?, None));
         let routed = self.route_acks.routed_state().clone();
         let held = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
@@ -329,29 +325,29 @@ impl Core {
                 AckOutput::Request {
                     to,
                     number,
-                    subject: Subject::OwnRecord(id),
-                } => match self.replica.settled_record(&id) {
-                    Some(record) => (to, anti_entropy::confirm_request(&head, number, record)),
-                    None => continue,
-                },
-                AckOutput::Request {
-                    to,
-                    number,
-                    subject: Subject::Routing(routing),
+                    subject,
                 } => {
-                    let request = anti_entropy::confirm_routing_request(&head, number, &routing);
-                    (to, request)
+                    let (is_routed, records) = match &subject {
+                        Subject::Routing(routing) => (Some(routing.is_routed), &*routing.records),
+                        Subject::OwnRecord(id) => match self.replica.settled_record(id) {
+                            Some(record) => (None, std::slice::from_ref(record)),
+                            None => continue,
+                        },
+                    };
+                    (
+                        to,
+                        anti_entropy::confirm_request(number, is_routed, records),
+                    )
                 }
                 AckOutput::Confirm { to, number } => {
-                    let message = anti_entropy::Message::Confirmed { number };
-                    (to, message.encode(&head))
+                    (to, anti_entropy::Message::Confirmed { number })
                 }
                 AckOutput::Done { number, applied } => {
                     self.actions.push(Action::Applied { number, applied });
                     continue;
                 }
             };
-            self.send(&to, vec![message]);
+            self.send(&to, vec![message.encode(&head)]);
         }
     }
 

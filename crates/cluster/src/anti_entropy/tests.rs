@@ -531,3 +531,28 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn requests_for_confirmation_keep_their_bytes() {
+    let head = MessageHeader {
+        from: "a".into(),
+        clock: Timestamp::EPOCH,
+    };
+    for (is_routed, kind, flag) in [
+        (None, b'C', &[][..]),
+        (Some(false), b'V', &[0]),
+        (Some(true), b'V', &[1]),
+    ] {
+        let message = confirm_request(7, is_routed, &[]);
+        let expected = [
+            &[MAGIC, kind, 1, b'a'][..],
+            &[0; 8],
+            &7_u64.to_le_bytes(),
+            flag,
+            b"[]",
+        ];
+        let bytes = message.encode(&head);
+        assert_eq!(bytes, expected.concat());
+        assert_eq!(Message::decode(&bytes), Ok((head.clone(), message)));
+    }
+}

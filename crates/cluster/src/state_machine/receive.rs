@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 
 use super::{Action, Core, JOINS_BEFORE_SYNC, add};
 use crate::{
-    anti_entropy::{self, TableComparison},
+    anti_entropy::{self, Message, TableComparison},
     route_ack::Expected,
     status_update::StatusUpdate,
 };
@@ -28,7 +28,7 @@ impl Core {
         if StatusUpdate::is(payload) {
             return self.handle_status_update(payload, now);
         }
-        if anti_entropy::Message::is(payload) {
+        if Message::is(payload) {
             return self.handle_exchange(payload, false, now);
         }
         add(&self.counters.records_received, 1);
@@ -74,7 +74,7 @@ impl Core {
     }
 
     pub(super) fn remote_state(&mut self, state: &Bytes, join: bool, now: Now) {
-        if anti_entropy::Message::is(state) {
+        if Message::is(state) {
             return self.handle_exchange(state, join, now);
         }
         let records = match json::decode_state(state) {
@@ -96,7 +96,7 @@ impl Core {
 
     /// Handles one step of an exchange with another agent.
     fn handle_exchange(&mut self, bytes: &Bytes, join: bool, now: Now) {
-        let (head, message) = match anti_entropy::Message::decode(bytes) {
+        let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
             Err(error) => {
                 add(&self.counters.records_undecodable, 1);
@@ -106,16 +106,14 @@ impl Core {
                 return;
             }
         };
-        if let anti_entropy::Message::Same { members }
-        | anti_entropy::Message::Digest { members, .. } = &message
-        {
+        if let Message::Same { members } | Message::Digest { members, .. } = &message {
             self.new_member_sync.exchanged();
             // The second half of an exchange must not cancel the requests that the first half made.
             if *members != TableComparison::NotCompared {
                 self.sync_scheduler.exchanged();
             }
         }
-        if matches!(message, anti_entropy::Message::Same { .. }) {
+        if matches!(message, Message::Same { .. }) {
             // Reset this first: reading the clock below may reveal a new pause, after which the
             // records may differ again.
             self.paused_total = Duration::ZERO;
@@ -124,17 +122,17 @@ impl Core {
         let anti_entropy::MessageHeader { from, clock } = head;
         match message {
             // These are answered on the connection of the request.
-            anti_entropy::Message::Root { .. }
-            | anti_entropy::Message::Reach
-            | anti_entropy::Message::Reached { .. }
-            | anti_entropy::Message::Query { .. }
-            | anti_entropy::Message::QueryAnswer { .. } => {}
-            anti_entropy::Message::Same { members } => {
+            Message::Root { .. }
+            | Message::Reach
+            | Message::Reached { .. }
+            | Message::Query { .. }
+            | Message::QueryAnswer { .. } => {}
+            Message::Same { members } => {
                 add(&self.counters.exchanges_same, 1);
                 self.initial_sync.already_equal();
                 self.compare_tables(from, members, now);
             }
-            anti_entropy::Message::Digest { members, digest } => {
+            Message::Digest { members, digest } => {
                 self.compare_tables(from.clone(), members, now);
                 add(&self.counters.exchanges_different, 1);
                 let ours = self.replica.snapshot();
@@ -156,72 +154,51 @@ impl Core {
                 let messages = anti_entropy::respond_to_digest(ours, &differing, self.own_clock);
                 self.send(&from, messages);
             }
-            anti_entropy::Message::Outline(outline) => {
+            Message::Outline(outline) => {
                 let messages =
                     anti_entropy::respond_to_outline(self.snapshot(), &outline, self.own_clock);
                 self.send(&from, messages);
             }
-            anti_entropy::Message::Want(hosts) => {
+            Message::Want(hosts) => {
                 let messages =
                     anti_entropy::respond_to_want(self.snapshot(), hosts, self.own_clock);
                 self.send(&from, messages);
             }
             // The sender may be of a cluster that this host has left. A new member repeats the exchange with its table.
-            anti_entropy::Message::Offer { .. } | anti_entropy::Message::Answer { .. }
+            Message::Offer { .. } | Message::Answer { .. }
                 if !self.snapshot().members.contains_key(from.as_str()) => {}
-            anti_entropy::Message::Offer { buckets, records } => {
+            Message::Offer { buckets, records } => {
                 let records = self.records(&records, now);
                 let better = self.replica.offered(&from, &buckets, records, now);
                 self.answer(&from, &better);
             }
-            anti_entropy::Message::Answer { records } => {
+            Message::Answer { records } => {
                 let records = self.records(&records, now);
                 let better = self.replica.exchanged(Some(&from), records, now);
                 self.answer(&from, &better);
             }
-            anti_entropy::Message::Confirm { number, record } => {
-                if !self.is_agent(&from) {
-                    return;
-                }
-                let mut records = self.records(&record, now);
-                records.truncate(1);
-                let Some(record) = records.pop() else {
-                    return;
-                };
-                let expected = Expected::of(&record, None);
-                self.confirmation_requested(&from, number, vec![expected], vec![record], now);
-            }
-            anti_entropy::Message::ConfirmRouting {
+            Message::Confirm { .. } if !self.is_agent(&from) => {}
+            Message::Confirm {
                 number,
                 is_routed,
                 records,
             } => {
-                if !self.is_agent(&from) {
-                    return;
+                let mut records = self.records(&records, now);
+                if is_routed.is_none() {
+                    if records.is_empty() {
+                        return;
+                    }
+                    records.truncate(1);
                 }
-                let records = self.records(&records, now);
-                let expected = records.iter();
-                let expected = expected.map(|record| Expected::of(record, Some(is_routed)));
-                self.confirmation_requested(&from, number, expected.collect(), records, now);
+                let expected = records.iter().map(|record| Expected::of(record, is_routed));
+                self.route_acks
+                    .request_received(&from, number, expected.collect(), now.monotonic);
+                self.replica.exchanged(Some(&from), records, now);
             }
-            anti_entropy::Message::Confirmed { number } => {
+            Message::Confirmed { number } => {
                 self.route_acks.confirmed(&from, number, now.monotonic);
             }
         }
-    }
-
-    /// Merges the records of a request for confirmation, and remembers the request.
-    fn confirmation_requested(
-        &mut self,
-        from: &str,
-        number: u64,
-        expected: Vec<Expected>,
-        records: Vec<Service>,
-        now: Now,
-    ) {
-        self.route_acks
-            .request_received(from, number, expected, now.monotonic);
-        self.replica.exchanged(Some(from), records, now);
     }
 
     /// Starts an exchange with member tables if one without them has found that they differ. The new
