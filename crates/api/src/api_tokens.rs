@@ -145,7 +145,7 @@ pub async fn follow(
             } else {
                 "the previous API tokens stay valid"
             };
-            format!("{error}; {effect}")
+            problem::Problem::failed("api", format!("{error}; {effect}"))
         })?;
         tokens_tx.send_if_modified(|current| {
             let differs = **current != read;

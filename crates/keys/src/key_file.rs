@@ -9,7 +9,8 @@ use std::{
 };
 
 use data_encoding::BASE64;
-use memberlist::{Handle, Key, Keyring, KeyringError};
+use memberlist::{Handle, Key, Keyring};
+use problem::{Problem, shell_word};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
@@ -17,6 +18,11 @@ use zeroize::Zeroizing;
 use net::secret_file;
 
 use super::token::JoinToken;
+
+/// Part of the agent in problems.
+const PART: &str = "keys";
+/// Remedy that no command on this host replaces: a new key would cut the host off.
+const COPY: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
 
 /// Source of gossip keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,43 +48,6 @@ pub enum KeyTextError {
     Length(usize),
 }
 
-/// Error for an unusable key file. The previous keys stay, and the file is read again when it changes.
-#[derive(Debug, thiserror::Error)]
-pub enum KeyFileError {
-    /// The file cannot be read.
-    #[error(
-        "cannot read gossip key file {path:?}: {error}; it must contain the output of `sidecar \
-         keygen`, the same on every host"
-    )]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Error of the operating system.
-        error: io::Error,
-    },
-    /// A line is not a valid key.
-    #[error(
-        "gossip key file {path:?}, line {line}: {problem}, expected 16, 24 or 32 bytes in base64 \
-         (`sidecar keygen` makes a key)"
-    )]
-    Line {
-        /// The file.
-        path: PathBuf,
-        /// Line, from 1.
-        line: usize,
-        /// Error in this line.
-        problem: KeyTextError,
-    },
-    /// The file has no key, or too many.
-    #[error("gossip key file {path:?}: {problem}")]
-    Keys {
-        /// The file.
-        path: PathBuf,
-        /// Error of the set of keys.
-        problem: KeyringError,
-    },
-}
-
 /// Parses a key in standard base64, as `sidecar keygen` and `serf keygen` print it.
 ///
 /// # Errors
@@ -94,26 +63,37 @@ pub fn parse_key(text: &str) -> Result<Key, KeyTextError> {
 ///
 /// # Errors
 /// If a line is not a valid key, or there is no key or too many.
-pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, KeyFileError> {
+pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
     let mut keys = Vec::new();
     for (number, line) in secret_file::lines(text) {
-        keys.push(parse_key(line).map_err(|problem| KeyFileError::Line {
-            path: path.to_owned(),
-            line: number,
-            problem,
-        })?);
+        let key = parse_key(line).map_err(|error| {
+            let what = format!("gossip key file {path:?}, line {number} is not a key");
+            let cause = format!("it is {error}, expected 16, 24 or 32 bytes in base64");
+            let problem = unusable(path, what, cause);
+            // Without the first key, this host would encrypt with one that others may lack.
+            if keys.is_empty() {
+                return problem;
+            }
+            let file = shell_word(&problem.subject);
+            let problem = problem.fix("correct the line, or make it a comment");
+            problem.run(format!("sudo sed -i '{number}s/^/#/' {file}"))
+        });
+        keys.push(key?);
     }
-    Keyring::from_keys(keys).map_err(|problem| KeyFileError::Keys {
-        path: path.to_owned(),
-        problem,
-    })
+    let what = format!("gossip key file {path:?} is not valid");
+    Keyring::from_keys(keys).map_err(|error| unusable(path, what, error))
+}
+
+fn unusable(path: &Path, what: String, cause: impl ToString) -> Problem {
+    let problem = Problem::failed(PART, what).about(path.display());
+    problem.because(cause).fix(COPY)
 }
 
 /// Loads the initial keys.
 ///
 /// # Errors
 /// If the file has no valid keys. Then the agent does not start, rather than run without the configured encryption.
-pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, KeyFileError> {
+pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
     match keys {
         GossipKeys::None => Ok(None),
         GossipKeys::Given(keyring) => Ok(Some(keyring.clone())),
@@ -126,14 +106,26 @@ pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, KeyFileError> {
 ///
 /// # Errors
 /// If the file has no valid keys.
-pub async fn load_file(path: &Path) -> Result<Keyring, KeyFileError> {
+pub async fn load_file(path: &Path) -> Result<Keyring, Problem> {
     read(path, secret_file::read(path).await)
 }
 
-fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, KeyFileError> {
-    let text = read.map_err(|error| KeyFileError::Read {
-        path: path.to_owned(),
-        error,
+fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Problem> {
+    let text = read.map_err(|error| {
+        let problem = unusable(
+            path,
+            format!("cannot read gossip key file {path:?}"),
+            &error,
+        );
+        if error.kind() != io::ErrorKind::PermissionDenied {
+            return problem;
+        }
+        let (user, file) = (
+            rustix::process::geteuid().as_raw(),
+            shell_word(&problem.subject),
+        );
+        let problem = problem.fix("give the file to the agent's user");
+        problem.run(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
     })?;
     parse_file(path, &text)
 }
@@ -143,10 +135,14 @@ pub async fn follow(path: PathBuf, gossip: Handle, shutdown: CancellationToken) 
     secret_file::follow(path.clone(), shutdown, |text| take(&path, &gossip, text)).await;
 }
 
-/// Applies the keys of the file. Otherwise returns the error and its consequence.
-fn take(path: &Path, gossip: &Handle, text: io::Result<Zeroizing<String>>) -> Result<(), String> {
-    let keyring = read(path, text)
-        .map_err(|error| format!("{error}; the previous gossip keys stay in use"))?;
+/// Applies the keys of the file. Otherwise returns the problem with its consequence.
+fn take(path: &Path, gossip: &Handle, text: io::Result<Zeroizing<String>>) -> Result<(), Problem> {
+    let keyring = read(path, text).map_err(|mut problem| {
+        problem
+            .cause
+            .push_str("; the previous gossip keys stay in use");
+        problem
+    })?;
     apply(gossip, keyring);
     Ok(())
 }

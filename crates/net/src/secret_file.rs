@@ -5,8 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use problem::{Problem, Reporter};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::{file_watcher::FileWatcher, invisible, user_file};
@@ -30,14 +30,14 @@ pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Passes the text of a file to `take`, first at once and then after each change, until `shutdown`. An error of
-/// `take` is logged once while it lasts.
+/// `take` is reported while it lasts.
 pub async fn follow(
     path: PathBuf,
     shutdown: CancellationToken,
-    mut take: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), String>,
+    mut take: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), Problem>,
 ) {
     let mut watcher = FileWatcher::new(&[&path]);
-    let mut complaint: Option<String> = None;
+    let mut reporter = Reporter::default();
     while shutdown
         .run_until_cancelled(watcher.changed())
         .await
@@ -47,10 +47,6 @@ pub async fn follow(
         if text.is_err() {
             watcher.retry();
         }
-        let taken = take(text).err();
-        if let Some(text) = taken.as_ref().filter(|_| taken != complaint) {
-            warn!("{text}");
-        }
-        complaint = taken;
+        reporter.set(take(text).err());
     }
 }

@@ -1,1 +1,99 @@
 //! Mistakes with join lines, secrets and the state directory.
+
+use std::path::Path;
+
+use super::*;
+use blackbox::AgentBuilder;
+
+const UNWRITABLE: &str = "cannot write to SIDECAR_STATE_DIR";
+
+/// An agent to which the modes of files apply, as to a user other than root.
+fn unprivileged(lab: &Lab) -> AgentBuilder<'_> {
+    let without = "-dac_override,-dac_read_search";
+    let script = format!(
+        "#!/bin/sh\nexec setpriv --inh-caps={without} --bounding-set={without} '{}' \"$@\"\n",
+        sidecar().display()
+    );
+    AgentBuilder::new(lab, 0).program(&lab.script("unprivileged", &script))
+}
+
+fn expect_file(path: &Path) {
+    eventually("the file is saved", SETTLED, || {
+        path.metadata().map(drop).map_err(|error| error.to_string())
+    });
+}
+
+/// Starts an agent with a key file. Returns it with the path of the file.
+fn with_key_file(lab: &Lab, shell: &Shell) -> (Agent, String) {
+    let file = lab.dir().join("keys").display().to_string();
+    shell.types(&format!("umask 077; sidecar keygen > {file}"));
+    let agent = unprivileged(lab).env("SIDECAR_GOSSIP_KEY_FILE", &file);
+    (agent.start(), file)
+}
+
+#[test]
+fn state_directory_cannot_be_created() {
+    let lab = Lab::new(&["a"]);
+    let shell = Shell::new(&lab, 0);
+    let parent = lab.dir().join("locked");
+    shell.types(&format!("mkdir -m 555 {}", parent.display()));
+    let state = parent.join("my state");
+    let builder = unprivileged(&lab).env("SIDECAR_STATE_DIR", &state.display().to_string());
+    let _agent = builder.start();
+    shell.corrects("doctor", UNWRITABLE);
+    expect_file(&state.join("members.json"));
+}
+
+#[test]
+fn state_directory_of_a_private_cluster_is_not_writable() {
+    let lab = Lab::new(&["a"]);
+    let state = lab.dir().join("state-a");
+    let shell = Shell::new(&lab, 0).with("SIDECAR_STATE_DIR", &state.display().to_string());
+    let line = shell.types(&format!(
+        "SIDECAR_ADVERTISE_IP={} sidecar join-token",
+        lab.host(0).ip
+    ));
+    shell.types(r#"rm "$SIDECAR_STATE_DIR"/* && chmod 555 "$SIDECAR_STATE_DIR""#);
+    let token = line.trim().trim_start_matches("SIDECAR_JOIN=");
+    let builder = unprivileged(&lab).without("SIDECAR_CLUSTER_NAME");
+    let agent = builder.env("SIDECAR_JOIN", token).start();
+    shell.corrects("doctor", UNWRITABLE);
+    expect_file(&state.join("gossip-keys.json"));
+    shell.types("sidecar join-token --rotate");
+    assert_eq!(agent.mentions(&format!("resolved: {UNWRITABLE}")), 1);
+}
+
+#[test]
+fn state_directory_is_removed_while_the_agent_runs() {
+    let lab = Lab::new(&["a", "b"]);
+    let shell = Shell::new(&lab, 0);
+    let _agent = AgentBuilder::new(&lab, 0).start();
+    let members = lab.dir().join("state-a/members.json");
+    expect_file(&members);
+    shell.types(&format!(
+        "cd {} && mv state-a elsewhere",
+        lab.dir().display()
+    ));
+    // The first peer is saved at once.
+    let _peer = AgentBuilder::new(&lab, 1).start();
+    shell.corrects("doctor", UNWRITABLE);
+    expect_file(&members);
+}
+
+#[test]
+fn key_file_gets_a_line_that_is_no_key() {
+    let lab = Lab::new(&["a"]);
+    let shell = Shell::new(&lab, 0);
+    let (_agent, file) = with_key_file(&lab, &shell);
+    shell.types(&format!("echo 'rotated in May' >> {file}"));
+    shell.corrects("doctor", "line 2 is not a key");
+}
+
+#[test]
+fn key_file_becomes_unreadable() {
+    let lab = Lab::new(&["a"]);
+    let shell = Shell::new(&lab, 0);
+    let (_agent, file) = with_key_file(&lab, &shell);
+    shell.types(&format!("chmod 000 {file}"));
+    shell.corrects("doctor", "cannot read gossip key file");
+}

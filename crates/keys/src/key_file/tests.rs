@@ -61,6 +61,20 @@ fn errors_contain_the_line_number_but_no_key() {
     }
 }
 
+#[test]
+fn first_key_is_never_made_a_comment() {
+    let command = |text: String| {
+        parse_file(Path::new("/my keys"), &text)
+            .unwrap_err()
+            .command
+    };
+    assert_eq!(command(format!("# keys\nwrong\n{KEY_1}")), "");
+    assert_eq!(
+        command(format!("{KEY_1}\nwrong")),
+        "sudo sed -i '2s/^/#/' '/my keys'"
+    );
+}
+
 struct NoState;
 
 impl memberlist::Delegate for NoState {
@@ -128,7 +142,7 @@ async fn a_missing_or_invalid_file_leaves_the_keys_unchanged() {
         std::fs::write(&path, wrong).unwrap();
         let error = take(&path, &gossip, secret_file::read(&path).await).unwrap_err();
         assert!(
-            error.contains("the previous gossip keys stay in use"),
+            error.cause.contains("the previous gossip keys stay in use"),
             "{error}"
         );
         assert_eq!(*gossip.keys(), [key(KEY_1)]);
