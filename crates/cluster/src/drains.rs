@@ -118,11 +118,10 @@ pub(super) struct Drains {
 impl Drains {
     /// Restores stored drains; `None` if none were stored.
     pub(super) fn new(kept: Option<Vec<Drain>>, now: Now) -> Self {
-        let restores_from_records = kept.is_none();
         let mut drains = Self {
             active: BTreeMap::new(),
             returns: BTreeMap::new(),
-            restores_from_records,
+            restores_from_records: kept.is_none(),
             changed: false,
         };
         for drain in kept.unwrap_or_default() {

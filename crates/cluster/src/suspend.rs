@@ -70,10 +70,7 @@ fn overslept(seen: Duration, now: Duration) -> bool {
 }
 
 fn boot_time() -> Duration {
-    let time = clock_gettime(BOOT_TIME);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-    let nanos = u32::try_from(time.tv_nsec).unwrap_or_default();
-    Duration::new(seconds, nanos)
+    Duration::try_from(clock_gettime(BOOT_TIME)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -58,12 +58,8 @@ pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Ve
     let mut merged: BTreeMap<EventKey, ClusterEvent> = BTreeMap::new();
     for report in reports {
         for event in &report.events {
-            let Some(key) = key(event, &losses) else {
+            let Some((key, delay_us)) = identify(event, &losses) else {
                 continue;
-            };
-            let delay_us = match event.incident {
-                Incident::Instance { .. } => event.delay_us,
-                Incident::Host { .. } => first_of(&key, event, &losses),
             };
             let reached = delay_us.map(|delay_us| Reached {
                 hosts: 1,
@@ -154,7 +150,9 @@ fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     firsts
 }
 
-fn key(event: &Event, losses: &Losses) -> Option<EventKey> {
+/// Returns the identity of an event, and the time until its observer knew it, in microseconds. For a host's state, that
+/// time counts from the first observation.
+fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
         Incident::Instance {
             id,
@@ -165,26 +163,18 @@ fn key(event: &Event, losses: &Losses) -> Option<EventKey> {
             // The agents derive it from the loss or the return of the host, each at its own time. That is an event itself.
             let is_derived =
                 event.delay_us.is_none() && [status, previous].contains(&&Status::Tombstone);
-            (!is_derived).then(|| {
-                EventKey::Instance(event.at, event.host.clone(), id.clone(), status.as_wire())
-            })
+            let key =
+                EventKey::Instance(event.at, event.host.clone(), id.clone(), status.as_wire());
+            (!is_derived).then_some((key, event.delay_us))
         }
         Incident::Host { state } => {
             let times = losses.get(&(event.host.clone(), *state as u8))?;
             let number = times.partition_point(|first| *first <= event.at);
-            Some(EventKey::Host(event.host.clone(), *state as u8, number))
+            let first = times.get(number.checked_sub(1)?)?;
+            let key = EventKey::Host(event.host.clone(), *state as u8, number);
+            Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
     }
-}
-
-/// Returns the time from the first observation of a host's state to this one, in microseconds.
-fn first_of(key: &EventKey, event: &Event, losses: &Losses) -> Option<u64> {
-    let EventKey::Host(host, state, number) = key else {
-        return None;
-    };
-    let times = losses.get(&(host.clone(), *state))?;
-    let first = times.get(number.checked_sub(1)?)?;
-    u64::try_from(event.at.since(*first).as_micros()).ok()
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::{fmt, future::Future, io, net::Ipv6Addr, net::SocketAddr, sync::Arc, ti
 
 use rustls::{
     ClientConfig,
-    crypto::ring,
     pki_types::{CertificateDer, ServerName},
 };
 use tokio::{
@@ -21,7 +20,6 @@ use tokio_rustls::TlsConnector;
 use super::{
     descriptors::is_shortage,
     half_open,
-    pinned_cert::PinnedCertVerifier,
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
@@ -246,12 +244,6 @@ async fn connect_any<T>(
     Err(failure)
 }
 
-/// Settings that trust these certificates as curl does.
-fn trust(certificates: Vec<CertificateDer<'static>>) -> Result<ClientConfig, String> {
-    let config = trusted_certs::client_config(certificates, ValidNames::AlternativeOrCommon)?;
-    Ok(config.with_no_client_auth())
-}
-
 impl Dialer {
     /// Resolves hosts through `resolver`. Trusted certificates are read from the system at the first
     /// encrypted connection.
@@ -270,8 +262,7 @@ impl Dialer {
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
     ) -> Result<Self, String> {
-        let tls = Arc::new(OnceCell::new_with(Some(trust(certificates)?)));
-        Ok(Self { resolver, tls })
+        Self::with_trust(resolver, certificates, ValidNames::AlternativeOrCommon)
     }
 
     /// The same, but accepts only the server with this certificate, regardless of the names in it.
@@ -282,13 +273,15 @@ impl Dialer {
         resolver: Resolver,
         certificate: CertificateDer<'static>,
     ) -> Result<Self, String> {
-        let verifier = Arc::new(PinnedCertVerifier::new(certificate));
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_no_client_auth();
+        Self::with_trust(resolver, vec![certificate], ValidNames::Pinned)
+    }
+
+    fn with_trust(
+        resolver: Resolver,
+        certificates: Vec<CertificateDer<'static>>,
+        names: ValidNames,
+    ) -> Result<Self, String> {
+        let config = trusted_certs::client_config(certificates, names)?.with_no_client_auth();
         let tls = Arc::new(OnceCell::new_with(Some(config)));
         Ok(Self { resolver, tls })
     }
@@ -369,8 +362,10 @@ impl Dialer {
 
     async fn tls(&self) -> io::Result<ClientConfig> {
         let load = || async {
-            let certificates = tokio::task::spawn_blocking(trusted_certs::system).await??;
-            trust(certificates).map_err(io::Error::other)
+            let certificates = crate::task::blocking(trusted_certs::system).await?;
+            let config =
+                trusted_certs::client_config(certificates, ValidNames::AlternativeOrCommon);
+            Ok(config.map_err(io::Error::other)?.with_no_client_auth())
         };
         self.tls.get_or_try_init(load).await.cloned()
     }

@@ -18,7 +18,6 @@ pub mod log_limiter;
 #[cfg(target_os = "linux")]
 pub mod netlink;
 pub mod pem;
-mod pinned_cert;
 pub mod port_owner;
 pub mod port_trouble;
 pub mod process_stats;

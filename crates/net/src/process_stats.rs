@@ -17,8 +17,7 @@ pub struct Memory {
 /// CPU time of all threads so far.
 pub fn processor_time() -> Duration {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let seconds = u64::try_from(used.tv_sec).unwrap_or(0);
-    Duration::new(seconds, u32::try_from(used.tv_nsec).unwrap_or(0))
+    Duration::try_from(used).unwrap_or_default()
 }
 
 /// Current memory usage.

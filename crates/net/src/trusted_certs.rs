@@ -39,6 +39,9 @@ pub enum ValidNames {
     Alternative,
     /// The same, or the common name of a certificate without them, as in curl.
     AlternativeOrCommon,
+    /// All names, but only a trusted certificate itself is accepted, whatever its issuer and its period. This is for an
+    /// agent's own host: the certificate names the address that other hosts use, not the loopback address.
+    Pinned,
 }
 
 /// Places of root certificates.
@@ -230,6 +233,13 @@ impl ServerCertVerifier for TrustedCertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.names == ValidNames::Pinned {
+            // The handshake proves that the server has the key of the certificate, as always.
+            return match self.certificates.contains(end_entity) {
+                true => Ok(ServerCertVerified::assertion()),
+                false => Err(CertificateError::ApplicationVerificationFailure.into()),
+            };
+        }
         let certificate = Certificate::parse(end_entity);
         let trusted = certificate.as_ref();
         let trusted = trusted.filter(|it| self.is_trusted(end_entity, it, now));

@@ -239,3 +239,16 @@ fn ssl_cert_file_replaces_the_file_and_ssl_cert_dir_the_directory() {
         );
     }
 }
+
+#[test]
+fn pinned_certificate_is_the_only_one_accepted() {
+    let name = ServerName::try_from("elsewhere").unwrap();
+    let accepts = |pinned, presented: CertificateDer<'_>| {
+        let verifier = TrustedCertVerifier::new(vec![pinned], ValidNames::Pinned).unwrap();
+        let verified = verifier.verify_server_cert(&presented, &[], &name, &[], UnixTime::now());
+        verified.is_ok()
+    };
+    assert!(accepts(vector!("localhost"), vector!("localhost")));
+    assert!(!accepts(vector!("localhost"), vector!("server")));
+    assert!(!accepts(vector!("authority"), vector!("localhost")));
+}
