@@ -245,7 +245,8 @@ impl Message {
         };
         let (head, body) =
             MessageHeader::read(&bytes.slice(2..)).ok_or(MessageDecodeError::Head)?;
-        let message = Self::decode_body(kind, body).ok_or(MessageDecodeError::Body(kind.into()))?;
+        let message = Self::decode_body(kind, body);
+        let message = message.ok_or(MessageDecodeError::Body(kind as char))?;
         Ok((head, message))
     }
 

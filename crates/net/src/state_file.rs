@@ -172,15 +172,15 @@ impl StateDirectory {
         file: StateFile,
         parse: impl FnOnce(&[u8]) -> io::Result<T>,
     ) -> Option<T> {
-        let (shared, is_secret) = (self.0.as_ref()?, file.kind == Kind::Secret);
-        // The previous agent probably could not write either, so its files are out of date.
-        if !shared.was_writable && !is_secret {
+        let shared = self.0.as_ref()?;
+        // The previous agent probably could not write either, so its file is out of date.
+        if !shared.was_writable && file.kind == Kind::Current {
             return None;
         }
         file.read(&shared.path, parse).unwrap_or_else(|error| {
             let path = shared.path.join(file.name);
             warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss);
-            if is_secret {
+            if file.kind == Kind::Secret {
                 self.back_up(file, "unreadable");
             }
             None
@@ -196,9 +196,10 @@ impl StateDirectory {
 
     /// Replaces a file. Returns whether the content is on disk now. Blocks.
     pub fn save(&self, file: StateFile, content: Vec<u8>) -> bool {
+        let content = Zeroizing::new(content);
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
-        pending.contents.insert(file, Zeroizing::new(content));
+        pending.contents.insert(file, content);
         shared.flush(&mut pending);
         !pending.contents.contains_key(&file)
     }

@@ -1,13 +1,7 @@
 //! A simulated host: the agent's cluster state machine on a simulated gossip node. This module replaces the other parts
 //! of an agent: discovery, health checks and the first join.
 
-use std::{
-    cell::RefCell,
-    net::SocketAddr,
-    rc::Rc,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use catalog::{Now, Service, Snapshot, Timestamp};

@@ -53,7 +53,7 @@ impl Agent {
         self.tasks.spawn(async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                let _ = net::task::blocking(net::resolved_link::unregister).await;
+                net::task::blocking(net::resolved_link::unregister).await;
             }
         });
     }

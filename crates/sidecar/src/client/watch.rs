@@ -246,7 +246,7 @@ mod tests {
         let mut output = Output::kept();
         let mut answer = watcher.open().await.unwrap();
         let trouble = watcher
-            .follow(&mut answer, &mut output, &mut PAUSES.0.clone())
+            .follow(&mut answer, &mut output, &mut { BACKOFF })
             .await;
         assert_eq!(trouble, Ok("the agent closed it".to_owned()));
         drop(answer);
