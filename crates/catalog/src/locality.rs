@@ -20,16 +20,6 @@ impl Locality {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     }
-
-    /// Whether both hosts are in one zone.
-    pub fn shares_zone(&self, other: &Self) -> bool {
-        !self.zone.is_empty() && self.zone == other.zone && self.region == other.region
-    }
-
-    /// Whether both hosts are in one region.
-    pub fn shares_region(&self, other: &Self) -> bool {
-        !self.region.is_empty() && self.region == other.region
-    }
 }
 
 /// Instances that clients of a service prefer.
@@ -70,16 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_places_are_not_near() {
-        let at = |zone: &str, region: &str| Locality {
-            zone: zone.into(),
-            region: region.into(),
-        };
-        assert!(at("a", "").shares_zone(&at("a", "")));
-        assert!(!at("", "").shares_zone(&at("", "")));
-        assert!(!at("", "").shares_region(&at("", "")));
-        // Providers reuse the names of zones.
-        assert!(!at("a", "north").shares_zone(&at("a", "south")));
+    fn names_are_short_and_plain() {
         assert!(Locality::is_name("eu-west-1a") && Locality::is_name(""));
         assert!(!Locality::is_name("a b") && !Locality::is_name(&"x".repeat(65)));
     }

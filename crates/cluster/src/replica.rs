@@ -395,10 +395,11 @@ impl Replica {
     pub fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
         let limit = self.judged(now).wall.plus(FUTURE_STAMP_MAX);
         let lost = |held: &&Arc<Service>| held.updated > limit;
-        let own = self.instances.keys();
-        let own = own
-            .filter_map(|(host, id)| self.state.record(host, id))
-            .filter(|held| !held.is_tombstone() && (moved.is_some() || lost(held)));
+        let own = self
+            .instances
+            .keys()
+            .filter_map(|key| self.live_record(key));
+        let own = own.filter(|held| moved.is_some() || lost(held));
         let buried = self.state.records_of(&self.hostname);
         let buried = buried.filter(|held| held.is_tombstone() && lost(held));
         let republished: Vec<Arc<Service>> = own.chain(buried).cloned().collect();
@@ -424,15 +425,8 @@ impl Replica {
     /// Drops the records of all other hosts. The hosts remain members.
     pub fn forget_others(&mut self, now: Now) {
         // Instances of this host that it announces under another host name.
-        let names = self
-            .instances
-            .keys()
-            .filter(|(host, _)| *host != self.hostname);
-        let republished = names.filter_map(|(host, id)| self.state.record(host, id));
-        let republished: Vec<Arc<Service>> = republished
-            .filter(|held| !held.is_tombstone())
-            .cloned()
-            .collect();
+        let keys = self.instances.keys().filter(|key| key.0 != self.hostname);
+        let republished = Vec::from_iter(keys.filter_map(|key| self.live_record(key).cloned()));
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
         let mut changes = self.state.forget_others(&self.hostname, now);
         changes.retain(|change| !keys.contains(&key_of(&change.service)));

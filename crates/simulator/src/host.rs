@@ -22,6 +22,15 @@ use cluster::{
 use health::LocalUpdate;
 use net::backoff::Backoff;
 
+/// Update for an instance whose check has a result.
+fn present(service: Service) -> LocalUpdate {
+    LocalUpdate::Present {
+        service,
+        checked: true,
+        can_serve: false,
+    }
+}
+
 /// Wall clock of a host, derived from virtual time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WallClock {
@@ -146,15 +155,7 @@ impl Host {
         }
         for service in self.own.clone() {
             if !before.contains(&service) {
-                let checked = true;
-                self.core.local(
-                    LocalUpdate::Present {
-                        service,
-                        checked,
-                        can_serve: false,
-                    },
-                    now,
-                );
+                self.core.local(present(service), now);
             }
         }
         self.execute_actions(now.monotonic, node)
@@ -169,15 +170,7 @@ impl Host {
     fn announce_all(&mut self, now: Instant) {
         let now = self.clock.now(now);
         for service in self.own.clone() {
-            let checked = true;
-            self.core.local(
-                LocalUpdate::Present {
-                    service,
-                    checked,
-                    can_serve: false,
-                },
-                now,
-            );
+            self.core.local(present(service), now);
         }
     }
 

@@ -13,12 +13,12 @@ use rustix::thread::{UnshareFlags, gettid};
 
 use super::rtnetlink::{
     ADDRESS, ADDRESS_LOCAL, FLAG_UP, LINK_INFO, LINK_INFO_KIND, LINK_MASTER, NEW_ADDRESS, NEW_LINK,
-    interfaces, link_header,
+    change, interfaces, link_header,
 };
 use crate::{
     half_open,
     netlink::{
-        self, ACK, CREATE, EXCLUSIVE, IPV4, NetlinkError, attributes::AttributeWriter, exchange,
+        self, ACK, CREATE, EXCLUSIVE, IPV4, NetlinkError, attributes::AttributeWriter,
         exchange_over, protocols::NETLINK_ROUTE,
     },
 };
@@ -85,19 +85,14 @@ impl BridgeClient {
         let own = own
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
             .index;
-        exchange(
-            NETLINK_ROUTE,
-            (NEW_LINK, ACK),
-            &link_header(own, FLAG_UP),
-            |_| {},
-        )?;
+        change(NEW_LINK, 0, &link_header(own, FLAG_UP))?;
 
         let mut address = vec![IPV4, self.prefix_bits, 0, 0];
         address.extend(own.to_ne_bytes());
         let mut attributes = AttributeWriter::new(&mut address);
         attributes.bytes(ADDRESS, &self.address.octets());
         attributes.bytes(ADDRESS_LOCAL, &self.address.octets());
-        exchange(NETLINK_ROUTE, (NEW_ADDRESS, create), &address, |_| {})?;
+        change(NEW_ADDRESS, create, &address)?;
 
         // `struct rtmsg` for the default route: family, lengths of the prefixes, type of service, table, origin, scope,
         // type, flags.
@@ -105,7 +100,7 @@ impl BridgeClient {
         route.extend([0; 4]);
         let gateway = self.gateway.octets();
         AttributeWriter::new(&mut route).bytes(ROUTE_GATEWAY, &gateway);
-        exchange(NETLINK_ROUTE, (NEW_ROUTE, create), &route, |_| {})
+        change(NEW_ROUTE, create, &route)
     }
 
     /// A pair with one end on the bridge and the other in the namespace of this thread. The latter cannot be up before

@@ -156,12 +156,12 @@ pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), N
 
 /// Removes an interface.
 pub(crate) fn delete_link(index: u32) -> Result<(), NetlinkError> {
-    exchange(
-        NETLINK_ROUTE,
-        (DELETE_LINK, ACK),
-        &link_header(index, 0),
-        |_| {},
-    )
+    change(DELETE_LINK, 0, &link_header(index, 0))
+}
+
+/// Sends a request that changes something, and waits for the kernel's verdict.
+pub(super) fn change(kind: u16, flags: u16, message: &[u8]) -> Result<(), NetlinkError> {
+    exchange(NETLINK_ROUTE, (kind, ACK | flags), message, |_| {})
 }
 
 /// `struct ifinfomsg`: family and type, index (0 for any), flags, and which of them to change.
@@ -180,12 +180,7 @@ fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
 
 /// Creates an object, unless it exists.
 fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
-    match exchange(
-        NETLINK_ROUTE,
-        (kind, ACK | EXCLUSIVE | CREATE),
-        message,
-        |_| {},
-    ) {
+    match change(kind, EXCLUSIVE | CREATE, message) {
         Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }
@@ -199,7 +194,7 @@ fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
 pub fn may_change_addresses() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, NO_INTERFACE);
-    match exchange(NETLINK_ROUTE, (DELETE_ADDRESS, ACK), &message, |_| {}) {
+    match change(DELETE_ADDRESS, 0, &message) {
         // The request passed the privilege check and failed for the missing interface.
         Err(NetlinkError::Refused(error))
             if !matches!(error.kind(), PermissionDenied | Unsupported) =>
