@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::{Author, Now, Port, Service, State, Status, Timestamp, Upkeep};
-use memberlist::sim::{Faults, HostId, Network, Tally, Traffic};
+use memberlist::sim::{Faults, HostId, Network, Traffic};
 
 use super::{
     host::{Host, HostSettings, WallClock},
@@ -26,15 +26,16 @@ const EPOCH_S: u64 = 1_767_225_600;
 /// Room for times before the start of the simulation: some states of the hosts began earlier.
 const HISTORY: Duration = Duration::from_secs(2 * 3600);
 
-/// Number of seed hosts.
-const SEEDS: usize = 3;
+/// Maximum number of seed hosts, which are the first ones.
+pub(super) const SEEDS: usize = 3;
 
 /// See the module documentation.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    network: Network<Host>,
-    watch: Rc<RefCell<SpreadWatch>>,
-    seeds: Vec<HostId>,
+    /// The hosts and their links; advances virtual time and injects faults.
+    pub(super) network: Network<Host>,
+    /// Progress of the watched changes.
+    pub(super) watch: Rc<RefCell<SpreadWatch>>,
     /// Bytes sent by each host up to the last call of `take_sent_bytes`.
     sent_bytes: Vec<u64>,
 }
@@ -117,8 +118,7 @@ impl Cluster {
             known
         });
         let known: Vec<State> = known.collect();
-        let seeds: Vec<HostId> = (0..SEEDS.min(hosts)).collect();
-        let addresses: Rc<[SocketAddr]> = seeds.iter().map(|id| network.addr(*id)).collect();
+        let seeds: Rc<[SocketAddr]> = (0..SEEDS.min(hosts)).map(|id| network.addr(id)).collect();
         let watch = Rc::new(RefCell::new(SpreadWatch::new(u32::try_from(hosts - 1)?)));
         for id in 0..hosts {
             let clock = WallClock {
@@ -129,7 +129,7 @@ impl Cluster {
             let setting = HostSettings {
                 id,
                 clock,
-                seeds: addresses.clone(),
+                seeds: seeds.clone(),
                 watch: watch.clone(),
             };
             let known = &known[usize::from(id >= first)];
@@ -138,13 +138,12 @@ impl Cluster {
                 .map(|service| instance(id, service, epoch))
                 .collect();
             network.set_application(id, Host::established(setting, replica, own, start));
-            network.with(id, |node, now| node.add_seeds(now, &addresses));
+            network.with(id, |node, now| node.add_seeds(now, &seeds));
         }
         Ok(Self {
             sent_bytes: vec![0; hosts],
             network,
             watch,
-            seeds,
         })
     }
 
@@ -153,34 +152,9 @@ impl Cluster {
         self.network.hosts_len()
     }
 
-    /// The seed hosts.
-    pub(super) fn seeds(&self) -> &[HostId] {
-        &self.seeds
-    }
-
     /// Virtual time since the start.
     pub(super) fn elapsed(&self) -> Duration {
         self.network.elapsed()
-    }
-
-    /// Advances virtual time.
-    pub(super) fn run_for(&mut self, time: Duration) {
-        self.network.run_for(time);
-    }
-
-    /// The network, to inject faults.
-    pub(super) fn network(&mut self) -> &mut Network<Host> {
-        &mut self.network
-    }
-
-    /// Progress of the watched changes.
-    pub(super) fn watch(&self) -> std::cell::Ref<'_, SpreadWatch> {
-        self.watch.borrow()
-    }
-
-    /// Counters of all network events so far.
-    pub(super) fn tally(&self) -> Tally {
-        self.network.tally()
     }
 
     /// The running hosts.
@@ -207,15 +181,12 @@ impl Cluster {
             snapshot.service(&snapshot.hostname, instance).cloned()
         });
         if let Some(record) = record.filter(|_| watched) {
-            let others: Vec<HostId> = self
-                .running()
-                .map(|(other, _)| other)
-                .filter(|other| *other != id)
-                .collect();
+            let mut awaited = vec![false; self.hosts()];
+            for (other, _) in self.running() {
+                awaited[other] = other != id;
+            }
             let at = self.elapsed();
-            self.watch
-                .borrow_mut()
-                .expect(&record, others.into_iter(), at);
+            self.watch.borrow_mut().expect(&record, awaited, at);
         }
     }
 
@@ -223,7 +194,7 @@ impl Cluster {
     /// missed one change still sees the next one as a change.
     pub(super) fn change_health(&mut self, id: HostId, service: usize, watched: bool) {
         let instance = instance_id(id, service);
-        self.change_services(id, &instance.clone(), watched, |own| {
+        self.change_services(id, &instance, watched, |own| {
             for service in own.iter_mut().filter(|own| own.id == instance) {
                 service.status = match service.status {
                     Status::Alive => Status::Unhealthy,
@@ -234,20 +205,6 @@ impl Cluster {
         });
     }
 
-    /// Stops a host without a leave message.
-    pub(super) fn crash(&mut self, id: HostId) {
-        self.network.crash(id);
-    }
-
-    /// Restarts a crashed host, which then joins.
-    ///
-    /// # Errors
-    /// If the gossip rejects a setting.
-    pub(super) fn restart(&mut self, id: HostId) -> anyhow::Result<()> {
-        self.network.restart(id)?;
-        Ok(())
-    }
-
     /// Makes a host leave the cluster.
     pub(super) fn leave(&mut self, id: HostId) {
         self.network
@@ -255,19 +212,22 @@ impl Cluster {
         self.network.with(id, |node, now| node.leave(now));
     }
 
+    /// Returns the number of members that each running host lists.
+    pub(super) fn member_counts(&self) -> impl Iterator<Item = usize> {
+        self.running()
+            .map(|(_, host)| host.snapshot().members.size())
+    }
+
     /// Returns `true` if all running hosts have joined, and list exactly each other and the same live records.
     pub(super) fn has_converged(&self) -> bool {
         let up = self.network.running().count();
-        let mut roots = self.running().map(|(_, host)| host.snapshot());
-        let Some(first) = roots.next() else {
-            return true;
-        };
-        let have_joined = self.running().all(|(_, host)| host.has_joined());
-        have_joined
-            && first.members.size() == up
-            && roots.all(|other| {
-                other.members.size() == up && other.digest.root() == first.digest.root()
-            })
+        let mut roots = self
+            .running()
+            .map(|(_, host)| host.snapshot().digest.root());
+        let first = roots.next();
+        self.running().all(|(_, host)| host.has_joined())
+            && self.member_counts().all(|members| members == up)
+            && roots.all(|root| Some(root) == first)
     }
 
     /// Traffic sent by all hosts so far.
@@ -280,13 +240,11 @@ impl Cluster {
 
     /// Returns the bytes that each running host has sent since the last call.
     pub(super) fn take_sent_bytes(&mut self) -> Vec<u64> {
-        let up: Vec<HostId> = self.network.running().map(|(id, _)| id).collect();
-        up.into_iter()
-            .map(|id| {
-                let bytes = self.network.traffic(id).bytes();
-                bytes - std::mem::replace(&mut self.sent_bytes[id], bytes)
-            })
-            .collect()
+        let sent_since = |(id, _)| {
+            let bytes = self.network.traffic(id).bytes();
+            bytes - std::mem::replace(&mut self.sent_bytes[id], bytes)
+        };
+        self.network.running().map(sent_since).collect()
     }
 }
 

@@ -15,7 +15,7 @@ mod formation;
 mod host;
 pub mod options;
 pub mod plot;
-pub mod progress;
+mod progress;
 pub mod report;
 mod scenario;
 pub mod table;
@@ -24,7 +24,7 @@ mod watch;
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::Context as _;
@@ -36,30 +36,22 @@ use net::process_stats;
 
 use self::{
     formation::{Cluster, ClusterSettings},
-    options::{Options, word},
-    progress::{Mode, Progress},
+    options::Options,
+    progress::Progress,
     report::{Report, Settings, Totals},
-    scenario::ScenarioRun,
 };
-
-/// Default width of a terminal, in columns.
-const TERMINAL_COLUMNS: usize = 80;
 
 /// Runs the simulation, prints the report, and draws it if requested.
 ///
 /// # Errors
-/// If the plot or the report cannot be written, or the simulation miscounts.
+/// If the plot or the report cannot be written, or the gossip rejects a setting.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    let mut err = std::io::stderr();
-    let mode = if err.is_terminal() {
-        Mode::Terminal(TERMINAL_COLUMNS)
-    } else {
-        Mode::Plain
-    };
-    let total = options.expected_time();
-    let mut reporter = ProgressReporter(Progress::new(&mut err, mode, total), String::new());
-    let report = simulate(options, &mut reporter)?;
-    reporter.0.finish();
+    let (start, err) = (Instant::now(), std::io::stderr());
+    let mut progress = Progress::new(&err, err.is_terminal(), options.expected_time());
+    let report = simulate(options, &mut |phase, at| {
+        progress.update(phase, at, start.elapsed());
+    })?;
+    progress.finish();
     if let Some(path) = &options.plot {
         std::fs::write(path, plot::svg(&report))
             .with_context(|| format!("the picture cannot be written to {}", path.display()))?;
@@ -77,24 +69,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
 }
 
-/// Forwards the progress of the scenario to the terminal.
-struct ProgressReporter<'a>(Progress<'a>, String);
-
-impl scenario::PhaseListener for ProgressReporter<'_> {
-    fn at(&mut self, phase: &str, elapsed: Duration) {
-        if self.1 != phase {
-            phase.clone_into(&mut self.1);
-            self.0.phase(phase);
-        }
-        self.0.advance(elapsed);
-    }
-}
-
 /// Runs the simulation.
-fn simulate(
-    options: &Options,
-    listener: &mut impl scenario::PhaseListener,
-) -> anyhow::Result<Report> {
+fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Result<Report> {
     let begin = (Instant::now(), process_stats::processor_time());
     let hosts = options.hosts as usize;
     let services = options.services as usize;
@@ -105,17 +81,17 @@ fn simulate(
         seed: options.seed,
         faults: options.network.faults(),
     };
-    let cluster = Cluster::with_settings(&formation, clock_errors(options))?;
-    let (cluster, phases, traffic) = ScenarioRun::new(cluster, options, listener).execute()?;
+    let mut cluster = Cluster::with_settings(&formation, |host| clock_error_ns(options, host))?;
+    let (phases, traffic) = scenario::run(&mut cluster, options, progress)?;
     let virtual_s = cluster.elapsed().as_secs_f64();
-    let (audit, sent, tally) = (cluster.audit(), cluster.traffic(), cluster.tally());
-    let spread = cluster.watch().spread()?;
+    let (audit, sent) = (cluster.audit(), cluster.traffic());
+    let spread = cluster.watch.borrow().spread();
     Ok(Report {
         settings: Settings {
             hosts,
             services_per_host: services,
-            network: word(&options.network),
-            scenario: word(&options.scenario),
+            network: options.network,
+            scenario: options.scenario,
             seed: options.seed,
             virtual_s,
         },
@@ -133,21 +109,17 @@ fn simulate(
                 .as_secs_f64(),
             wall_s: begin.0.elapsed().as_secs_f64(),
             peak_memory_mib: process_stats::peak_memory_mib(),
-            false_deaths: tally.false_deaths,
+            false_deaths: cluster.network.tally().false_deaths,
             lost_services: audit.lost as u64,
             zombies: audit.zombies as u64,
         },
     })
 }
 
-/// Returns the clock error of each host, in nanoseconds ahead.
-fn clock_errors(options: &Options) -> impl Fn(HostId) -> i128 + use<> {
+/// Returns the clock error of a host, in nanoseconds ahead.
+fn clock_error_ns(options: &Options, host: HostId) -> i128 {
     let most = i128::from(options.clock_skew) * 1_000_000_000;
-    let seed = options.seed;
-    move |host| {
-        let mut rng = Pcg64Mcg::seed_from_u64(seed ^ (host as u64) << 20);
-        rng.random_range(-most..=most)
-    }
+    Pcg64Mcg::seed_from_u64(options.seed ^ (host as u64) << 20).random_range(-most..=most)
 }
 
 #[cfg(test)]

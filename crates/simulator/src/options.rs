@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum};
 use memberlist::sim::Faults;
+use serde::Serialize;
 
 /// Maximum number of hosts, limited by the gossip.
 const HOSTS_MAX: i64 = 16_000;
@@ -82,7 +83,8 @@ impl Options {
 }
 
 /// Network between the hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum NetworkProfile {
     /// Latency 0.2 to 2 ms one way, 1 % of the datagrams lost.
     Lan,
@@ -116,7 +118,8 @@ impl NetworkProfile {
 }
 
 /// Events to simulate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Scenario {
     /// No changes.
     Idle,

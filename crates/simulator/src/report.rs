@@ -12,7 +12,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-pub use spread::{CHANGES_MAX, SpreadError, SpreadRecorder};
+use super::{
+    options::{NetworkProfile, Scenario, word},
+    units,
+};
+
+pub use spread::SpreadRecorder;
 
 /// Report of one run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -46,21 +51,37 @@ pub struct Settings {
     pub hosts: usize,
     /// Services per host.
     pub services_per_host: usize,
-    /// Name and faults of the network profile, for people.
-    pub network: String,
-    /// The scenario's name.
-    pub scenario: String,
+    /// Network between the hosts.
+    pub network: NetworkProfile,
+    /// Simulated events.
+    pub scenario: Scenario,
     /// Seed of all random numbers.
     pub seed: u64,
     /// Virtual time of the whole run, in seconds.
     pub virtual_s: f64,
 }
 
+impl Settings {
+    /// Describes the cluster for people.
+    pub(super) fn cluster(&self) -> String {
+        let hosts = units::counted(self.hosts, "host");
+        let services = units::counted(self.services_per_host, "service");
+        format!("{hosts}, {services} each")
+    }
+
+    /// Describes the run for people.
+    pub(super) fn run(&self) -> String {
+        let (scenario, network) = (word(&self.scenario), word(&self.network));
+        let (time, seed) = (units::seconds(self.virtual_s), self.seed);
+        format!("scenario {scenario} for {time}, network {network}, seed {seed}")
+    }
+}
+
 /// An awaited event.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Phase {
     /// Description of the event, for people.
-    pub name: String,
+    pub name: &'static str,
     /// Virtual seconds until the event; `None` if it did not happen within `limit_s`.
     pub outcome_s: Option<f64>,
     /// Timeout in virtual seconds.
@@ -94,6 +115,15 @@ pub struct Spread {
     pub curve: Vec<CurvePoint>,
 }
 
+impl Spread {
+    /// Tells people how many changes have reached every host.
+    pub(super) fn reach(&self) -> String {
+        let everywhere = units::count(self.changes_everywhere as u64);
+        let changes = units::counted(self.changes, "change");
+        format!("{everywhere} of {changes} reached all")
+    }
+}
+
 /// Quantiles by nearest rank, in the unit of the field that contains them.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Quantiles {
@@ -112,8 +142,8 @@ pub struct Quantiles {
 /// The slowest change.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct SlowestChange {
-    /// Its number, as passed to the recorder.
-    pub change: u64,
+    /// Its number, from 0 in the order of the changes.
+    pub change: usize,
     /// Milliseconds until half of the hosts had received it; `None` if fewer ever did.
     pub p50_ms: Option<f64>,
     /// Milliseconds until its last arrival; `None` if no host received it.

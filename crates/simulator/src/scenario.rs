@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    formation::{Cluster, instance_id},
+    formation::{Cluster, SEEDS, instance_id},
     options::{NetworkProfile, Options, Scenario},
     report::{Phase, TrafficSample},
 };
@@ -26,102 +26,90 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
 const PARTITION_DURATION: Duration = Duration::from_secs(5);
 
-/// Runs a scenario on a cluster.
-#[derive(Debug)]
-pub(super) struct ScenarioRun<'a, L> {
-    cluster: Cluster,
+/// Receives the name of the current phase and the virtual time, after each step.
+pub(super) type OnProgress<'a> = &'a mut dyn FnMut(&'static str, Duration);
+
+/// Runs the scenario of `options` on this cluster. Returns the awaited events and the traffic over time.
+///
+/// # Errors
+/// If the gossip rejects a setting.
+pub(super) fn run(
+    cluster: &mut Cluster,
+    options: &Options,
+    progress: OnProgress<'_>,
+) -> anyhow::Result<(Vec<Phase>, Vec<TrafficSample>)> {
+    let mut run = ScenarioRun {
+        cluster,
+        options,
+        rng: Pcg64Mcg::seed_from_u64(options.seed ^ 0x5706),
+        progress,
+        phase: "idle",
+        phases: Vec::new(),
+        traffic: Vec::new(),
+        sampled: Duration::ZERO,
+        is_partitioned: false,
+        controls_partitions: matches!(options.scenario, Scenario::Partition | Scenario::Reunion),
+    };
+    let time = options.time();
+    match options.scenario {
+        Scenario::Idle => run.advance(time),
+        Scenario::Change => run.changes(time),
+        Scenario::Churn => run.churn(time),
+        Scenario::Deploy => run.deploy(time),
+        Scenario::Join => run.join()?,
+        Scenario::Rack => run.rack(time)?,
+        Scenario::Restart => run.restart(time)?,
+        Scenario::Partition => run.partition(time),
+        Scenario::Reunion => run.reunion(time),
+    }
+    Ok((run.phases, run.traffic))
+}
+
+struct ScenarioRun<'a> {
+    cluster: &'a mut Cluster,
     options: &'a Options,
     rng: Pcg64Mcg,
-    listener: &'a mut L,
+    progress: OnProgress<'a>,
     /// Name of the current phase.
-    phase: String,
+    phase: &'static str,
     phases: Vec<Phase>,
     traffic: Vec<TrafficSample>,
+    /// Time of the last traffic sample.
     sampled: Duration,
     /// Whether a partition of the network profile is active.
     is_partitioned: bool,
-    /// Whether the scenario controls partitions itself.
-    split: bool,
+    /// Whether the scenario controls partitions itself, instead of the network profile.
+    controls_partitions: bool,
 }
 
-/// Receives the current phase and the virtual time.
-pub(super) trait PhaseListener {
-    /// Called frequently.
-    fn at(&mut self, phase: &str, elapsed: Duration);
-}
-
-impl<'a, L: PhaseListener> ScenarioRun<'a, L> {
-    /// Prepares the scenario of `options` on this cluster.
-    pub(super) fn new(cluster: Cluster, options: &'a Options, listener: &'a mut L) -> Self {
-        Self {
-            rng: Pcg64Mcg::seed_from_u64(options.seed ^ 0x5706),
-            cluster,
-            options,
-            listener,
-            phase: String::new(),
-            phases: Vec::new(),
-            traffic: Vec::new(),
-            sampled: Duration::ZERO,
-            is_partitioned: false,
-            split: false,
-        }
-    }
-
-    /// Runs the scenario.
-    ///
-    /// # Errors
-    /// If the gossip rejects a setting.
-    pub(super) fn execute(mut self) -> anyhow::Result<(Cluster, Vec<Phase>, Vec<TrafficSample>)> {
-        let time = self.options.time();
-        match self.options.scenario {
-            Scenario::Idle => {
-                self.begin_phase("idle");
-                self.run(time);
-            }
-            Scenario::Change => self.changes(time),
-            Scenario::Churn => self.churn(time),
-            Scenario::Deploy => self.deploy(time),
-            Scenario::Join => self.join()?,
-            Scenario::Rack => self.rack(time)?,
-            Scenario::Restart => self.restart(time)?,
-            Scenario::Partition => self.partition(time),
-            Scenario::Reunion => self.reunion(time),
-        }
-        Ok((self.cluster, self.phases, self.traffic))
-    }
-
+impl ScenarioRun<'_> {
     fn changes(&mut self, time: Duration) {
-        self.begin_phase("changes");
+        self.phase = "changes";
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
-            let (host, service) = (self.random_host(), self.random_service());
-            self.cluster.change_health(host, service, true);
+            self.change_random_health(true);
             let pause = Duration::from_millis(400).mul_f64(0.75 + 0.5 * self.rng.random::<f64>());
-            self.run(pause);
+            self.advance(pause);
         }
         self.wait_for_spread();
     }
 
     fn churn(&mut self, time: Duration) {
-        self.begin_phase("churn");
+        self.phase = "churn";
         let (hosts, services) = (self.cluster.hosts(), self.options.services as usize);
-        let places: Vec<(HostId, usize)> = (0..CHURN_INSTANCES)
-            .map(|at| (at * hosts / CHURN_INSTANCES % hosts, at % services))
-            .collect();
-        let pause = SECOND / self.options.rate;
         let end = self.cluster.elapsed() + time;
-        let mut next = 0;
+        let mut instance = 0;
         while self.cluster.elapsed() < end {
-            let (host, service) = places[next % CHURN_INSTANCES];
-            self.cluster.change_health(host, service, true);
-            next += 1;
-            self.run(pause);
+            let host = instance * hosts / CHURN_INSTANCES;
+            self.cluster.change_health(host, instance % services, true);
+            instance = (instance + 1) % CHURN_INSTANCES;
+            self.advance(SECOND / self.options.rate);
         }
         self.wait_for_spread();
     }
 
     fn deploy(&mut self, time: Duration) {
-        self.begin_phase("deployment");
+        self.phase = "deployment";
         let instances = self.cluster.hosts().min(DEPLOYMENT_INSTANCES_MAX);
         let mut hosts: Vec<HostId> = (0..self.cluster.hosts()).collect();
         hosts.shuffle(&mut self.rng);
@@ -138,210 +126,171 @@ impl<'a, L: PhaseListener> ScenarioRun<'a, L> {
                 }
             };
             self.cluster.change_services(host, &new, true, successor);
-            self.run(pause / 2);
+            self.advance(pause / 2);
             let retire = |own: &mut Vec<Service>| own.retain(|own| own.id != old);
             self.cluster.change_services(host, &old, true, retire);
-            self.run(pause / 2);
+            self.advance(pause / 2);
         }
         self.wait_for_spread();
     }
 
     fn join(&mut self) -> anyhow::Result<()> {
         let last = self.cluster.hosts() - 1;
-        self.begin_phase("host leaves");
+        self.phase = "host leaves";
         self.cluster.leave(last);
-        self.wait_until(
-            "a host that leaves is gone everywhere",
-            10 * SECOND,
-            |cluster| {
-                let others = cluster.hosts() - 1;
-                let gone = |(id, host): (HostId, &super::host::Host)| {
-                    id == cluster.hosts() - 1 || host.snapshot().members.size() == others
-                };
-                cluster.running().all(gone)
-            },
-        );
-        self.run(5 * SECOND);
-        self.cluster.crash(last);
-        self.begin_phase("host joins");
-        self.cluster.restart(last)?;
-        self.wait_until(
-            "a host that starts agrees with all others",
-            60 * SECOND,
-            Cluster::has_converged,
-        );
+        let event = "a host that leaves is gone everywhere";
+        self.wait_until(event, 10 * SECOND, |cluster| {
+            cluster
+                .member_counts()
+                .take(last)
+                .all(|members| members == last)
+        });
+        self.advance(5 * SECOND);
+        self.cluster.network.crash(last);
+        self.phase = "host joins";
+        self.cluster.network.restart(last)?;
+        self.wait_for_agreement("a host that starts agrees with all others", 60 * SECOND);
         Ok(())
     }
 
     fn rack(&mut self, time: Duration) -> anyhow::Result<()> {
         let hosts = self.cluster.hosts();
-        let rack: Vec<HostId> = (hosts - (hosts / 20).max(1)..hosts).collect();
-        self.begin_phase("before");
-        self.run(2 * SECOND);
-        for &host in &rack {
-            self.cluster.crash(host);
+        let survivors = hosts - (hosts / 20).max(1);
+        self.phase = "before";
+        self.advance(2 * SECOND);
+        for host in survivors..hosts {
+            self.cluster.network.crash(host);
         }
-        let left = hosts - rack.len();
-        let know = move |cluster: &Cluster| {
-            let mut others = cluster.running().map(|(_, host)| host.snapshot());
-            others.all(|snapshot| snapshot.members.size() == left)
-        };
-        self.begin_phase("rack is dead");
-        self.wait_until("the dead are known to be dead everywhere", 2 * time, know);
-        self.run(5 * SECOND);
-        for &host in &rack {
-            self.cluster.restart(host)?;
+        self.phase = "rack is dead";
+        let event = "the dead are known to be dead everywhere";
+        self.wait_until(event, 2 * time, |cluster| {
+            cluster.member_counts().all(|members| members == survivors)
+        });
+        self.advance(5 * SECOND);
+        for host in survivors..hosts {
+            self.cluster.network.restart(host)?;
         }
-        self.begin_phase("rack returns");
-        self.wait_until(
-            "all agree after the rack is back",
-            2 * time,
-            Cluster::has_converged,
-        );
+        self.phase = "rack returns";
+        self.wait_for_agreement("all agree after the rack is back", 2 * time);
         Ok(())
     }
 
     fn restart(&mut self, time: Duration) -> anyhow::Result<()> {
         let hosts = self.cluster.hosts();
-        self.begin_phase("before");
-        self.run(SECOND);
+        self.phase = "before";
+        self.advance(SECOND);
         for host in 0..hosts {
-            self.cluster.crash(host);
+            self.cluster.network.crash(host);
         }
-        self.begin_phase("restart");
+        self.phase = "restart";
         // Seeds start first, as other hosts need them to join.
-        let mut order: Vec<HostId> = (self.cluster.seeds().len()..hosts).collect();
-        order.shuffle(&mut self.rng);
-        let order: Vec<HostId> = self.cluster.seeds().iter().copied().chain(order).collect();
+        let mut order: Vec<HostId> = (0..hosts).collect();
+        order[SEEDS.min(hosts)..].shuffle(&mut self.rng);
         let pause = time / u32::try_from(hosts).unwrap_or(u32::MAX);
         for host in order {
-            self.cluster.restart(host)?;
-            self.run(pause);
+            self.cluster.network.restart(host)?;
+            self.advance(pause);
         }
-        self.begin_phase("after the last start");
-        self.wait_until(
-            "all agree after the last start",
-            2 * SPREAD_TIMEOUT,
-            Cluster::has_converged,
-        );
+        self.phase = "after the last start";
+        self.wait_for_agreement("all agree after the last start", 2 * SPREAD_TIMEOUT);
         Ok(())
     }
 
     fn partition(&mut self, time: Duration) {
         let parts = self.rng.random_range(2..=4);
-        let sides = self.sides(parts);
-        (self.split, self.is_partitioned) = (true, false);
-        self.begin_phase("in parts");
-        self.cluster.network().split(sides, Vec::new());
+        self.split_randomly(parts);
+        self.phase = "in parts";
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
-            let (host, service) = (self.random_host(), self.random_service());
-            self.cluster.change_health(host, service, false);
-            self.run(SECOND);
+            self.change_random_health(false);
+            self.advance(SECOND);
         }
         self.heal_partition();
     }
 
     fn reunion(&mut self, time: Duration) {
-        self.split = true;
-        self.begin_phase("in parts");
-        self.run(time);
+        self.phase = "in parts";
+        self.advance(time);
         self.heal_partition();
     }
 
     fn heal_partition(&mut self) {
-        self.cluster.network().heal();
-        self.begin_phase("together again");
-        let alone: Vec<usize> = self
-            .cluster
-            .running()
-            .map(|(_, host)| host.snapshot().members.size())
-            .collect();
-        self.wait_until(
-            "the first to see more than its part",
-            2 * SPREAD_TIMEOUT,
-            move |cluster| {
-                let mut now = cluster.running().zip(&alone);
-                now.any(|((_, host), before)| host.snapshot().members.size() > *before)
-            },
-        );
-        self.split = false;
-        self.wait_until(
-            "identical digests after that",
-            4 * SPREAD_TIMEOUT,
-            Cluster::has_converged,
-        );
+        self.cluster.network.heal();
+        self.phase = "together again";
+        let apart: Vec<usize> = self.cluster.member_counts().collect();
+        let event = "the first to see more than its part";
+        self.wait_until(event, 2 * SPREAD_TIMEOUT, |cluster| {
+            let mut counts = cluster.member_counts().zip(&apart);
+            counts.any(|(members, before)| members > *before)
+        });
+        self.controls_partitions = false;
+        self.wait_for_agreement("identical digests after that", 4 * SPREAD_TIMEOUT);
     }
 
     /// Assigns each host randomly to one of `parts` parts.
-    fn sides(&mut self, parts: u32) -> Vec<u32> {
-        let hosts = 0..self.cluster.hosts();
-        hosts.map(|_| self.rng.random_range(0..parts)).collect()
+    fn split_randomly(&mut self, parts: u32) {
+        let sides = (0..self.cluster.hosts()).map(|_| self.rng.random_range(0..parts));
+        self.cluster.network.split(sides.collect(), Vec::new());
     }
 
-    fn random_host(&mut self) -> HostId {
-        self.rng.random_range(0..self.cluster.hosts())
-    }
-
-    fn random_service(&mut self) -> usize {
-        self.rng.random_range(0..self.options.services as usize)
-    }
-
-    fn begin_phase(&mut self, phase: &str) {
-        phase.clone_into(&mut self.phase);
+    fn change_random_health(&mut self, watched: bool) {
+        let host = self.rng.random_range(0..self.cluster.hosts());
+        let service = self.rng.random_range(0..self.options.services as usize);
+        self.cluster.change_health(host, service, watched);
     }
 
     /// Waits until all changes have reached all hosts, or until a timeout.
     fn wait_for_spread(&mut self) {
-        self.begin_phase("the last to hear");
+        self.phase = "the last to hear";
         let end = self.cluster.elapsed() + SPREAD_TIMEOUT;
-        while self.cluster.elapsed() < end && self.cluster.watch().pending() > 0 {
-            self.run(STEP);
+        while self.cluster.elapsed() < end && !self.cluster.watch.borrow().is_done() {
+            self.advance(STEP);
         }
     }
 
+    fn wait_for_agreement(&mut self, name: &'static str, limit: Duration) {
+        self.wait_until(name, limit, Cluster::has_converged);
+    }
+
     /// Waits for an event, and records the time it took.
-    fn wait_until(&mut self, name: &str, limit: Duration, done: impl Fn(&Cluster) -> bool) {
+    fn wait_until(&mut self, name: &'static str, limit: Duration, done: impl Fn(&Cluster) -> bool) {
         let begin = self.cluster.elapsed();
-        let mut outcome = None;
-        while outcome.is_none() && self.cluster.elapsed() < begin + limit {
-            self.run(STEP);
-            if done(&self.cluster) {
-                outcome = Some((self.cluster.elapsed() - begin).as_secs_f64());
-            }
+        let mut outcome_s = None;
+        while outcome_s.is_none() && self.cluster.elapsed() < begin + limit {
+            self.advance(STEP);
+            outcome_s = done(self.cluster).then(|| (self.cluster.elapsed() - begin).as_secs_f64());
         }
         self.phases.push(Phase {
-            name: name.to_owned(),
-            outcome_s: outcome,
+            name,
+            outcome_s,
             limit_s: limit.as_secs_f64(),
         });
     }
 
     /// Advances virtual time, with partitions of the network profile, traffic samples and progress
     /// reports.
-    fn run(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
             self.update_partition();
             let step = STEP.min(end - self.cluster.elapsed());
-            self.cluster.run_for(step);
+            self.cluster.network.run_for(step);
             self.sample();
-            self.listener.at(&self.phase, self.cluster.elapsed());
+            (self.progress)(self.phase, self.cluster.elapsed());
         }
     }
 
     /// Starts and ends the partitions of the network profile.
     fn update_partition(&mut self) {
-        if self.options.network != NetworkProfile::Partition || self.split {
+        if self.options.network != NetworkProfile::Partition || self.controls_partitions {
             return;
         }
         let phase = self.cluster.elapsed().as_nanos() % PARTITION_INTERVAL.as_nanos();
         let is_partitioned = phase >= (PARTITION_INTERVAL - PARTITION_DURATION).as_nanos();
         if is_partitioned && !self.is_partitioned {
-            let sides = self.sides(2);
-            self.cluster.network().split(sides, Vec::new());
+            self.split_randomly(2);
         } else if !is_partitioned && self.is_partitioned {
-            self.cluster.network().heal();
+            self.cluster.network.heal();
         }
         self.is_partitioned = is_partitioned;
     }

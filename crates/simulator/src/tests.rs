@@ -4,6 +4,8 @@
 
 mod two_clusters;
 
+use std::time::Duration;
+
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
@@ -126,7 +128,7 @@ impl Trouble {
             }
             8 => {
                 self.tell("crash", host);
-                self.cluster.crash(host);
+                self.cluster.network.crash(host);
                 self.down.push(host);
                 self.deeds.crashes += 1;
             }
@@ -134,8 +136,8 @@ impl Trouble {
             11 => {
                 self.tell("leave", host);
                 self.cluster.leave(host);
-                self.cluster.run_for(2 * SECOND);
-                self.cluster.crash(host);
+                self.cluster.network.run_for(2 * SECOND);
+                self.cluster.network.crash(host);
                 self.down.push(host);
                 self.deeds.leaves += 1;
             }
@@ -143,7 +145,7 @@ impl Trouble {
                 let hosts = self.cluster.hosts();
                 let sides: Vec<_> = (0..hosts).map(|_| self.rng.random_range(0..2)).collect();
                 self.tell(&format!("partition {sides:?}"), host);
-                self.cluster.network().split(sides, Vec::new());
+                self.cluster.network.split(sides, Vec::new());
                 self.deeds.partitions += 1;
             }
             13 => {
@@ -156,7 +158,7 @@ impl Trouble {
             _ => {
                 let time = *pick(&mut self.rng, &[2, 20, 4000]);
                 self.tell(&format!("pause of {time} s"), host);
-                self.cluster.network().pause(host, time * SECOND);
+                self.cluster.network.pause(host, time * SECOND);
                 self.deeds.pauses += 1;
             }
         }
@@ -165,24 +167,24 @@ impl Trouble {
     fn restart(&mut self) {
         if let Some(host) = self.down.pop() {
             self.tell("restart", host);
-            self.cluster.restart(host).expect("valid settings");
+            self.cluster.network.restart(host).expect("valid settings");
             self.deeds.restarts += 1;
         }
     }
 
     /// Ends all faults, waits, and audits the cluster.
     fn end(&mut self) -> (bool, Audit) {
-        self.cluster.network().repair();
-        self.cluster.network().set_faults(Faults::default());
+        self.cluster.network.repair();
+        self.cluster.network.set_faults(Faults::default());
         while !self.down.is_empty() {
             self.restart();
         }
         // Longer than any pause that may still be active.
         let begin = self.cluster.elapsed();
-        self.cluster.run_for(4000 * SECOND);
+        self.cluster.network.run_for(4000 * SECOND);
         while !self.cluster.has_converged() && self.cluster.elapsed() < begin + 4000 * SECOND + CALM
         {
-            self.cluster.run_for(SECOND);
+            self.cluster.network.run_for(SECOND);
         }
         (self.cluster.has_converged(), self.cluster.audit())
     }
@@ -208,10 +210,10 @@ fn all_hosts_show_the_running_services_after_any_fault() {
         for _ in 0..deeds {
             trouble.one_deed();
             let pause = Duration::from_millis(*pick(&mut trouble.rng, &[10, 300, 3000, 20_000]));
-            trouble.cluster.run_for(pause);
+            trouble.cluster.network.run_for(pause);
             if trouble.rng.random_bool(0.1) {
                 trouble.tell("heal", 0);
-                trouble.cluster.network().heal();
+                trouble.cluster.network.heal();
             }
         }
         let (has_converged, audit) = trouble.end();
@@ -271,15 +273,9 @@ fn options(line: &str) -> Options {
     <Line as clap::Parser>::parse_from(words).options
 }
 
-struct Nobody;
-
-impl scenario::PhaseListener for Nobody {
-    fn at(&mut self, _act: &str, _elapsed: Duration) {}
-}
-
 /// Runs a simulation and removes the values that depend on the machine.
 fn report(line: &str) -> Report {
-    let mut report = simulate(&options(line), &mut Nobody).expect("it can be simulated");
+    let mut report = simulate(&options(line), &mut |_, _| {}).expect("it can be simulated");
     report.totals.cpu_s = 0.0;
     report.totals.wall_s = 0.0;
     report.totals.peak_memory_mib = None;
@@ -311,6 +307,9 @@ fn every_scenario_ends_well_on_every_network() {
                     "{line}: {spread:?}"
                 );
             }
+            for row in table::text(&report, false).lines() {
+                assert!(row.chars().count() <= 80, "{line}: {row}");
+            }
             let totals = &report.totals;
             assert!(totals.datagrams > 0 && totals.bytes > totals.datagrams * 28);
             // In this profile, a partition may be active at the end.
@@ -329,6 +328,7 @@ fn equal_seeds_give_equal_reports() {
     assert_ne!(one.totals, report(&format!("{line} 6")).totals);
     let read: serde_json::Value = serde_json::from_str(&one.json()).expect("JSON");
     assert_eq!(read["settings"]["hosts"], 12);
+    assert_eq!(read["settings"]["network"], "lossy");
     assert!(plot::svg(&one).starts_with("<svg "));
 }
 
@@ -357,7 +357,7 @@ fn a_burst_does_not_delay_the_change_of_another_host() {
         faults: Faults::default(),
     };
     let mut cluster = Cluster::with_settings(&formation, |_| 0).expect("valid settings");
-    cluster.run_for(SECOND);
+    cluster.network.run_for(SECOND);
     cluster.change_services(3, "", false, |own| {
         let first = own[0].clone();
         own.extend((0..500).map(|at| catalog::Service {
@@ -368,15 +368,14 @@ fn a_burst_does_not_delay_the_change_of_another_host() {
     cluster.change_health(7, 0, true);
     // Two gossip rounds of 200 ms: a host that missed the change in the first one fetches it in the
     // second.
-    cluster.run_for(Duration::from_millis(410));
-    assert_eq!(
-        cluster.watch().pending(),
-        0,
-        "everybody knows of the change"
+    cluster.network.run_for(Duration::from_millis(410));
+    assert!(
+        cluster.watch.borrow().is_done(),
+        "all hosts have the change"
     );
     let begin = cluster.elapsed();
     while !cluster.has_converged() {
-        cluster.run_for(Duration::from_millis(10));
+        cluster.network.run_for(Duration::from_millis(10));
         assert!(
             cluster.elapsed() - begin < 20 * SECOND,
             "the burst arrives as well"
@@ -390,10 +389,10 @@ fn equal_seeds_give_equal_scenarios() {
         let mut trouble = Trouble::new(seed);
         for _ in 0..20 {
             trouble.one_deed();
-            trouble.cluster.run_for(SECOND);
+            trouble.cluster.network.run_for(SECOND);
         }
         (
-            trouble.cluster.network().trace_hash(),
+            trouble.cluster.network.trace_hash(),
             trouble.cluster.take_sent_bytes(),
         )
     };
@@ -430,7 +429,7 @@ fn a_dropped_tombstone_does_not_let_an_older_record_return() {
         faults: Faults::default(),
     };
     let mut cluster = Cluster::with_settings(&formation, |_| 0).expect("valid settings");
-    cluster.run_for(SECOND);
+    cluster.network.run_for(SECOND);
     let buried = instance_id(0, 1);
     let status = |cluster: &Cluster, host: HostId| {
         let (_, host) = cluster.running().nth(host).expect("all run");
@@ -439,22 +438,22 @@ fn a_dropped_tombstone_does_not_let_an_older_record_return() {
     };
     let mut sides = vec![0; HOSTS];
     sides[HOSTS - 1] = 1;
-    cluster.network().split(sides, Vec::new());
+    cluster.network.split(sides, Vec::new());
     cluster.change_services(0, "", false, |own| own.retain(|own| own.id != buried));
-    cluster.run_for(SECOND);
+    cluster.network.run_for(SECOND);
     for round in 0..4 {
         deploy(&mut cluster, 0, 0xa0_0000 + round * 100, 100);
-        cluster.run_for(SECOND / 2);
+        cluster.network.run_for(SECOND / 2);
     }
     for host in 0..HOSTS - 1 {
         assert_eq!(status(&cluster, host), None, "the tombstone is dropped");
     }
     assert_eq!(status(&cluster, HOSTS - 1), Some(catalog::Status::Alive));
 
-    cluster.network().heal();
+    cluster.network.heal();
     let begin = cluster.elapsed();
     while !cluster.has_converged() || cluster.audit() != Audit::default() {
-        cluster.run_for(Duration::from_millis(50));
+        cluster.network.run_for(Duration::from_millis(50));
         for host in 0..HOSTS - 1 {
             assert_ne!(status(&cluster, host), Some(catalog::Status::Alive));
         }

@@ -144,17 +144,16 @@ fn a_whole_report_makes_two_panels_with_marks_and_ticks() {
     let texts = texts(&sample());
     for wanted in [
         "How changes spread among 1,000 hosts, 10 services each",
-        "network lan: 0.5 ms, 0.1 % lost",
-        "scenario steady change · seed 42 · 2 min 00 s of virtual time",
+        "scenario change for 120 s, network lan, seed 42",
+        "20 of 20 changes reached all",
         "50 %: 140 ms",
         "99 %: 624 ms",
         "99.9 %: 1.72 s",
         "1 ms",
         "1 s",
         "100 %",
-        "25 kB",
-        "100",
-        "virtual time since the start, s",
+        "100 kB/s",
+        "120 s",
     ] {
         assert!(has(&texts, wanted), "no {wanted:?} in {texts:#?}");
     }
@@ -163,9 +162,9 @@ fn a_whole_report_makes_two_panels_with_marks_and_ticks() {
 #[test]
 fn a_share_that_is_never_reached_has_no_mark() {
     let mut recorder = SpreadRecorder::new(100);
-    recorder.changed(1, Duration::ZERO).unwrap();
+    recorder.changed(Duration::ZERO).unwrap();
     for _ in 0..60 {
-        recorder.heard(1, Duration::from_millis(20)).unwrap();
+        recorder.heard(0, Duration::from_millis(20));
     }
     let report = Report {
         spread: recorder.spread(),
@@ -190,25 +189,25 @@ fn empty_panels_say_why() {
     assert!(has(&told, "no traffic was sampled"), "{told:?}");
 
     let mut recorder = SpreadRecorder::new(3);
-    recorder.changed(1, Duration::ZERO).unwrap();
+    recorder.changed(Duration::ZERO).unwrap();
     report.spread = recorder.spread();
     let told = texts(&report);
     assert!(has(&told, "no host heard of a change"), "{told:?}");
 }
 
 #[test]
-fn one_host_that_sends_far_more_makes_the_axis_logarithmic() {
+fn the_traffic_axis_covers_the_mean_and_a_host_that_sends_far_more() {
     let mut report = sample();
-    assert!(!has(&texts(&report), "1 MB"));
+    assert!(!has(&texts(&report), "1 MB/s"));
     report.traffic[50].bytes_per_host_per_s.max = 2e6;
     let texts = texts(&report);
-    for wanted in ["100 B", "1 kB", "1 MB"] {
+    for wanted in ["100 B/s", "1 kB/s", "10 MB/s"] {
         assert!(has(&texts, wanted), "no {wanted:?} in {texts:?}");
     }
 }
 
 #[test]
-fn a_long_run_is_drawn_with_bounded_columns_that_keep_every_peak() {
+fn a_long_run_is_drawn_with_bounded_points_that_keep_every_peak() {
     let mut report = sample();
     let quiet = report.traffic[100];
     report.traffic = (0..100_000)
@@ -218,24 +217,12 @@ fn a_long_run_is_drawn_with_bounded_columns_that_keep_every_peak() {
         })
         .collect();
     report.traffic[54_321].bytes_per_host_per_s.max = 9_876.5;
-    let columns = columns(&report.traffic);
-    assert!(columns.len() <= COLUMNS_MAX, "{}", columns.len());
-    let most = (columns.iter())
-        .map(|column| column.bytes_per_host_per_s.max)
-        .fold(0.0, f64::max);
-    assert_eq!(most, 9_876.5);
-    assert_eq!(columns.last().unwrap().at_s, 99_999.0);
+    let points = peaks(&report.traffic, |load| load.max);
+    assert!(points.len() <= POINTS_MAX, "{}", points.len());
+    assert!(points.iter().any(|(_, rate)| *rate == 9_876.5));
+    assert_eq!(points.last().unwrap().0, 99_999.0);
     assert!(svg(&report).len() < 100_000);
-    assert!(has(&texts(&report), "virtual time since the start, h"));
-}
-
-#[test]
-fn names_are_escaped_not_interpreted() {
-    let mut report = sample();
-    report.settings.scenario = "<script>a&b".to_owned();
-    let document = svg(&report);
-    assert!(!document.contains("<script"));
-    assert!(texts(&report)[2].contains("<script>a&b"));
+    assert!(has(&texts(&report), "100000 s"));
 }
 
 proptest! {
@@ -243,13 +230,10 @@ proptest! {
 
     #[test]
     fn any_report_is_well_formed(
-        name in any::<String>(),
         numbers in prop::collection::vec(any::<f64>(), 12),
         share in 0.0..=1.0_f64,
     ) {
         let mut report = sample();
-        report.settings.scenario = name.clone();
-        report.settings.network = name;
         report.settings.virtual_s = numbers[0];
         report.traffic.truncate(2);
         for (sample, numbers) in report.traffic.iter_mut().zip(numbers[1..].chunks(4)) {
@@ -265,7 +249,7 @@ proptest! {
         }
         let document = svg(&report);
         prop_assert!(parse(&document).is_ok(), "{:?} in {document}", parse(&document));
-        for word in ["\"NaN", "\"inf", "LNaN", "Linf", " NaN", " inf", "\"-inf"] {
+        for word in ["NaN", "inf"] {
             prop_assert!(!document.contains(word), "{word} in {document}");
         }
     }

@@ -3,22 +3,20 @@
 use expect_test::expect;
 use proptest::prelude::*;
 
-use super::*;
+use super::{spread::CHANGES_MAX, *};
 
 /// A complete report, similar to that of a run with a thousand hosts.
 pub(crate) fn sample() -> Report {
     let mut recorder = SpreadRecorder::new(999);
-    for change in 0..20_u64 {
-        let at = Duration::from_secs(60 + change);
-        recorder.changed(change, at).unwrap();
+    for change in 0..20 {
+        let at = Duration::from_secs(60 + change as u64);
+        recorder.changed(at).unwrap();
         for host in 0..999_u64 {
             // A rising curve with a tail: most hosts receive a change within half a second, a few
             // after seconds.
             let place = (host as f64 + 0.5) / 999.0;
             let delay = 0.12 * (place / (1.0 - place)).powf(0.35) + 0.002 * change as f64;
-            recorder
-                .heard(change, at + Duration::from_secs_f64(delay))
-                .unwrap();
+            recorder.heard(change, at + Duration::from_secs_f64(delay));
         }
     }
     let traffic = (1..=120).map(|second| {
@@ -37,19 +35,19 @@ pub(crate) fn sample() -> Report {
         settings: Settings {
             hosts: 1_000,
             services_per_host: 10,
-            network: "lan: 0.5 ms, 0.1 % lost".to_owned(),
-            scenario: "steady change".to_owned(),
+            network: NetworkProfile::Lan,
+            scenario: Scenario::Change,
             seed: 42,
             virtual_s: 120.0,
         },
         phases: vec![
             Phase {
-                name: "identical digests after contact".to_owned(),
+                name: "identical digests after contact",
                 outcome_s: Some(12.4),
                 limit_s: 60.0,
             },
             Phase {
-                name: "dead host's services gone everywhere".to_owned(),
+                name: "dead host's services gone everywhere",
                 outcome_s: None,
                 limit_s: 30.0,
             },
@@ -77,10 +75,10 @@ const MS: Duration = Duration::from_millis(1);
 #[test]
 fn quantiles_on_the_edges_of_buckets_are_exact() {
     let mut recorder = SpreadRecorder::new(1_000);
-    recorder.changed(7, MS * 500).unwrap();
+    recorder.changed(MS * 500).unwrap();
     for tenths in 1..=1_000_u32 {
         let at = MS * 500 + MS * tenths / 10;
-        recorder.heard(7, at).unwrap();
+        recorder.heard(0, at);
     }
     let spread = recorder.spread().unwrap();
     let quantiles = Quantiles {
@@ -99,13 +97,13 @@ fn quantiles_on_the_edges_of_buckets_are_exact() {
 #[test]
 fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
     let mut recorder = SpreadRecorder::new(4);
-    recorder.changed(1, MS).unwrap();
-    recorder.changed(2, MS).unwrap();
-    recorder.changed(3, MS).unwrap();
+    recorder.changed(MS).unwrap();
+    recorder.changed(MS).unwrap();
+    recorder.changed(MS).unwrap();
     for delay in [2, 3, 4, 250] {
-        recorder.heard(1, MS + MS * delay).unwrap();
+        recorder.heard(0, MS + MS * delay);
     }
-    recorder.heard(2, MS + MS * 9).unwrap();
+    recorder.heard(1, MS + MS * 9);
     let spread = recorder.spread().unwrap();
     assert_eq!((spread.changes, spread.heard, spread.missing), (3, 5, 7));
     assert_eq!(spread.changes_everywhere, 1);
@@ -114,7 +112,7 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
     // Two changes reached fewer than half of the hosts; this is the one with the latest last
     // arrival.
     let slowest = SlowestChange {
-        change: 2,
+        change: 1,
         p50_ms: None,
         last_ms: Some(9.0),
         missing: 3,
@@ -128,14 +126,14 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
 #[test]
 fn the_slowest_change_is_by_its_median_not_its_last_host() {
     let mut recorder = SpreadRecorder::new(2);
-    for (change, delays) in [(1, [1, 90]), (2, [5, 6]), (3, [2, 3])] {
-        recorder.changed(change, MS).unwrap();
+    for delays in [[1, 90], [5, 6], [2, 3]] {
+        let change = recorder.changed(MS).unwrap();
         for delay in delays {
-            recorder.heard(change, MS + MS * delay).unwrap();
+            recorder.heard(change, MS + MS * delay);
         }
     }
     let slowest = SlowestChange {
-        change: 2,
+        change: 1,
         p50_ms: Some(5.0),
         last_ms: Some(6.0),
         missing: 0,
@@ -151,7 +149,7 @@ fn no_records_give_no_spread() {
 #[test]
 fn a_change_that_no_host_received_has_no_quantiles() {
     let mut recorder = SpreadRecorder::new(5);
-    recorder.changed(1, MS).unwrap();
+    recorder.changed(MS).unwrap();
     let spread = recorder.spread().unwrap();
     assert_eq!((spread.heard, spread.missing), (0, 5));
     assert_eq!((spread.quantiles_ms, spread.everywhere_ms), (None, None));
@@ -160,44 +158,37 @@ fn a_change_that_no_host_received_has_no_quantiles() {
 }
 
 #[test]
-fn a_miscount_is_an_error_and_changes_nothing() {
+#[should_panic(expected = "invariant")]
+fn an_arrival_before_its_change_is_a_miscount() {
     let mut recorder = SpreadRecorder::new(1);
-    recorder.changed(1, MS * 5).unwrap();
-    assert_eq!(recorder.changed(1, MS), Err(SpreadError::Duplicate(1)));
-    assert_eq!(recorder.heard(2, MS), Err(SpreadError::Unknown(2)));
-    let early = SpreadError::Early {
-        change: 1,
-        heard: MS,
-        made: MS * 5,
-    };
-    assert_eq!(recorder.heard(1, MS), Err(early));
-    assert_eq!(recorder.spread().unwrap().heard, 0);
-    recorder.heard(1, MS * 6).unwrap();
-    let surplus = SpreadError::Surplus {
-        change: 1,
-        hosts: 1,
-    };
-    assert_eq!(recorder.heard(1, MS * 7), Err(surplus));
-    let spread = recorder.spread().unwrap();
-    assert_eq!((spread.heard, spread.quantiles_ms.unwrap().max), (1, 1.0));
+    recorder.changed(MS * 5).unwrap();
+    recorder.heard(0, MS);
+}
+
+#[test]
+#[should_panic(expected = "invariant")]
+fn more_arrivals_than_hosts_are_a_miscount() {
+    let mut recorder = SpreadRecorder::new(1);
+    recorder.changed(MS).unwrap();
+    recorder.heard(0, MS);
+    recorder.heard(0, MS);
 }
 
 #[test]
 fn changes_are_bounded() {
     let mut recorder = SpreadRecorder::new(1);
-    for change in 0..CHANGES_MAX as u64 {
-        recorder.changed(change, MS).unwrap();
+    for change in 0..CHANGES_MAX {
+        assert_eq!(recorder.changed(MS), Some(change));
     }
-    let over = CHANGES_MAX as u64;
-    assert_eq!(recorder.changed(over, MS), Err(SpreadError::TooMany(over)));
+    assert_eq!(recorder.changed(MS), None);
 }
 
 #[test]
 fn a_delay_of_any_length_is_recorded() {
     let mut recorder = SpreadRecorder::new(2);
-    recorder.changed(1, Duration::ZERO).unwrap();
-    recorder.heard(1, Duration::ZERO).unwrap();
-    recorder.heard(1, Duration::MAX).unwrap();
+    recorder.changed(Duration::ZERO).unwrap();
+    recorder.heard(0, Duration::ZERO);
+    recorder.heard(0, Duration::MAX);
     let quantiles = recorder.spread().unwrap().quantiles_ms.unwrap();
     assert_eq!(quantiles.p50, 0.1);
     assert_eq!(quantiles.max, u64::MAX as f64 / 1e6);
@@ -231,16 +222,16 @@ fn json_has_the_fields_in_order() {
         max: 3.0,
     };
     let mut recorder = SpreadRecorder::new(2);
-    recorder.changed(1, MS).unwrap();
-    recorder.heard(1, MS * 3).unwrap();
+    recorder.changed(MS).unwrap();
+    recorder.heard(0, MS * 3);
     report.spread = recorder.spread();
     expect![[r#"
         {
           "settings": {
             "hosts": 1000,
             "services_per_host": 10,
-            "network": "lan: 0.5 ms, 0.1 % lost",
-            "scenario": "steady change",
+            "network": "lan",
+            "scenario": "change",
             "seed": 42,
             "virtual_s": 120.0
           },
@@ -271,7 +262,7 @@ fn json_has_the_fields_in_order() {
             "changes_everywhere": 0,
             "everywhere_ms": null,
             "slowest_change": {
-              "change": 1,
+              "change": 0,
               "p50_ms": 2.0,
               "last_ms": 2.0,
               "missing": 1
@@ -323,9 +314,9 @@ proptest! {
     ) {
         let hosts = u32::try_from(delays_ns.len()).unwrap() + silent;
         let mut recorder = SpreadRecorder::new(hosts);
-        recorder.changed(0, MS).unwrap();
+        recorder.changed(MS).unwrap();
         for delay in &delays_ns {
-            recorder.heard(0, MS + Duration::from_nanos(*delay)).unwrap();
+            recorder.heard(0, MS + Duration::from_nanos(*delay));
         }
         let spread = recorder.spread().unwrap();
         let mut sorted = delays_ns;
