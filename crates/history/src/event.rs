@@ -83,9 +83,7 @@ impl Event {
                 version: service.version().to_owned(),
                 previous,
                 status: service.status,
-                reason: reason.map(|reason| {
-                    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
-                }),
+                reason: reason.map(|reason| shortened(&reason)),
             },
             delay_us: Some(micros(delay)),
         }
@@ -112,6 +110,11 @@ impl Event {
 
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Truncates the evidence of a check.
+fn shortened(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
 }
 
 mod status {
