@@ -3,8 +3,6 @@
 //!
 //! The reference is Go's `time/format.go`, `nextStdChunk` and `appendFormat`.
 
-use std::fmt::Write;
-
 use std::fmt;
 
 use crate::time::Time;
@@ -17,266 +15,129 @@ impl fmt::Display for Time {
     }
 }
 
-/// Element of a layout that represents a part of the time.
-#[derive(Clone, Copy, Debug)]
-enum Part {
-    LongMonth,
-    Month,
-    ZeroMonth,
-    NumberMonth,
-    LongWeekday,
-    Weekday,
-    Day,
-    SpaceDay,
-    ZeroDay,
-    SpaceYearDay,
-    ZeroYearDay,
-    Hour,
-    Hour12,
-    ZeroHour12,
-    Minute,
-    ZeroMinute,
-    Second,
-    ZeroSecond,
-    LongYear,
-    Year,
-    UpperHalf,
-    LowerHalf,
-    ZoneName,
-    Zone(Zone),
-    /// Digits of the fraction; with `trims`, without trailing zeros.
-    Fraction {
-        separator: char,
-        digits: usize,
-        trims: bool,
-    },
-}
+/// An element of a layout, and the text that it stands for.
+type Element = (&'static str, fn(Time) -> String);
 
-/// Format of a numeric zone.
-#[derive(Clone, Copy, Debug)]
-struct Zone {
-    /// `Z` for UTC.
-    zulu: bool,
-    colons: bool,
-    minutes: bool,
-    seconds: bool,
-}
-
-/// Longer elements precede their own prefixes.
-const PARTS: [(&str, Part); 38] = [
-    ("January", Part::LongMonth),
-    ("Jan", Part::Month),
-    ("Monday", Part::LongWeekday),
-    ("Mon", Part::Weekday),
-    ("MST", Part::ZoneName),
-    ("002", Part::ZeroYearDay),
-    ("01", Part::ZeroMonth),
-    ("02", Part::ZeroDay),
-    ("03", Part::ZeroHour12),
-    ("04", Part::ZeroMinute),
-    ("05", Part::ZeroSecond),
-    ("06", Part::Year),
-    ("15", Part::Hour),
-    ("1", Part::NumberMonth),
-    ("2006", Part::LongYear),
-    ("2", Part::Day),
-    ("__2", Part::SpaceYearDay),
+/// All elements but fractions. Longer ones precede their own prefixes.
+const ELEMENTS: [Element; 34] = [
+    ("January", |time| time.month_name().to_owned()),
+    ("Jan", |time| format!("{:.3}", time.month_name())),
+    ("Monday", |time| time.weekday_name().to_owned()),
+    ("Mon", |time| format!("{:.3}", time.weekday_name())),
+    // A zone without a name is written as its offset.
+    ("MST", |time| utc_or_offset("UTC", time, 2, "")),
+    ("002", |time| format!("{:03}", time.civil().day_of_year())),
+    ("01", |time| format!("{:02}", time.civil().month())),
+    ("02", |time| format!("{:02}", time.civil().day())),
+    ("03", |time| format!("{:02}", hour12(time))),
+    ("04", |time| format!("{:02}", time.civil().minute())),
+    ("05", |time| format!("{:02}", time.civil().second())),
+    ("06", |time| {
+        format!("{:02}", time.civil().year().rem_euclid(100))
+    }),
+    ("15", |time| format!("{:02}", time.civil().hour())),
+    ("1", |time| time.civil().month().to_string()),
+    ("2006", year),
+    ("2", |time| time.civil().day().to_string()),
+    ("__2", |time| format!("{:3}", time.civil().day_of_year())),
     // The underscore is literal text here: the year follows it.
-    ("_2006", Part::LongYear),
-    ("_2", Part::SpaceDay),
-    ("3", Part::Hour12),
-    ("4", Part::Minute),
-    ("5", Part::Second),
-    ("PM", Part::UpperHalf),
-    ("pm", Part::LowerHalf),
-    ("-070000", zone(false, false, true, true)),
-    ("-07:00:00", zone(false, true, true, true)),
-    ("-0700", zone(false, false, true, false)),
-    ("-07:00", zone(false, true, true, false)),
-    ("-07", zone(false, false, false, false)),
-    ("Z070000", zone(true, false, true, true)),
-    ("Z07:00:00", zone(true, true, true, true)),
-    ("Z0700", zone(true, false, true, false)),
-    ("Z07:00", zone(true, true, true, false)),
-    ("Z07", zone(true, false, false, false)),
-    (".0", FRACTION),
-    (".9", FRACTION),
-    (",0", FRACTION),
-    (",9", FRACTION),
+    ("_2006", |time| format!("_{}", year(time))),
+    ("_2", |time| format!("{:2}", time.civil().day())),
+    ("3", |time| hour12(time).to_string()),
+    ("4", |time| time.civil().minute().to_string()),
+    ("5", |time| time.civil().second().to_string()),
+    ("PM", |time| half_of_day(time).to_owned()),
+    ("pm", |time| half_of_day(time).to_ascii_lowercase()),
+    ("-070000", |time| offset(time, 3, "")),
+    ("-07:00:00", |time| offset(time, 3, ":")),
+    ("-0700", |time| offset(time, 2, "")),
+    ("-07:00", |time| offset(time, 2, ":")),
+    ("-07", |time| offset(time, 1, "")),
+    ("Z070000", |time| utc_or_offset("Z", time, 3, "")),
+    ("Z07:00:00", |time| utc_or_offset("Z", time, 3, ":")),
+    ("Z0700", |time| utc_or_offset("Z", time, 2, "")),
+    ("Z07:00", |time| utc_or_offset("Z", time, 2, ":")),
+    ("Z07", |time| utc_or_offset("Z", time, 1, "")),
 ];
-
-/// Placeholder for any fraction; its digits are counted in the layout.
-const FRACTION: Part = Part::Fraction {
-    separator: '.',
-    digits: 0,
-    trims: false,
-};
-
-const fn zone(zulu: bool, colons: bool, minutes: bool, seconds: bool) -> Part {
-    Part::Zone(Zone {
-        zulu,
-        colons,
-        minutes,
-        seconds,
-    })
-}
 
 /// Formats `time` according to `layout`.
 pub(crate) fn format(time: Time, layout: &str) -> String {
     let mut text = String::with_capacity(layout.len() + 8);
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
-        match part(rest) {
-            Some((piece, part)) => {
-                if piece.starts_with('_') && matches!(part, Part::LongYear) {
-                    text.push('_');
-                }
-                write(&mut text, time, part);
-                rest = &rest[piece.len()..];
-            }
-            None => {
-                text.push(first);
-                rest = &rest[first.len_utf8()..];
-            }
+        if let Some((shown, after)) = element(time, rest).or_else(|| fraction(time, rest)) {
+            text.push_str(&shown);
+            rest = after;
+        } else {
+            text.push(first);
+            rest = &rest[first.len_utf8()..];
         }
     }
     text
 }
 
-/// Returns the element at the start of `rest`.
-fn part(rest: &str) -> Option<(&str, Part)> {
-    let (piece, part) = PARTS.iter().find(|(piece, _)| rest.starts_with(piece))?;
-    match part {
-        // A longer word that starts with the name of a month: "Janus".
-        Part::Month | Part::Weekday
-            if rest[piece.len()..].starts_with(|c: char| c.is_ascii_lowercase()) =>
-        {
-            None
-        }
-        Part::Fraction { .. } => fraction(rest),
-        _ => Some((&rest[..piece.len()], *part)),
-    }
-}
-
-/// Parses a point or comma followed by only zeros or only nines, with no other digit after them.
-fn fraction(rest: &str) -> Option<(&str, Part)> {
-    let separator = rest.chars().next()?;
-    let digit = rest[1..].chars().next()?;
-    let digits = rest[1..].chars().take_while(|&c| c == digit).count();
-    if rest[1 + digits..].starts_with(|c: char| c.is_ascii_digit()) {
+/// Returns the text for the element at the start of `layout`, and the layout after it.
+fn element(time: Time, layout: &str) -> Option<(String, &str)> {
+    let (name, show) = ELEMENTS.iter().find(|(name, _)| layout.starts_with(name))?;
+    let after = &layout[name.len()..];
+    // A longer word that starts with the name of a month or a day: "Janus".
+    if matches!(*name, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()) {
         return None;
     }
-    Some((
-        &rest[..=digits],
-        Part::Fraction {
-            separator,
-            digits,
-            trims: digit == '9',
-        },
-    ))
+    Some((show(time), after))
 }
 
-fn write(text: &mut String, time: Time, part: Part) {
-    let civil = time.civil();
-    let hour12 = (civil.hour() + 11) % 12 + 1;
-    // Writing to a string cannot fail.
-    let _ = match part {
-        Part::LongMonth => write!(text, "{}", time.month_name()),
-        Part::Month => write!(text, "{:.3}", time.month_name()),
-        Part::ZeroMonth => write!(text, "{:02}", civil.month()),
-        Part::NumberMonth => write!(text, "{}", civil.month()),
-        Part::LongWeekday => write!(text, "{}", time.weekday_name()),
-        Part::Weekday => write!(text, "{:.3}", time.weekday_name()),
-        Part::Day => write!(text, "{}", civil.day()),
-        Part::SpaceDay => write!(text, "{:2}", civil.day()),
-        Part::ZeroDay => write!(text, "{:02}", civil.day()),
-        Part::SpaceYearDay => write!(text, "{:3}", civil.date().day_of_year()),
-        Part::ZeroYearDay => write!(text, "{:03}", civil.date().day_of_year()),
-        Part::Hour => write!(text, "{:02}", civil.hour()),
-        Part::Hour12 => write!(text, "{hour12}"),
-        Part::ZeroHour12 => write!(text, "{hour12:02}"),
-        Part::Minute => write!(text, "{}", civil.minute()),
-        Part::ZeroMinute => write!(text, "{:02}", civil.minute()),
-        Part::Second => write!(text, "{}", civil.second()),
-        Part::ZeroSecond => write!(text, "{:02}", civil.second()),
-        Part::LongYear if civil.year() < 0 => {
-            write!(text, "-{:04}", civil.year().unsigned_abs())
-        }
-        Part::LongYear => write!(text, "{:04}", civil.year()),
-        Part::Year => write!(text, "{:02}", civil.year().rem_euclid(100)),
-        Part::UpperHalf => write!(text, "{}", if civil.hour() >= 12 { "PM" } else { "AM" }),
-        Part::LowerHalf => write!(text, "{}", if civil.hour() >= 12 { "pm" } else { "am" }),
-        Part::ZoneName => zone_name(text, time.offset_seconds()),
-        Part::Zone(zone) => write_zone(text, time.offset_seconds(), zone),
-        Part::Fraction {
-            separator,
-            digits,
-            trims,
-        } => write_fraction(
-            text,
-            civil.subsec_nanosecond().unsigned_abs(),
-            separator,
-            digits,
-            trims,
-        ),
-    };
-}
-
-/// Writes the zone. One without a name is written as its offset.
-fn zone_name(text: &mut String, offset_seconds: i32) -> fmt::Result {
-    if offset_seconds == 0 {
-        return text.write_str("UTC");
+/// The same for a fraction: a point or comma followed by only zeros or only nines, with no other digit after
+/// them. Nines drop trailing zeros.
+fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
+    let digits = layout.strip_prefix(['.', ','])?;
+    let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
+    let after = digits.trim_start_matches(digit);
+    if after.starts_with(|c: char| c.is_ascii_digit()) {
+        return None;
     }
-    write_zone(
-        text,
-        offset_seconds,
-        Zone {
-            zulu: false,
-            colons: false,
-            minutes: true,
-            seconds: false,
-        },
-    )
-}
-
-fn write_zone(text: &mut String, offset_seconds: i32, zone: Zone) -> fmt::Result {
-    if zone.zulu && offset_seconds == 0 {
-        return text.write_str("Z");
-    }
-    let offset = offset_seconds.unsigned_abs();
-    let colon = if zone.colons { ":" } else { "" };
-    write!(
-        text,
-        "{}{:02}",
-        if offset_seconds < 0 { '-' } else { '+' },
-        offset / 3600
-    )?;
-    if zone.minutes {
-        write!(text, "{colon}{:02}", offset / 60 % 60)?;
-    }
-    if zone.seconds {
-        write!(text, "{colon}{:02}", offset % 60)?;
-    }
-    Ok(())
-}
-
-fn write_fraction(
-    text: &mut String,
-    nanosecond: u32,
-    separator: char,
-    digits: usize,
-    trims: bool,
-) -> fmt::Result {
     // Go supports nine digits and truncates longer layouts.
-    let all = format!("{nanosecond:09}");
-    let mut shown = &all[..digits.min(9)];
-    if trims {
+    let all = format!("{:09}", time.civil().subsec_nanosecond());
+    let mut shown = &all[..(digits.len() - after.len()).min(9)];
+    if digit == '9' {
         shown = shown.trim_end_matches('0');
-        if shown.is_empty() {
-            return Ok(());
-        }
     }
-    write!(text, "{separator}{shown}")
+    let separator = if shown.is_empty() { "" } else { &layout[..1] };
+    Some((format!("{separator}{shown}"), after))
+}
+
+fn year(time: Time) -> String {
+    let year = time.civil().year();
+    let sign = if year < 0 { "-" } else { "" };
+    format!("{sign}{:04}", year.unsigned_abs())
+}
+
+fn hour12(time: Time) -> i8 {
+    (time.civil().hour() + 11) % 12 + 1
+}
+
+fn half_of_day(time: Time) -> &'static str {
+    if time.civil().hour() >= 12 {
+        "PM"
+    } else {
+        "AM"
+    }
+}
+
+/// The sign of the offset, and the first `count` of its hours, minutes and seconds.
+fn offset(time: Time, count: usize, separator: &str) -> String {
+    let sign = if time.offset_seconds() < 0 { '-' } else { '+' };
+    let seconds = time.offset_seconds().unsigned_abs();
+    let fields = [seconds / 3600, seconds / 60 % 60, seconds % 60];
+    let fields = fields.map(|field| format!("{field:02}"));
+    format!("{sign}{}", fields[..count].join(separator))
+}
+
+fn utc_or_offset(utc: &str, time: Time, count: usize, separator: &str) -> String {
+    match time.offset_seconds() {
+        0 => utc.to_owned(),
+        _ => offset(time, count, separator),
+    }
 }
 
 #[cfg(test)]
