@@ -1,7 +1,5 @@
 //! Errors of parsing and of execution.
 
-use std::fmt;
-
 /// Error of parsing a template. Nothing was executed; a retry with the same source fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -28,37 +26,6 @@ pub enum ParseError {
     },
 }
 
-/// Position of an error in a template.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Location {
-    /// Name of the parsed source.
-    pub source: String,
-    /// Name of the executed template: the source's, or that of a `define` or `block` in it.
-    pub template: String,
-    /// Line of the source, from 1.
-    pub line: u32,
-    /// Column in bytes, from 0, as Go counts it.
-    pub column: u32,
-    /// The affected part of the source, shortened.
-    pub context: String,
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            source,
-            template,
-            line,
-            column,
-            context,
-        } = self;
-        write!(
-            f,
-            "{source}:{line}:{column}: executing {template:?} at <{context}>"
-        )
-    }
-}
-
 /// Error that stopped the execution of a template. The output so far is dropped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -67,7 +34,7 @@ pub enum ExecError {
     #[error("template: {location}: {message}")]
     Evaluation {
         /// Position of the expression.
-        location: Box<Location>,
+        location: String,
         /// Cause.
         message: String,
     },
@@ -75,29 +42,22 @@ pub enum ExecError {
     #[error("template: {location}: {limit}")]
     Limit {
         /// Position of the expression being evaluated.
-        location: Box<Location>,
+        location: String,
         /// The exceeded limit.
         limit: Limit,
     },
 }
 
 /// Limit on the execution of a template.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
     /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX), for the whole output or for one intermediate string.
+    #[error("output exceeds {} bytes", crate::OUTPUT_BYTES_MAX)]
     Output,
     /// [`STEPS_MAX`](crate::STEPS_MAX).
+    #[error("execution exceeds {} steps", crate::STEPS_MAX)]
     Steps,
     /// [`DEPTH_MAX`](crate::DEPTH_MAX).
+    #[error("nesting exceeds {} levels", crate::DEPTH_MAX)]
     Depth,
-}
-
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Output => write!(f, "output exceeds {} bytes", crate::OUTPUT_BYTES_MAX),
-            Self::Steps => write!(f, "execution exceeds {} steps", crate::STEPS_MAX),
-            Self::Depth => write!(f, "nesting exceeds {} levels", crate::DEPTH_MAX),
-        }
-    }
 }

@@ -4,7 +4,7 @@
 
 use crate::ast::{Call, Condition, List, Node, Pipeline, Range, Span};
 use crate::builtins::NO_VALUE;
-use crate::error::{ExecError, Limit, Location};
+use crate::error::{ExecError, Limit};
 use crate::function::Functions;
 use crate::output::Output;
 use crate::parser::{line_of, shorten};
@@ -61,29 +61,27 @@ enum Flow {
 impl<'t> Executor<'t, '_> {
     pub(crate) fn failure(&self, span: Span, message: impl Into<String>) -> ExecError {
         ExecError::Evaluation {
-            location: Box::new(self.location(span)),
+            location: self.location(span),
             message: message.into(),
         }
     }
 
     pub(crate) fn limit(&self, span: Span, limit: Limit) -> ExecError {
         ExecError::Limit {
-            location: Box::new(self.location(span)),
+            location: self.location(span),
             limit,
         }
     }
 
-    fn location(&self, span: Span) -> Location {
+    /// Describes a position as Go does: lines count from 1, columns in bytes from 0.
+    fn location(&self, span: Span) -> String {
         let source = &self.template.source;
         let start = span.start as usize;
         let line_start = source[..start].rfind('\n').map_or(0, |newline| newline + 1);
-        Location {
-            source: self.template.name.clone(),
-            template: self.executing.to_owned(),
-            line: line_of(source, span.start),
-            column: (start - line_start) as u32,
-            context: shorten(self.source(span)),
-        }
+        let (line, column) = (line_of(source, span.start), start - line_start);
+        let (name, executing) = (&self.template.name, self.executing);
+        let context = shorten(self.source(span));
+        format!("{name}:{line}:{column}: executing {executing:?} at <{context}>")
     }
 
     pub(crate) fn source(&self, span: Span) -> &'t str {

@@ -47,7 +47,7 @@ pub mod values;
 
 use std::collections::BTreeMap;
 
-pub use error::{ExecError, Limit, Location, ParseError};
+pub use error::{ExecError, Limit, ParseError};
 pub use function::{Functions, Parameter};
 pub use time::{Duration, Time};
 pub use value::{Map, Named, Object, Record, Value};
