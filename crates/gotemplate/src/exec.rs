@@ -225,50 +225,39 @@ impl<'t> Executor<'t, '_> {
         let value = self.pipeline(dot, &range.pipeline)?;
         let inner = self.variables.len();
         let span = range.pipeline.span;
-        let mut ran = false;
-        let mut each = |executor: &mut Self, key: Option<Value>, element: Value| {
-            ran = true;
-            executor.iteration(range, inner, key, &element)
-        };
-        match &value {
-            Value::Nil => {}
+        let elements: Box<dyn Iterator<Item = (Option<Value>, Value)> + '_> = match &value {
+            Value::Nil => Box::new(std::iter::empty()),
             Value::List(items) => {
-                for (index, item) in items.iter().enumerate() {
-                    if each(self, Some(Value::Int(index as i64)), item.clone())? == Flow::Break {
-                        break;
-                    }
-                }
+                let keys = (0_i64..).map(|index| Some(Value::Int(index)));
+                Box::new(keys.zip(items.iter().cloned()))
             }
             Value::Map(map) => {
-                for (key, item) in &map.entries {
-                    if each(self, Some(key.as_str().into()), item.clone())? == Flow::Break {
-                        break;
-                    }
-                }
+                let keys = map
+                    .entries
+                    .keys()
+                    .map(|key| Some(Value::from(key.as_str())));
+                Box::new(keys.zip(map.entries.values().cloned()))
             }
-            Value::Int(count) | Value::Int64(count) => {
-                if range.pipeline.variables.len() > 1 {
-                    let message =
-                        format!("can't use {count} to iterate over with more than one variable");
-                    return Err(self.failure(span, message));
-                }
-                let typed = if matches!(value, Value::Int(_)) {
-                    Value::Int
-                } else {
-                    Value::Int64
-                };
-                for number in 0..*count {
-                    if each(self, None, typed(number))? == Flow::Break {
-                        break;
-                    }
-                }
+            Value::Int(count) | Value::Int64(count) if range.pipeline.variables.len() > 1 => {
+                let message =
+                    format!("can't use {count} to iterate over with more than one variable");
+                return Err(self.failure(span, message));
             }
+            Value::Int(count) => Box::new((0..*count).map(|number| (None, Value::Int(number)))),
+            Value::Int64(count) => Box::new((0..*count).map(|number| (None, Value::Int64(number)))),
             other => {
                 let message = format!(
                     "range can't iterate over a value of type {}",
                     other.type_name()
                 );
                 return Err(self.failure(span, message));
+            }
+        };
+        let mut ran = false;
+        for (key, element) in elements {
+            ran = true;
+            if self.iteration(range, inner, key, &element)? == Flow::Break {
+                break;
             }
         }
         let mut flow = Flow::Next;
