@@ -49,10 +49,6 @@ impl From<String> for Failure {
     }
 }
 
-pub(crate) fn is_builtin(name: &str) -> bool {
-    find(name).is_some()
-}
-
 pub(crate) fn find(name: &str) -> Option<Builtin> {
     Some(match name {
         "and" => Builtin::And,

@@ -14,13 +14,7 @@ use crate::{DEPTH_MAX, SOURCE_BYTES_MAX, literal};
 /// time.
 pub(crate) const VARIABLES_MAX: usize = 1_000;
 
-/// Error of the parser: line and message, without the template's name.
-pub(crate) struct Failure {
-    pub(crate) line: u32,
-    pub(crate) message: String,
-}
-
-pub(crate) type Parsed<T> = Result<T, Failure>;
+pub(crate) type Parsed<T> = Result<T, ParseError>;
 
 /// Parses `source` into its templates: the one called `name` and every `define` and `block`.
 pub(crate) fn parse(
@@ -37,6 +31,7 @@ pub(crate) fn parse(
     }
     let tokens = tokenize(source);
     let mut parser = Parser {
+        name,
         source,
         tokens: &tokens,
         position: 0,
@@ -46,17 +41,12 @@ pub(crate) fn parse(
         depth: 0,
         templates: BTreeMap::new(),
     };
-    match parser.file(name) {
-        Ok(()) => Ok(parser.templates),
-        Err(Failure { line, message }) => Err(ParseError::Syntax {
-            template: name.to_owned(),
-            line,
-            message,
-        }),
-    }
+    parser.file()?;
+    Ok(parser.templates)
 }
 
 pub(crate) struct Parser<'s> {
+    name: &'s str,
     source: &'s str,
     tokens: &'s Tokens,
     position: usize,
@@ -145,24 +135,26 @@ impl<'s> Parser<'s> {
     }
 
     /// Returns an error with `message` at the last token taken.
-    pub(crate) fn failure(&self, message: impl Into<String>) -> Failure {
+    pub(crate) fn failure(&self, message: impl Into<String>) -> ParseError {
         let token = self.tokens.list[self
             .position
             .saturating_sub(1)
             .min(self.tokens.list.len() - 1)];
-        Failure {
-            line: line_of(self.source, token.start),
-            message: message.into(),
-        }
+        self.failure_at(token, message.into())
     }
 
-    pub(crate) fn unexpected(&self, token: Token, context: &str) -> Failure {
+    pub(crate) fn unexpected(&self, token: Token, context: &str) -> ParseError {
         let message = match token.kind {
             TokenKind::Error => self.tokens.error.clone(),
             TokenKind::Eof => "unexpected EOF".to_owned(),
             _ => format!("unexpected {:?} in {context}", shorten(self.text(token))),
         };
-        Failure {
+        self.failure_at(token, message)
+    }
+
+    fn failure_at(&self, token: Token, message: String) -> ParseError {
+        ParseError::Syntax {
+            template: self.name.to_owned(),
             line: line_of(self.source, token.start),
             message,
         }
@@ -188,7 +180,7 @@ impl<'s> Parser<'s> {
         parsed
     }
 
-    fn file(&mut self, name: &str) -> Parsed<()> {
+    fn file(&mut self) -> Parsed<()> {
         let mut list = List::new();
         while self.peek().kind != TokenKind::Eof {
             if self.definition()? {
@@ -201,7 +193,7 @@ impl<'s> Parser<'s> {
                 }
             }
         }
-        self.add(name, list)
+        self.add(self.name, list)
     }
 
     /// Parses `{{define "name"}}…{{end}}`, which is allowed only outside of all other structures.

@@ -1,7 +1,7 @@
 //! Parser for the inside of an action: pipelines, commands and operands. The second half of the
 //! parser.
 
-use crate::ast::{Command, Expression, Operand, Pipeline};
+use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins;
 use crate::lexer::{Token, TokenKind};
 use crate::literal;
@@ -36,9 +36,9 @@ impl Parser<'_> {
                 _ => return Err(self.unexpected(token, context)),
             }
         }
-        if commands.is_empty() {
+        let Some(end) = commands.last().map(|last: &Command| last.span.end) else {
             return Err(self.failure(format!("missing value for {context}")));
-        }
+        };
         for (stage, command) in commands.iter().enumerate().skip(1) {
             if is_not_executable(command) {
                 let stage = stage + 1;
@@ -47,18 +47,11 @@ impl Parser<'_> {
                 );
             }
         }
-        let span = match (commands.first(), commands.last()) {
-            (Some(_), Some(last)) => crate::ast::Span {
-                start,
-                end: last.span.end,
-            },
-            _ => self.span_from(start),
-        };
         Ok(Pipeline {
             variables,
             assigns,
             commands,
-            span,
+            span: Span { start, end },
         })
     }
 
@@ -131,7 +124,7 @@ impl Parser<'_> {
         let Some(last) = operands.last() else {
             return Err(self.failure("empty command"));
         };
-        let span = crate::ast::Span {
+        let span = Span {
             start,
             end: last.span.end,
         };
@@ -190,7 +183,7 @@ impl Parser<'_> {
             TokenKind::Dot => Expression::Dot,
             TokenKind::Field => Expression::Field(vec![text[1..].to_owned()]),
             TokenKind::Identifier => {
-                if !self.functions.contains(&text) && !builtins::is_builtin(text) {
+                if !self.functions.contains(&text) && builtins::find(text).is_none() {
                     return Err(self.failure(format!("function {text:?} not defined")));
                 }
                 Expression::Function(text.to_owned())
