@@ -68,10 +68,10 @@ pub(crate) struct Tokens {
     pub(crate) error: String,
 }
 
-const LEFT: &[u8] = b"{{";
-const RIGHT: &[u8] = b"}}";
-const COMMENT_START: &[u8] = b"/*";
-const COMMENT_END: &[u8] = b"*/";
+const LEFT: &str = "{{";
+const RIGHT: &str = "}}";
+const COMMENT_START: &str = "/*";
+const COMMENT_END: &str = "*/";
 /// A trim marker is a minus and the white space that separates it.
 const TRIM_MARKER_BYTES: usize = 2;
 
@@ -149,7 +149,7 @@ impl Lexer<'_> {
     /// Reads literal text and the actions within it.
     fn text(&mut self) -> Lexed {
         loop {
-            let Some(found) = find(self.rest(), LEFT) else {
+            let Some(found) = self.source[self.position..].find(LEFT) else {
                 self.position = self.bytes.len();
                 if self.position > self.start {
                     self.emit(TokenKind::Text);
@@ -180,7 +180,7 @@ impl Lexer<'_> {
         } else {
             0
         };
-        if self.bytes[self.position + marker..].starts_with(COMMENT_START) {
+        if self.source[self.position + marker..].starts_with(COMMENT_START) {
             self.position += marker;
             return self.comment();
         }
@@ -193,29 +193,28 @@ impl Lexer<'_> {
 
     fn comment(&mut self) -> Lexed {
         self.position += COMMENT_START.len();
-        let Some(end) = find(self.rest(), COMMENT_END) else {
+        let Some(end) = self.source[self.position..].find(COMMENT_END) else {
             return Err("unclosed comment".to_owned());
         };
         self.position += end + COMMENT_END.len();
         let Some(trim) = right_delim(self.rest()) else {
             return Err("comment ends before closing delimiter".to_owned());
         };
-        self.skip_right_delim(trim);
-        self.start = self.position;
+        self.position += RIGHT.len() + if trim { TRIM_MARKER_BYTES } else { 0 };
+        self.resume_text(trim);
         Ok(())
     }
 
-    /// Skips the closing delimiter and, if it has a trim marker, the white space after it.
-    fn skip_right_delim(&mut self, trim: bool) {
+    /// Starts the text after a closing delimiter: with `trim`, after its white space.
+    fn resume_text(&mut self, trim: bool) {
         if trim {
-            self.position += TRIM_MARKER_BYTES;
+            self.skip_space();
         }
-        self.position += RIGHT.len();
-        if trim {
-            while self.bytes.get(self.position).is_some_and(|&b| is_space(b)) {
-                self.position += 1;
-            }
-        }
+        self.start = self.position;
+    }
+
+    fn skip_space(&mut self) {
+        self.accept_run(" \t\r\n");
     }
 
     /// Reads the inside of an action, including its closing delimiter.
@@ -231,9 +230,7 @@ impl Lexer<'_> {
                 }
                 self.position += RIGHT.len();
                 self.emit(TokenKind::RightDelim);
-                self.position -= RIGHT.len() + if trim { TRIM_MARKER_BYTES } else { 0 };
-                self.skip_right_delim(trim);
-                self.start = self.position;
+                self.resume_text(trim);
                 return Ok(());
             }
             self.inside_action()?;
@@ -258,7 +255,7 @@ impl Lexer<'_> {
             '"' => self.quoted('"', TokenKind::QuotedString, "unterminated quoted string")?,
             '\'' => self.quoted('\'', TokenKind::Char, "unterminated character constant")?,
             '`' => {
-                let Some(end) = find(self.rest(), b"`") else {
+                let Some(end) = self.source[self.position..].find('`') else {
                     return Err("unterminated raw quoted string".to_owned());
                 };
                 self.position += end + 1;
@@ -289,9 +286,7 @@ impl Lexer<'_> {
 
     /// Reads a run of white space. The last character may belong to a trim marker.
     fn space(&mut self) {
-        while self.bytes.get(self.position).is_some_and(|&b| is_space(b)) {
-            self.position += 1;
-        }
+        self.skip_space();
         if right_delim(&self.bytes[self.position - 1..]) == Some(true) {
             self.position -= 1;
         }
@@ -402,7 +397,7 @@ impl Lexer<'_> {
             None | Some(b' ' | b'\t' | b'\r' | b'\n' | b'.' | b',' | b'|' | b':' | b')' | b'(') => {
                 true
             }
-            Some(_) => self.rest().starts_with(RIGHT),
+            Some(_) => self.rest().starts_with(RIGHT.as_bytes()),
         }
     }
 }
@@ -423,17 +418,11 @@ fn has_left_trim(rest: &[u8]) -> bool {
 fn right_delim(rest: &[u8]) -> Option<bool> {
     if let [space, b'-', after @ ..] = rest
         && is_space(*space)
-        && after.starts_with(RIGHT)
+        && after.starts_with(RIGHT.as_bytes())
     {
         return Some(true);
     }
-    rest.starts_with(RIGHT).then_some(false)
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack
-        .windows(needle.len())
-        .position(|window| window == needle)
+    rest.starts_with(RIGHT.as_bytes()).then_some(false)
 }
 
 #[cfg(test)]
