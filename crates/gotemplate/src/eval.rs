@@ -214,13 +214,8 @@ impl<'t> Executor<'t, '_> {
             let message = format!("wrong number of args for {name}: want {want} got {found}");
             return Err(self.failure(span, message));
         }
-        let mut arguments = Vec::with_capacity(want);
-        for (operand, parameter) in given.operands.iter().zip(&function.parameters) {
-            arguments.push(self.argument(dot, operand, *parameter)?);
-        }
-        if let (Some(last), Some(parameter)) = (given.last, function.parameters.last()) {
-            arguments.push(self.typed(last.clone(), *parameter, span)?);
-        }
+        let parameter = |position: usize| function.parameters[position];
+        let arguments = self.arguments(dot, span, given, parameter)?;
         match (function.closure)(&arguments) {
             Ok(value) => self.made(value, given.span),
             Err(message) => {
@@ -251,25 +246,11 @@ impl<'t> Executor<'t, '_> {
         if matches!(builtin, Builtin::And | Builtin::Or) {
             return self.and_or(dot, builtin == Builtin::Or, given);
         }
-        let mut arguments = Vec::with_capacity(found);
-        for operand in given.operands {
-            let is_format = builtin == Builtin::Printf && arguments.is_empty();
-            let parameter = if is_format {
-                Parameter::String
-            } else {
-                Parameter::Any
-            };
-            arguments.push(self.argument(dot, operand, parameter)?);
-        }
-        if let Some(last) = given.last {
-            let is_format = builtin == Builtin::Printf && arguments.is_empty();
-            let parameter = if is_format {
-                Parameter::String
-            } else {
-                Parameter::Any
-            };
-            arguments.push(self.typed(last.clone(), parameter, span)?);
-        }
+        let parameter = |position: usize| match (builtin, position) {
+            (Builtin::Printf, 0) => Parameter::String,
+            _ => Parameter::Any,
+        };
+        let arguments = self.arguments(dot, span, given, parameter)?;
         if let (Builtin::Slice, Some(Value::List(items))) = (builtin, arguments.first()) {
             // A slice of a list is a copy.
             self.step(span, size_of_val::<[Value]>(items))?;
@@ -294,6 +275,24 @@ impl<'t> Executor<'t, '_> {
             }
         }
         Ok(given.last.cloned().unwrap_or(value))
+    }
+
+    /// Evaluates the arguments of a function, each for the parameter at its position.
+    fn arguments(
+        &mut self,
+        dot: &Value,
+        span: Span,
+        given: Given<'t, '_>,
+        parameter: impl Fn(usize) -> Parameter,
+    ) -> Executed<Vec<Value>> {
+        let mut arguments = Vec::with_capacity(given.count());
+        for (position, operand) in given.operands.iter().enumerate() {
+            arguments.push(self.argument(dot, operand, parameter(position))?);
+        }
+        if let Some(last) = given.last {
+            arguments.push(self.typed(last.clone(), parameter(given.operands.len()), span)?);
+        }
+        Ok(arguments)
     }
 
     /// Evaluates an operand as an argument for `parameter`, which determines the type of a literal.
