@@ -56,11 +56,6 @@ impl Time {
         Self { timestamp, offset }
     }
 
-    /// Returns the point in time.
-    pub fn timestamp(self) -> Timestamp {
-        self.timestamp
-    }
-
     pub(crate) fn offset_seconds(self) -> i32 {
         self.offset.seconds()
     }

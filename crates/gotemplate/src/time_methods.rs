@@ -12,13 +12,8 @@ const YEAR_ONE_SECONDS: i128 = -62_135_596_800;
 impl Time {
     /// Calls a method of `time.Time`; `None` if it does not exist.
     pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
-        let nullary = match self.nullary(method) {
-            Some(value) if arguments.is_empty() => return Some(Ok(value)),
-            Some(_) => true,
-            None => false,
-        };
-        if nullary {
-            return Some(Err(argument_count(method, 0, arguments.len())));
+        if let Some(value) = self.nullary(method) {
+            return Some(none(method, arguments).map(|()| value));
         }
         let result =
             match method {
@@ -50,32 +45,23 @@ impl Time {
         let civil = self.civil();
         let nanosecond = self.timestamp.as_nanosecond();
         let int = |number: i64| Some(Value::Int(number));
+        let named = |type_name: &'static str, number: i64, name: &'static str| {
+            Some(Value::Named(Named {
+                type_name,
+                number,
+                name,
+            }))
+        };
         match method {
             "Year" => int(civil.year().into()),
-            "Month" => {
-                let number = civil.month().into();
-                let name = self.month_name();
-                Some(Value::Named(Named {
-                    type_name: "time.Month",
-                    number,
-                    name,
-                }))
-            }
+            "Month" => named("time.Month", civil.month().into(), self.month_name()),
             "Day" => int(civil.day().into()),
             "Hour" => int(civil.hour().into()),
             "Minute" => int(civil.minute().into()),
             "Second" => int(civil.second().into()),
             "Nanosecond" => int(civil.subsec_nanosecond().into()),
             "YearDay" => int(civil.date().day_of_year().into()),
-            "Weekday" => {
-                let number = self.weekday();
-                let name = self.weekday_name();
-                Some(Value::Named(Named {
-                    type_name: "time.Weekday",
-                    number,
-                    name,
-                }))
-            }
+            "Weekday" => named("time.Weekday", self.weekday(), self.weekday_name()),
             "Unix" => Some(Value::Int64(floor(nanosecond, SECOND))),
             "UnixMilli" => Some(Value::Int64(floor(nanosecond, 1_000_000))),
             "UnixMicro" => Some(Value::Int64(floor(nanosecond, 1_000))),
@@ -157,15 +143,20 @@ impl Duration {
             }
             _ => return None,
         };
-        if !arguments.is_empty() {
-            return Some(Err(argument_count(method, 0, arguments.len())));
-        }
-        Some(Ok(value))
+        Some(none(method, arguments).map(|()| value))
     }
 }
 
 fn floor(nanosecond: i128, unit: i64) -> i64 {
     Duration::saturating(nanosecond.div_euclid(unit.into())).0
+}
+
+/// Checks that `method` has no arguments.
+fn none(method: &str, arguments: &[Value]) -> Result<(), String> {
+    match arguments.len() {
+        0 => Ok(()),
+        found => Err(argument_count(method, 0, found)),
+    }
 }
 
 /// Returns the only argument of `method`, converted by `read`, which returns the expected type as
