@@ -38,13 +38,7 @@ pub(crate) fn number(text: &str) -> Result<Number, String> {
     if plain.contains(['.', 'e']) && !plain.starts_with("0x") {
         return float(text, negative, &plain);
     }
-    let (radix, body) = match plain.as_bytes() {
-        [b'0', b'x', ..] => (16, &plain[2..]),
-        [b'0', b'o', ..] => (8, &plain[2..]),
-        [b'0', b'b', ..] => (2, &plain[2..]),
-        [b'0', _, ..] => (8, &plain[1..]),
-        _ => (10, &plain[..]),
-    };
+    let (body, radix) = split_radix(&plain);
     if body.is_empty() || !body.chars().all(|c| c.is_digit(radix)) {
         return Err(format!("illegal number syntax: {text:?}"));
     }
@@ -57,6 +51,17 @@ pub(crate) fn number(text: &str) -> Result<Number, String> {
         float: integer as f64,
         written_as_float: false,
     })
+}
+
+/// Returns the digits of an integer in lower case, and the radix that its prefix selects.
+pub(crate) fn split_radix(lower: &str) -> (&str, u32) {
+    match lower.as_bytes() {
+        [b'0', b'x', ..] => (&lower[2..], 16),
+        [b'0', b'o', ..] => (&lower[2..], 8),
+        [b'0', b'b', ..] => (&lower[2..], 2),
+        [b'0', _, ..] => (&lower[1..], 8),
+        _ => (lower, 10),
+    }
 }
 
 fn float(text: &str, negative: bool, plain: &str) -> Result<Number, String> {
@@ -137,10 +142,7 @@ pub(crate) fn quoted(text: &str) -> Result<String, String> {
         }
         rest = after;
     }
-    Ok(match String::from_utf8(bytes) {
-        Ok(text) => text,
-        Err(error) => String::from_utf8_lossy(error.as_bytes()).into_owned(),
-    })
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Parses a raw string with its back quotes; carriage returns are dropped, as in Go.

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use crate::literal::split_radix;
+
 /// Parses Go's duration syntax: `20s`, `1m30s`, `1.5h`, `200ms`, or a bare `0`. Negative durations
 /// are rejected.
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -70,13 +72,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 /// Parses Go's integer syntax: `0x`, `0o` and `0b` prefixes, and octal after a leading zero.
 pub fn parse_int(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
-    let (digits, radix) = match lower.as_bytes() {
-        [b'0', b'x', ..] => (&lower[2..], 16),
-        [b'0', b'o', ..] => (&lower[2..], 8),
-        [b'0', b'b', ..] => (&lower[2..], 2),
-        [b'0', _, ..] => (&lower[1..], 8),
-        _ => (&lower[..], 10),
-    };
+    let (digits, radix) = split_radix(&lower);
     u64::from_str_radix(digits, radix).ok()
 }
 
