@@ -8,7 +8,7 @@ use crate::value::Value;
 use crate::{escape, float};
 
 /// A directive without its argument: flags, width, precision and verb.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Spec {
     pub(crate) verb: char,
     pub(crate) minus: bool,
@@ -24,13 +24,7 @@ impl Spec {
     pub(crate) fn of(verb: char) -> Self {
         Self {
             verb,
-            minus: false,
-            plus: false,
-            sharp: false,
-            space: false,
-            zero: false,
-            width: None,
-            precision: None,
+            ..Self::default()
         }
     }
 
@@ -104,11 +98,7 @@ impl Spec {
 
     fn bad_verb(&self, value: &Value, output: &mut Output) {
         output.push_str(&format!("%!{}(", self.verb));
-        if !matches!(value, Value::Nil) {
-            output.push_str(&value.type_name());
-            output.push('=');
-        }
-        Self::of('v').write(value, output);
+        write_with_type(value, output);
         output.push(')');
     }
 
@@ -269,6 +259,15 @@ impl Spec {
         }
         hex
     }
+}
+
+/// Writes `type=value`, as the notes on a wrong verb and on extra arguments have it.
+pub(crate) fn write_with_type(value: &Value, output: &mut Output) {
+    if !matches!(value, Value::Nil) {
+        output.push_str(&value.type_name());
+        output.push('=');
+    }
+    Spec::of('v').write(value, output);
 }
 
 fn character(number: i64) -> char {

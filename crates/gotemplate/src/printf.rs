@@ -5,26 +5,21 @@
 
 use std::fmt;
 
-use crate::format::Spec;
+use crate::format::{Spec, write_with_type};
 use crate::output::Output;
 use crate::value::Value;
 
 /// Go's limit on widths and precisions.
 const NUMBER_MAX: usize = 1_000_000;
 
-/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`.
+/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. There is no size limit: this is for errors and
+/// for objects that print their fields.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&display(self))
+        let mut output = Output::new(isize::MAX as usize);
+        print_value(self, &mut output);
+        f.write_str(&output.into_text())
     }
-}
-
-/// Formats `value` as `fmt.Print` does, without a size limit: for errors and for objects that print their
-/// fields.
-pub(crate) fn display(value: &Value) -> String {
-    let mut output = Output::new(isize::MAX as usize);
-    print_value(value, &mut output);
-    output.into_text()
 }
 
 /// Formats `value` as `%v`.
@@ -231,11 +226,7 @@ impl Printer<'_> {
             if index > 0 {
                 output.push_str(", ");
             }
-            if !matches!(argument, Value::Nil) {
-                output.push_str(&argument.type_name());
-                output.push('=');
-            }
-            print_value(argument, output);
+            write_with_type(argument, output);
         }
         output.push(')');
     }
