@@ -1,8 +1,7 @@
 //! Virtual network: hosts, links and clock in a single-threaded scheduler. Time jumps to the next
 //! event, and all randomness is drawn from one seed.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -27,34 +26,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Number of datagrams that fit the socket buffer of an ordinary host.
 const INBOX_MAX: usize = 4096;
 
-/// A message in transit, ordered by arrival time and then by send order.
-struct InFlight {
-    at: Duration,
-    number: u64,
-    to: HostId,
-    delivery: Delivery,
-}
-
-impl PartialEq for InFlight {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for InFlight {}
-
-impl PartialOrd for InFlight {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for InFlight {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.number).cmp(&(other.at, other.number))
-    }
-}
-
 /// Virtual network of hosts. `A` is the application on the hosts.
 pub struct Network<A = Catalogue> {
     pub(super) now: Duration,
@@ -66,7 +37,8 @@ pub struct Network<A = Catalogue> {
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// Datagrams received at addresses without a host, for [`Network::tap`].
     taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
-    in_flight: BinaryHeap<Reverse<InFlight>>,
+    /// Messages in transit with their receivers, by arrival time and then by send order.
+    in_flight: BTreeMap<(Duration, u64), (HostId, Delivery)>,
     wakeups: BTreeSet<(Duration, HostId)>,
     sent: u64,
     pub(super) tally: Tally,
@@ -113,7 +85,7 @@ impl<A: Application> Network<A> {
             hosts: Vec::new(),
             by_addr: BTreeMap::new(),
             taps: BTreeMap::new(),
-            in_flight: BinaryHeap::new(),
+            in_flight: BTreeMap::new(),
             wakeups: BTreeSet::new(),
             sent: 0,
             tally: Tally::default(),
@@ -520,7 +492,7 @@ impl<A: Application> Network<A> {
     ) -> bool {
         let mut looked = None;
         loop {
-            let arrival = self.in_flight.peek().map(|Reverse(first)| first.at);
+            let arrival = self.in_flight.first_key_value().map(|((at, _), _)| *at);
             let wakeup = self.wakeups.first().map(|(at, _)| *at);
             // Messages that have arrived are read before timers fire, as in the real shell.
             let (next, arrives) = match (arrival, wakeup) {
@@ -545,8 +517,8 @@ impl<A: Application> Network<A> {
             }
             self.now = self.now.max(next);
             if arrives {
-                if let Some(Reverse(arrived)) = self.in_flight.pop() {
-                    self.arrive(arrived.to, arrived.delivery);
+                if let Some((_, (to, delivery))) = self.in_flight.pop_first() {
+                    self.arrive(to, delivery);
                 }
             } else if let Some((_, id)) = self.wakeups.pop_first() {
                 self.hosts[id].wakeup = None;
@@ -712,12 +684,8 @@ impl<A: Application> Network<A> {
 
     pub(super) fn enqueue(&mut self, delay: Duration, to: HostId, delivery: Delivery) {
         self.sent += 1;
-        self.in_flight.push(Reverse(InFlight {
-            at: self.now + delay,
-            number: self.sent,
-            to,
-            delivery,
-        }));
+        let order = (self.now + delay, self.sent);
+        self.in_flight.insert(order, (to, delivery));
     }
 
     fn send(&mut self, id: HostId, transmit: Transmit) {
