@@ -4,176 +4,165 @@
 use crate::node::Counters;
 
 macro_rules! tally {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    (
+        network { $($(#[$doc:meta])* $name:ident,)* }
+        nodes { $($(#[$node_doc:meta])* $node_name:ident,)* }
+    ) => {
         /// Event counters. All start from zero.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         #[non_exhaustive]
         pub struct Tally {
             $($(#[$doc])* pub $name: u64,)*
+            $($(#[$node_doc])* pub $node_name: u64,)*
         }
 
         impl Tally {
             /// Name and value of each counter.
             pub fn rows(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
+                vec![
+                    $((stringify!($name), self.$name),)*
+                    $((stringify!($node_name), self.$node_name),)*
+                ]
             }
 
             /// Adds the counters of another run or host.
             pub fn absorb(&mut self, other: &Self) {
                 $(self.$name += other.$name;)*
+                $(self.$node_name += other.$node_name;)*
+            }
+        }
+
+        impl From<&Counters> for Tally {
+            fn from(counters: &Counters) -> Self {
+                Self {
+                    $($node_name: counters.$node_name,)*
+                    ..Self::default()
+                }
             }
         }
     };
 }
 
 tally! {
-    /// Datagrams that arrived.
-    delivered,
-    /// Datagrams lost independently of each other.
-    lost,
-    /// Datagrams lost in a burst.
-    lost_in_burst,
-    /// Datagrams too long for their link.
-    lost_to_mtu,
-    /// Datagrams dropped at a full inbox.
-    lost_to_inbox,
-    /// Datagrams delivered twice.
-    duplicated,
-    /// Datagrams delayed so that others overtake them.
-    reordered,
-    /// Datagrams damaged in transit.
-    damaged,
-    /// Datagrams and streams blocked by a cut, a partition or a host that is down.
-    blocked,
-    /// Datagrams to an address without a host.
-    astray,
-    /// State exchanges completed.
-    exchanges,
-    /// Sides of state exchanges written without a table.
-    brief_sides,
-    /// State exchanges started because the tables differed.
-    tables_exchanged,
-    /// Connections refused, broken or delayed at random.
-    streams_harmed,
-    /// Datagrams with parts that a node could not read. Zero between nodes of this implementation
-    /// on a network that does not damage datagrams.
-    unreadable,
-    /// Datagrams forged by the scenario.
-    forged,
-    /// Partitions started.
-    partitions,
-    /// Single links cut.
-    cuts,
-    /// Hosts crashed.
-    crashes,
-    /// Hosts that lost power.
-    power_cuts,
-    /// Hosts restarted.
-    restarts,
-    /// Hosts restarted at another address.
-    moves,
-    /// Hosts frozen.
-    freezes,
-    /// Hosts that started to handle datagrams slowly.
-    slowdowns,
-    /// Hosts that left gracefully.
-    leaves,
-    /// Records written by the application.
-    writes,
-    /// Datagrams with as many parts as the fork can read.
-    fullest_compounds,
-    /// Gossip datagrams to members held suspect.
-    gossip_to_suspects,
-    /// Gossip datagrams to members held dead.
-    gossip_to_dead,
-    /// Pings sent to a member by relays.
-    pings_relayed,
-    /// Acks that came back through a relay.
-    acks_relayed,
-    /// Nacks sent by relays.
-    nacks,
-    /// Suspicions ended by a refutation.
-    suspicions_refuted,
-    /// Live hosts declared dead.
-    false_deaths,
-    /// Rounds of failure detection that ended with an ack by datagram.
-    probes_succeeded,
-    /// Pings repeated within a round.
-    pings_repeated,
-    /// Rounds in which only the stream answered.
-    probes_answered_by_tcp_only,
-    /// Members found to be reachable only by TCP.
-    udp_closed,
-    /// Rounds without an answer.
-    probes_failed,
-    /// Members that became suspect.
-    suspicions,
-    /// Suspicions that expired.
-    deaths_declared,
-    /// Suspicions that ended early because the host was silent.
-    silent_deaths,
-    /// Accusations that the accused nodes refuted.
-    refutations,
-    /// Accusations repeated to a restarted member.
-    accusations_repeated,
-    /// Members contacted directly because a table listed them as dead.
-    accused_asked,
-    /// Those of them that answered.
-    accused_answered,
-    /// Accusations answered although already refuted.
-    old_accusations_answered,
-    /// Accusations repeated to suspects.
-    suspects_reminded,
-    /// Announcements of a name from a second address.
-    conflicts,
-    /// Irrefutable accusations that were rejected.
-    irrefutable_refused,
-    /// Acks and nacks that no request was waiting for.
-    acks_unknown,
-    /// Pauses that were long enough for a node to distrust its timers.
-    late_wakeups,
-    /// Failed members and missing seeds that were contacted again.
-    rejoin_attempts,
-    /// User broadcasts too long for a datagram.
-    broadcasts_by_stream,
-    /// Datagrams sent ahead of the gossip round.
-    eager_datagrams,
-    /// Messages sent on request after only their IDs had been gossiped.
-    messages_fetched,
-    /// Requests for messages that were repeated because no answer arrived.
-    messages_wanted_again,
-    /// State exchanges requested because messages did not arrive after all requests.
-    messages_given_up,
-}
-
-impl From<&Counters> for Tally {
-    fn from(counters: &Counters) -> Self {
-        Self {
-            probes_succeeded: counters.probes_succeeded,
-            pings_repeated: counters.pings_repeated,
-            probes_answered_by_tcp_only: counters.probes_answered_by_tcp_only,
-            udp_closed: counters.udp_closed,
-            probes_failed: counters.probes_failed,
-            suspicions: counters.suspicions,
-            deaths_declared: counters.deaths_declared,
-            silent_deaths: counters.silent_deaths,
-            refutations: counters.refutations,
-            accusations_repeated: counters.accusations_repeated,
-            accused_asked: counters.accused_asked,
-            accused_answered: counters.accused_answered,
-            old_accusations_answered: counters.old_accusations_answered,
-            suspects_reminded: counters.suspects_reminded,
-            conflicts: counters.conflicts,
-            irrefutable_refused: counters.irrefutable_refused,
-            acks_unknown: counters.acks_unknown,
-            late_wakeups: counters.late_wakeups,
-            rejoin_attempts: counters.rejoin_attempts,
-            broadcasts_by_stream: counters.broadcasts_by_stream,
-            eager_datagrams: counters.eager_datagrams,
-            messages_fetched: counters.messages_fetched,
-            messages_wanted_again: counters.messages_wanted_again,
-            messages_given_up: counters.messages_given_up,
-            ..Self::default()
-        }
+    network {
+        /// Datagrams that arrived.
+        delivered,
+        /// Datagrams lost independently of each other.
+        lost,
+        /// Datagrams lost in a burst.
+        lost_in_burst,
+        /// Datagrams too long for their link.
+        lost_to_mtu,
+        /// Datagrams dropped at a full inbox.
+        lost_to_inbox,
+        /// Datagrams delivered twice.
+        duplicated,
+        /// Datagrams delayed so that others overtake them.
+        reordered,
+        /// Datagrams damaged in transit.
+        damaged,
+        /// Datagrams and streams blocked by a cut, a partition or a host that is down.
+        blocked,
+        /// Datagrams to an address without a host.
+        astray,
+        /// State exchanges completed.
+        exchanges,
+        /// Sides of state exchanges written without a table.
+        brief_sides,
+        /// State exchanges started because the tables differed.
+        tables_exchanged,
+        /// Connections refused, broken or delayed at random.
+        streams_harmed,
+        /// Datagrams with parts that a node could not read. Zero between nodes of this implementation
+        /// on a network that does not damage datagrams.
+        unreadable,
+        /// Datagrams forged by the scenario.
+        forged,
+        /// Partitions started.
+        partitions,
+        /// Single links cut.
+        cuts,
+        /// Hosts crashed.
+        crashes,
+        /// Hosts that lost power.
+        power_cuts,
+        /// Hosts restarted.
+        restarts,
+        /// Hosts restarted at another address.
+        moves,
+        /// Hosts frozen.
+        freezes,
+        /// Hosts that started to handle datagrams slowly.
+        slowdowns,
+        /// Hosts that left gracefully.
+        leaves,
+        /// Records written by the application.
+        writes,
+        /// Datagrams with as many parts as the fork can read.
+        fullest_compounds,
+        /// Gossip datagrams to members held suspect.
+        gossip_to_suspects,
+        /// Gossip datagrams to members held dead.
+        gossip_to_dead,
+        /// Pings sent to a member by relays.
+        pings_relayed,
+        /// Acks that came back through a relay.
+        acks_relayed,
+        /// Nacks sent by relays.
+        nacks,
+        /// Suspicions ended by a refutation.
+        suspicions_refuted,
+        /// Live hosts declared dead.
+        false_deaths,
+    }
+    nodes {
+        /// Rounds of failure detection that ended with an ack by datagram.
+        probes_succeeded,
+        /// Pings repeated within a round.
+        pings_repeated,
+        /// Rounds in which only the stream answered.
+        probes_answered_by_tcp_only,
+        /// Members found to be reachable only by TCP.
+        udp_closed,
+        /// Rounds without an answer.
+        probes_failed,
+        /// Members that became suspect.
+        suspicions,
+        /// Suspicions that expired.
+        deaths_declared,
+        /// Suspicions that ended early because the host was silent.
+        silent_deaths,
+        /// Accusations that the accused nodes refuted.
+        refutations,
+        /// Accusations repeated to a restarted member.
+        accusations_repeated,
+        /// Members contacted directly because a table listed them as dead.
+        accused_asked,
+        /// Those of them that answered.
+        accused_answered,
+        /// Accusations answered although already refuted.
+        old_accusations_answered,
+        /// Accusations repeated to suspects.
+        suspects_reminded,
+        /// Announcements of a name from a second address.
+        conflicts,
+        /// Irrefutable accusations that were rejected.
+        irrefutable_refused,
+        /// Acks and nacks that no request was waiting for.
+        acks_unknown,
+        /// Pauses that were long enough for a node to distrust its timers.
+        late_wakeups,
+        /// Failed members and missing seeds that were contacted again.
+        rejoin_attempts,
+        /// User broadcasts too long for a datagram.
+        broadcasts_by_stream,
+        /// Datagrams sent ahead of the gossip round.
+        eager_datagrams,
+        /// Messages sent on request after only their IDs had been gossiped.
+        messages_fetched,
+        /// Requests for messages that were repeated because no answer arrived.
+        messages_wanted_again,
+        /// State exchanges requested because messages did not arrive after all requests.
+        messages_given_up,
     }
 }
