@@ -143,10 +143,7 @@ impl ScenarioRun {
         let accused = self.pick();
         let hearer = self.pick_other(accused);
         let incarnation = self.incarnation(accused);
-        self.set_rules(Rules {
-            no_death: true,
-            ..Rules::default()
-        });
+        self.forbid_death();
         self.forge(hearer, &suspect(accused, incarnation, "accuser"));
         self.await_refutation(
             "P4 refutation",
@@ -154,10 +151,7 @@ impl ScenarioRun {
             incarnation,
             self.shortest_suspicion(),
         )?;
-        self.set_rules(Rules {
-            no_suspicion: true,
-            ..Rules::default()
-        });
+        self.forbid_suspicion();
         // Neither the refuted accusation nor an older one may have an effect again.
         for hearer in self.live() {
             self.forge(hearer, &suspect(accused, incarnation, "accuser"));
@@ -273,11 +267,8 @@ impl ScenarioRun {
             return self.await_death(victim);
         }
         let bound = 5 * config.probe_interval;
-        self.wait("P1 completeness", bound, "a silent death", |network| {
-            all_observe(network, &live, victim, |state| {
-                state == Some(NodeState::Dead)
-            })
-        })?;
+        let (what, state) = ("a silent death", Some(NodeState::Dead));
+        self.await_state("P1 completeness", bound, what, victim, state)?;
         self.await_reaping(victim)
     }
 
@@ -307,16 +298,12 @@ impl ScenarioRun {
     }
 
     fn await_reaping(&mut self, victim: HostId) -> CheckResult {
-        let live = self.live();
         let bound = self.options.config.gossip_to_the_dead + 3 * self.two_cycles() + 10 * SECOND;
-        self.wait("P1 completeness", bound, "being forgotten", |network| {
-            all_observe(network, &live, victim, |state| state.is_none())
-        })
+        self.await_state("P1 completeness", bound, "being forgotten", victim, None)
     }
 
     fn leave(&mut self) -> CheckResult {
         let leaver = self.pick();
-        let others = self.live();
         self.set_rules(Rules {
             no_suspicion: true,
             leaver: Some(name(leaver)),
@@ -325,16 +312,8 @@ impl ScenarioRun {
         self.network.with(leaver, Node::leave);
         self.network.tally.leaves += 1;
         let bound = 15 * self.options.config.gossip_interval + SECOND;
-        self.wait(
-            "P12 leave",
-            bound,
-            "everyone has heard the goodbye",
-            |network| {
-                all_observe(network, &others, leaver, |state| {
-                    state == Some(NodeState::Left)
-                })
-            },
-        )?;
+        let (what, state) = ("everyone has heard the goodbye", Some(NodeState::Left));
+        self.await_state("P12 leave", bound, what, leaver, state)?;
         self.wait("P12 leave", 10 * SECOND, "the goodbye is out", |network| {
             network
                 .node(leaver)
@@ -390,35 +369,18 @@ impl ScenarioRun {
         // The round-trip time is halfway between the timeout and the end of the round.
         let latency = (config.probe_timeout + config.probe_interval) / 4;
         self.forbid_suspicion();
-        self.network.set_faults(Faults {
-            latency_min: latency,
-            latency_mean: latency,
-            latency_max: latency,
-            ..Faults::default()
-        });
+        self.set_latency(latency);
         self.run_for(self.two_cycles())
     }
 
     fn short_freeze(&mut self) -> CheckResult {
         let sleeper = self.pick();
         let time = self.shortest_suspicion().mul_f64(0.4);
-        self.set_rules(Rules {
-            no_death: true,
-            ..Rules::default()
-        });
+        self.forbid_death();
         self.network.pause(sleeper, time);
         self.run_for(time)?;
-        let live = self.live();
-        self.wait(
-            "P4 refutation",
-            15 * SECOND,
-            "the sleeper is believed",
-            |network| {
-                all_observe(network, &live, sleeper, |state| {
-                    state == Some(NodeState::Alive)
-                })
-            },
-        )
+        let (what, state) = ("the sleeper is believed", Some(NodeState::Alive));
+        self.await_state("P4 refutation", 15 * SECOND, what, sleeper, state)
     }
 
     fn long_freeze(&mut self) -> CheckResult {
@@ -442,12 +404,7 @@ impl ScenarioRun {
         let sleeper = self.pick();
         // Slow enough that a ping is in flight when the host stops.
         let latency = Duration::from_millis(90);
-        self.network.set_faults(Faults {
-            latency_min: latency,
-            latency_mean: latency,
-            latency_max: latency,
-            ..Faults::default()
-        });
+        self.set_latency(latency);
         let begin = self.network.now;
         self.wait("P1 completeness", 4 * SECOND, "a ping", |network| {
             let checker = network.checker.as_ref();
@@ -526,10 +483,7 @@ impl ScenarioRun {
 
     fn short_partition(&mut self) -> CheckResult {
         let time = self.shortest_suspicion().mul_f64(0.4);
-        self.set_rules(Rules {
-            no_death: true,
-            ..Rules::default()
-        });
+        self.forbid_death();
         self.split_in_two();
         self.run_for(time)?;
         self.network.heal();
@@ -691,6 +645,38 @@ impl ScenarioRun {
             no_suspicion: true,
             ..Rules::default()
         });
+    }
+
+    fn forbid_death(&mut self) {
+        self.set_rules(Rules {
+            no_death: true,
+            ..Rules::default()
+        });
+    }
+
+    /// Gives every message the same delay, on a network without other faults.
+    fn set_latency(&mut self, latency: Duration) {
+        self.network.set_faults(Faults {
+            latency_min: latency,
+            latency_mean: latency,
+            latency_max: latency,
+            ..Faults::default()
+        });
+    }
+
+    /// Waits until all hosts that are live now hold `about` in this state; `None` is reaped.
+    fn await_state(
+        &mut self,
+        invariant: &'static str,
+        bound: Duration,
+        what: &str,
+        about: HostId,
+        expected: Option<NodeState>,
+    ) -> CheckResult {
+        let live = self.live();
+        self.wait(invariant, bound, what, |network| {
+            all_observe(network, &live, about, |state| state == expected)
+        })
     }
 
     pub(super) fn shortest_suspicion(&self) -> Duration {

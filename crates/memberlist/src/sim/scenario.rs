@@ -354,10 +354,7 @@ impl ScenarioRun {
 
     /// Checks that in a quiet cluster no member is suspected and every member is probed.
     fn check_idle_cluster(&mut self) -> CheckResult {
-        self.set_rules(Rules {
-            no_suspicion: true,
-            ..Rules::default()
-        });
+        self.forbid_suspicion();
         let begin = self.network.now;
         self.run_for(self.two_cycles())?;
         self.set_rules(Rules::default());
