@@ -107,7 +107,7 @@ struct NodeView {
 }
 
 /// State of the invariant checks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Checker {
     views: Vec<NodeView>,
     /// Whether a name belongs to a running host, and its cluster.
@@ -124,13 +124,8 @@ pub(super) struct Checker {
 impl Checker {
     pub(super) fn new(damaged: bool) -> Self {
         Self {
-            views: Vec::new(),
-            running: BTreeMap::new(),
-            clusters: BTreeMap::new(),
-            genuine: BTreeMap::new(),
             damaged,
-            rules: Rules::default(),
-            violation: None,
+            ..Self::default()
         }
     }
 

@@ -135,11 +135,6 @@ impl Links {
         self.split(Vec::new(), Vec::new());
     }
 
-    /// Removes all link faults and the partition.
-    pub(super) fn repair(&mut self) {
-        *self = Self::default();
-    }
-
     /// Whether traffic passes in this direction.
     pub(super) fn passes(&self, from: HostId, to: HostId, now: Duration) -> bool {
         let side = |host: HostId| self.sides.get(host).copied().unwrap_or(0);

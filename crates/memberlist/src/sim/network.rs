@@ -254,7 +254,7 @@ impl<A: Application> Network<A> {
 
     /// Removes all link faults and the partition.
     pub fn repair(&mut self) {
-        self.links.repair();
+        self.links = Links::default();
     }
 
     /// Blocks datagrams and streams from one host to the other for this time.

@@ -78,13 +78,6 @@ impl Scenario {
         &self.options
     }
 
-    /// Returns the same seed with other options.
-    #[must_use]
-    pub fn with_options(mut self, change: impl FnOnce(&mut Options)) -> Self {
-        change(&mut self.options);
-        self
-    }
-
     /// Runs the scenario to its end, or to the first violation.
     pub fn run(self) -> Report {
         let mut network = Network::new(self.seed, Instant::now());
