@@ -235,7 +235,7 @@ export class Feed {
     if (!before) return;
     this.store.setOverview({ ...before, ...agent });
     // Another document has the details of sources and listeners.
-    const words = it => JSON.stringify([it.trouble, it.sources]);
+    const words = it => JSON.stringify([it.trouble, it.problems, it.sources]);
     if (words(before) !== words(agent)) for (const part of [this.local, this.proxy]) part.soon();
   }
 

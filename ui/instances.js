@@ -1,6 +1,7 @@
 // A table of instances, and the details of the open one.
 
 import { Keyed, icon, lasting, link, make, moment, place, plural, setMoment, statusWord, when, whole, write } from "./dom.js";
+import { Explanation } from "./explanation.js";
 import { ask } from "./feed.js";
 
 // More rows are added on demand.
@@ -131,6 +132,8 @@ function portsOf(it) {
 // Details of one instance, fetched when it is opened and after each of its changes.
 class Detail {
   asked = null;
+  explanation = new Explanation();
+  steps = make("div", { class: "wide" }, make("h4", { text: "Steps" }), this.explanation.element);
 
   constructor(app) {
     this.app = app;
@@ -144,6 +147,7 @@ class Detail {
     const stamp = `${it.key}|${it.updated}|${it.status}|${store.revision.routes}|${store.owns(it) ? store.revision.local : ""}`;
     if (this.asked === stamp) return;
     this.asked = stamp;
+    this.explanation.draw(it.id, `${it.status}|${store.revision.routes}`, `${it.name} ${it.id} at ${it.hostname}`);
     if (!this.box.firstChild) this.show(it, null, "");
     const path = `/api/v2/instances/${encodeURIComponent(it.hostname)}/${encodeURIComponent(it.id)}`;
     ask(path).then(document => this.show(it, document, ""), error => this.show(it, null, error.message))
@@ -169,7 +173,7 @@ class Detail {
       route.routed ? "routed" : route.explanation || route.reason || "not routed"));
     if (document) parts.push(make("div", {}, make("h4", { text: "Routes" }), routes.length ? make("ul", {}, ...routes) : make("p", { text: "The instance has no service port." })));
     if (trouble) parts.push(make("p", { class: "why" }, icon("suspect"), trouble));
-    place(this.box, parts);
+    place(this.box, [...parts, this.steps]);
   }
 }
 

@@ -150,28 +150,23 @@ export class OverviewView {
     return this.attentionLines = lines;
   }
 
-  // Problems of this host: sources, remarks, listeners, and the data plane.
+  // Problems of this host, and its sources and listeners that have none.
   ownHost() {
-    const { store } = this.app;
-    const { sources, remarks, listeners, kernel, haproxy } = store.local;
-    const lines = [];
-    const add = (key, sign, text, words) => lines.push({ key, sign, text, words });
-    for (const [name, it] of Object.entries(sources)) {
-      const held = it.held_until ? `; ${plural(it.instances, "instance")} kept until ${when(it.held_until)}` : "";
-      const well = it.state === "following" && !it.trouble;
-      add(`source ${name}`, well ? "alive" : "unhealthy", name, `${it.state}, ${plural(it.instances, "instance")}${it.trouble ? `: ${it.trouble}` : ""}${held}`);
+    const { sources, listeners, problems } = this.app.store.local;
+    const lines = problems.map(problem => ({
+      sign: problem.severity === "failed" ? "unhealthy" : "suspect",
+      text: problem.part,
+      words: [problem.what, problem.cause].filter(Boolean).join(": ") + (problem.remedy ? ` → ${problem.remedy}` : ""),
+      command: problem.command,
+    }));
+    const add = (sign, text, words) => lines.push({ sign, text, words });
+    for (const [name, source] of Object.entries(sources)) {
+      const instances = plural(source.instances, "instance");
+      if (source.held_until) add("suspect", name, `${instances} kept until ${when(source.held_until)}`);
+      else if (!source.trouble) add(source.state === "following" ? "alive" : "suspect", name, `${source.state}, ${instances}`);
     }
-    for (const it of remarks) for (const remark of it.remarks) add(`remark ${it.source} ${it.subject} ${remark}`, "suspect", it.subject, `${remark} (${it.source})`);
-    for (const [name, it] of Object.entries(listeners)) {
-      add(`listener ${name}`, it.trouble ? "unhealthy" : "alive", `listener ${name}`, it.trouble ? `${it.url}: ${it.trouble}` : `${plural(it.delivered, "event")} delivered to ${it.url}`);
-    }
-    if (kernel?.trouble) add("kernel", "unhealthy", "kernel data plane", kernel.trouble);
-    if (haproxy?.trouble) add("haproxy", "unhealthy", "HAProxy", String(haproxy.trouble));
-    // The overview repeats these problems in short.
-    for (const words of store.overview.trouble || []) {
-      const core = words.slice(words.indexOf(": ") + 2);
-      if (words.startsWith("cluster: ")) add(`trouble ${words}`, "unhealthy", "cluster", core);
-      else if (!lines.some(it => it.words.includes(core))) add(`trouble ${words}`, "suspect", "this host", words);
+    for (const [name, listener] of Object.entries(listeners)) {
+      if (!listener.trouble) add("alive", `listener ${name}`, `${plural(listener.delivered, "event")} delivered to ${listener.url}`);
     }
     const weight = { unhealthy: 0, suspect: 1, alive: 2 };
     return lines.sort((a, b) => weight[a.sign] - weight[b.sign]);
@@ -182,7 +177,7 @@ export class OverviewView {
     if (root.stamp === stamp) return;
     root.stamp = stamp;
     const shown = lines.slice(0, LINES).map(it => make("li", {}, icon(it.sign, it.sign),
-      it.href ? make("a", { href: it.href, text: it.text }) : make("b", { text: it.text }), make("span", { class: "words", text: it.words })));
+      it.href ? make("a", { href: it.href, text: it.text }) : make("b", { text: it.text }), make("span", { class: "words" }, it.words, ...(it.command ? [" ", make("code", { class: "remedy", text: it.command })] : []))));
     if (lines.length > LINES) shown.push(make("li", { class: "faint", text: `and ${whole(lines.length - LINES)} more` }));
     if (!lines.some(it => it.sign !== "alive")) shown.unshift(make("li", { class: "well" }, icon("alive", "alive"), otherwise));
     place(root, shown);

@@ -1,6 +1,7 @@
 // The section Services: all services with their instances.
 
 import { STATUSES, attribute, bar, counts, icon, make, moment, place, plural, setMoment, whole, write } from "./dom.js";
+import { Explanation } from "./explanation.js";
 import { parse, selectsStatus, withStatus } from "./filter.js";
 import { FoldList } from "./foldlist.js";
 import { ServiceHistory } from "./history.js";
@@ -17,6 +18,7 @@ export class ServicesView {
     this.chips = make("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.list = make("div", { class: "list" });
     this.note = make("div", { class: "note" });
+    this.explanation = new Explanation();
     this.summary = make("p", { class: "faint" });
     // Services that the user closed after the filter opened them.
     this.shut = new Set();
@@ -32,7 +34,7 @@ export class ServicesView {
         app.open(item.key, open);
       },
     });
-    root.append(this.folds.heads, this.list, this.note);
+    root.append(this.folds.heads, this.list, this.note, this.explanation.element);
   }
 
   draw() {
@@ -53,6 +55,10 @@ export class ServicesView {
     this.folds.draw(items, item => state.open.has(item.key) || few && !this.shut.has(item.key));
     this.drawChips(found, terms);
     this.drawNote(found.rows.length);
+    // A single word without a match may be a service that the user expects.
+    const subject = /^(?:name[:=]|id[:=]|port[:=])?([^\s:=-][^\s:=]*)$/i.exec(state.q.trim())?.[1];
+    if (subject && !found.rows.length && store.overview) this.explanation.draw(subject, "");
+    else this.explanation.clear();
     const words = `${plural(found.rows.length, "service")}, ${plural(found.instances, "instance")}`;
     write(this.summary, found.rows.length ? words : "");
     this.app.tell(terms.length ? `${words} found` : "");
@@ -125,7 +131,13 @@ export class ServicesView {
   inside(fold, { service, list }) {
     fold.inner.table ||= new InstanceTable(this.app);
     fold.inner.history ||= new ServiceHistory(service.name);
-    place(fold.body, [fold.inner.table.element, fold.inner.history.element]);
+    const explanation = fold.inner.explanation ||= new Explanation();
+    const explain = () => fold.inner.steps.open ? explanation.draw(service.name, fold.inner.revision) : explanation.clear();
+    fold.inner.steps ||= make("details", { class: "reasons", toggle: explain },
+      make("summary", { text: "Why it is routed or not" }), explanation.element);
+    fold.inner.revision = `${service.revision}|${this.app.store.revision.routes}`;
+    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element]);
+    explain();
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);
   }

@@ -90,7 +90,7 @@ export function compare(a, b) {
 
 export class Store {
   overview = null;
-  local = { sources: {}, remarks: [], checks: {}, listeners: {} };
+  local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {} };
   hosts = new Map();
   dead = "";
   services = new Map();
@@ -115,7 +115,7 @@ export class Store {
   }
 
   setLocal(document) {
-    this.local = { sources: {}, remarks: [], checks: {}, listeners: {}, ...document };
+    this.local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {}, ...document };
     this.revision.local++;
   }
 

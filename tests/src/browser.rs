@@ -189,6 +189,12 @@ impl Browser {
         self.press(&keys);
     }
 
+    /// Pastes the clipboard into the focused element.
+    pub fn paste(&self) {
+        let event = json!({ "type": "keyDown", "commands": ["paste"] });
+        self.devtools("Input.dispatchKeyEvent", &event);
+    }
+
     /// Resizes the viewport, in pixels.
     pub fn resize(&self, width: u32, height: u32) {
         let size =

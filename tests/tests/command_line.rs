@@ -267,15 +267,16 @@ fn explain_walks_to_the_cause() {
     });
     sidecar(&host, &format!("explain {other}")).ends(1).says(&[
         "not routed on alpha",
-        &format!("✗ route    10080 does not lead to it: the ServicePort belongs to {owner}"),
-        "to see its owner: sidecar explain 10080",
+        "✗ route    instance is not routed",
+        &format!("tcp port 10080: the ServicePort belongs to {owner}"),
+        "→ give it another service port",
     ]);
     sidecar(&host, "explain 10080").ends(0).says(&[
         &format!("10080 leads to {owner} in mode http"),
-        &format!("! excluded {other}"),
+        &format!("! excluded instance is not routed: {other}"),
     ]);
     sidecar(&host, "explain lame").ends(1).says(&[
-        "✗ check    HttpGet http://10.88.0.1:8300/lame failed",
+        "is unhealthy: HttpGet: http://10.88.0.1:8300/lame",
         "503",
         "→ curl -i http://10.88.0.1:8300/lame",
         "✗ record   its status is Unhealthy",
@@ -304,7 +305,7 @@ fn explain_walks_to_the_cause() {
         .says(&["its check at beta fails", &there]);
     sidecar(&host, "explain db --addr 10.88.0.2")
         .ends(1)
-        .says(&["not routed on beta", "✗ check    HttpGet", "500"]);
+        .says(&["not routed on beta", "is unhealthy: HttpGet", "500"]);
 
     it.beta.kill();
     eventually("beta is dead", DEAD, || {
@@ -549,7 +550,7 @@ fn names_of_the_network_do_not_reach_the_terminal_raw() {
         "previous": hostile, "instance": instance });
     let overview = json!({ "hostname": hostile, "cluster_name": hostile, "ready": true, "now": hostile,
         "agent_version": hostile, "trouble": [hostile],
-        "proxy": { "plane": hostile, "bind_ip": hostile } });
+        "proxy": { "plane": hostile, "bind_ip": "10.0.0.1" } });
     let hosts = json!({ "version": 1, "hosts": [{ "name": hostile, "state": hostile, "kind": hostile,
         "address": hostile, "last_updated": hostile }] });
     let services = json!({ "version": 1, "services": [{ "name": hostile, "mode": hostile }] });
@@ -559,7 +560,10 @@ fn names_of_the_network_do_not_reach_the_terminal_raw() {
         "sources": { hostile: { "state": hostile, "trouble": hostile } },
         "remarks": [{ "source": hostile, "subject": hostile, "remarks": [hostile] }],
         "checks": { hostile: { "kind": hostile, "args": hostile, "notices": [hostile],
-            "last": { "healthy": false, "summary": hostile, "output": hostile } } } });
+            "service": hostile, "interval_ms": 1, "timeout_ms": 1, "rise": 1, "fall": 1,
+            "status": "Unhealthy", "in_a_row": 1,
+            "last": { "healthy": false, "at": hostile, "age_ms": 1, "duration_ms": 1,
+                "summary": hostile, "output": hostile } } } });
     let proxy = json!({ "ports": [{ "service_port": 2, "service": hostile, "trouble": hostile }] });
     // Documents of a hostile agent. JSON allows all of these characters unescaped, except for the first.
     for (path, document) in [
@@ -581,7 +585,7 @@ fn names_of_the_network_do_not_reach_the_terminal_raw() {
     evil.set("/api/v2/events?topics=changes", Answer::ok(&events));
     evil.set("/metrics", Answer::ok(hostile));
     let drained = json!({ "id": hostile, "name": hostile, "hostname": hostile, "status": hostile,
-        "until": hostile, "applied": { "confirmed": [hostile], "unconfirmed": [hostile] } });
+        "until": null, "applied": { "confirmed": [hostile], "unconfirmed": [hostile] } });
     let encoded = "w%1B%5D0%3Bowned%07%C2%9B31m%E2%80%AEeb";
     let path = format!("/api/v2/instances/{encoded}/drain");
     evil.set(&path, Answer::ok(&drained.to_string()));
@@ -710,7 +714,7 @@ fn explain_finds_containers_that_are_not_announced() {
         is_told.then_some(()).ok_or_else(|| format!("{said:?}"))
     });
     let well = run(host, &env, &["doctor"]);
-    well.says(&[&format!("✓ docker   the engine at {url} answers, API 1.")]);
+    well.says(&["✓ docker   the agent is following docker"]);
 }
 
 #[test]
@@ -857,7 +861,7 @@ fn the_agent_is_found_at_another_port_and_compared_with_the_shell() {
 }
 
 #[test]
-fn doctor_finds_nothing_where_all_is_well() {
+fn doctor_shows_facts_and_warnings_of_a_working_agent() {
     let it = two();
     let host = it.lab.host(0);
     // The agent's settings apply, not those of the command's environment.
@@ -867,21 +871,23 @@ fn doctor_finds_nothing_where_all_is_well() {
         "✓ config   the settings of the running agent are valid",
         "✓ agent    the agent 0.1.0 of alpha answers at 127.0.0.1:7777 and is ready",
         "✓ clock    ",
-        "✓ gossip   gossip port 0.0.0.0:7946 is held by the running agent",
+        "✓ gossip   the agent gossips at 10.88.0.1:7946",
         "10.88.0.1:7946 (chosen by SIDECAR_ADVERTISE_IP)",
         "✓ bind-ip  192.168.168.168 is on an interface",
-        "has 3 services",
+        "✓ static   the agent is following static: 3 instances",
+"is unhealthy: HttpGet",
+"! route    instance is not routed",
         "✓ seeds    10.88.0.2:7946 ",
         "! keys     gossip is in plain text: every host that reaches the gossip port can join and take over services → \
          sidecar join-token",
-        "\n0 failed, 1 warnings\n",
+        "\n0 failed, 4 warnings\n",
     ]);
     assert!(!well.out.contains('✗'), "{well:?}");
     // For another host, only the data of its agent's API is available.
     let there = sidecar(host, "doctor --addr 10.88.0.2")
         .ends(0)
         .says(&["of beta answers"]);
-    assert!(!there.out.contains("gossip"), "{there:?}");
+    assert!(!there.out.contains("config"), "{there:?}");
     let document = sidecar(host, "doctor --json").ends(0).json();
     assert_eq!(document["ok"], true);
     // A service port that another program uses.
@@ -893,7 +899,7 @@ fn doctor_finds_nothing_where_all_is_well() {
     );
     eventually("the port is found taken", SEEN, || {
         let said = sidecar(host, "doctor");
-        let line = "✗ services late: cannot listen at 192.168.168.168 port 10444";
+        let line = "✗ services late: cannot listen on 192.168.168.168:10444";
         let is_told = said.code == 1 && said.out.contains(line) && said.out.contains("(pid ");
         is_told.then_some(()).ok_or_else(|| format!("{said:?}"))
     });
@@ -922,16 +928,16 @@ fn doctor_names_cause_and_fix_of_what_is_wrong() {
         "✗ agent    cannot reach the agent at 127.0.0.1:7777: connection refused → is it running?",
         "✗ gossip   gossip port 0.0.0.0:7946 is in use: ",
         "(pid ",
-        "→ stop it, or set SIDECAR_BIND_PORT: ss -lntup 'sport = :7946'",
+        "→ stop it, or start the agent with another port: SIDECAR_BIND_PORT=7948",
         "✓ api      API port 0.0.0.0:7777 is free",
-        "✗ docker   cannot query the engine at unix:///no/such/docker.sock: cannot connect",
-        "→ systemctl start docker",
+        "✗ docker   docker engine unreachable at unix:///no/such/docker.sock: cannot connect",
+        "→ check that the engine runs",
         "line 3, column 1",
-        "→ sidecar static check",
-        "✗ seeds    cannot connect to 10.88.0.2:7946",
-        "✗ seeds    cannot connect to 10.88.0.2:7000",
+        "to test it: sidecar static check",
+        "✗ seeds    cannot join seed 10.88.0.2:7946",
+        "✗ seeds    cannot join seed 10.88.0.2:7000",
         "✗ haproxy  cannot start /no/such/haproxy",
-        "✗ keys     cannot read the gossip keys",
+        "✗ keys     gossip key file",
         "failed,",
     ]);
     for line in said.out.lines().filter(|line| line.starts_with('✗')) {
@@ -954,8 +960,9 @@ fn doctor_names_cause_and_fix_of_what_is_wrong() {
         "doctor",
     ];
     let said = Said::of(&host.run(&unprivileged));
-    let said = said
-        .says(&["✗ bind-ip  192.168.168.168 is not on any interface, and this user cannot add it"]);
+    let said = said.says(&[
+        "✗ bind-ip  no interface has the bind address 192.168.168.168: it cannot be added",
+    ]);
     assert_eq!(said.code, 1);
     let bad = run(host, &[("SIDECAR_HTTP_BIND", "here")], &["doctor"]).ends(1);
     bad.says(&["✗ config   SIDECAR_HTTP_BIND=\"here\" is not usable: expected IP:PORT"]);

@@ -122,8 +122,8 @@ fn the_effective_configuration_is_printed_with_its_sources() {
 #[test]
 fn help_and_configuration_list_every_variable() {
     let lab = Lab::new(&["solo"]);
-    for words in ["--help", "config"] {
-        let (exit, output) = sidecar(&lab, &[words], &[]);
+    for words in ["help variables", "config"] {
+        let (exit, output) = sidecar(&lab, &Vec::from_iter(words.split(' ')), &[]);
         assert_eq!(exit, Exit::Code(0), "{output}");
         for name in VARIABLES {
             assert!(

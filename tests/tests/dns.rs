@@ -255,7 +255,7 @@ fn a_dns_port_that_cannot_be_had_is_told_and_had_as_soon_as_it_is_free() {
         let overview = agent.api("/api/v2/overview").map_err(|it| it.to_string())?;
         let overview: Value = serde_json::from_str(&overview.body).map_err(|it| it.to_string())?;
         let trouble = overview["trouble"].to_string();
-        let is_told = trouble.contains("dns: cannot listen at 192.168.168.168:53");
+        let is_told = trouble.contains("dns: DNS port 192.168.168.168:53 is in use");
         is_told.then_some(()).ok_or(trouble)
     });
     let program = sidecar().display().to_string();

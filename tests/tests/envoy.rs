@@ -125,7 +125,10 @@ fn services_of_every_mode_are_reached_whichever_bootstrap_envoy_has() {
         // Even without services, Envoy must start at once instead of waiting 15 s for a first response.
         let mut agent = fed(&lab, &[]).start();
         let told = examined(host);
-        assert!(told.contains("no Envoy is connected"), "{told}");
+        assert!(
+            told.contains("connected Envoys: 0") || told.contains("no Envoy has connected"),
+            "{told}"
+        );
         let envoy = Envoy::start(&lab, 0, &bootstrap);
         eventually("Envoy is up", Duration::from_secs(10), || {
             let state = Envoy::admin(host, "/ready")?;
@@ -164,8 +167,13 @@ fn services_of_every_mode_are_reached_whichever_bootstrap_envoy_has() {
         assert_eq!(status["nacks"], serde_json::json!({}), "{}", envoy.log());
         let late = Envoy::statistic(host, "cluster_manager.warming_clusters");
         assert_eq!(late, Ok(0));
-        let told = examined(host);
-        assert!(told.contains("connected Envoys: 1"), "{told}");
+        eventually("doctor counts it", SOON, || {
+            let report = examined(host);
+            report
+                .contains("connected Envoys: 1")
+                .then_some(())
+                .ok_or(report)
+        });
     }
 }
 

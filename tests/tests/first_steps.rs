@@ -101,7 +101,7 @@ fn what_keeps_an_agent_from_starting() {
             &[],
             &[
                 "port 0.0.0.0:7946 is in use",
-                "holds it; stop it, or set SIDECAR_BIND_PORT",
+                "another port: SIDECAR_BIND_PORT=79",
             ],
         ),
     ];
@@ -138,19 +138,20 @@ fn what_is_taken_missing_or_misspelt() {
         ],
         &[
             "API port 0.0.0.0:7777 is in use",
-            "holds it; stop it, or set SIDECAR_HTTP_BIND",
+            "another port: SIDECAR_HTTP_BIND=0.0.0.0:7779",
         ],
         &[
-            "168:9700: another program listens there",
-            "stop it, or give the service another",
+            "168:9700",
+            "another program listens there",
+            "give the service another",
         ],
         &[
-            "seed=10.88.0.2:7946",
+            "seed 10.88.0.2:7946",
             "refused",
             "start an agent there, correct SIDECAR_SEEDS",
         ],
         &[
-            "seed=nowhere.invalid:7946",
+            "seed nowhere.invalid:7946",
             "cannot resolve",
             "correct SIDECAR_SEEDS",
         ],
@@ -208,19 +209,20 @@ fn what_is_not_permitted() {
         &[
             "docker engine unreachable",
             "Permission denied",
-            "run sidecar as root or in the socket's group",
+            "run the agent as its owner, or as root",
         ],
         &[
             "cannot be added",
-            "wanted=192.168.168.168",
+            "bind address 192.168.168.168",
             "ip address add 192.168.168.168/32 dev lo",
         ],
         &[
-            "the built-in proxy serves all services",
+            "the built-in proxy serves in place of the kernel",
             "as root or with the capability NET_ADMIN",
         ],
         &[
-            "127.0.0.1:80: not permitted",
+            "127.0.0.1:80",
+            "not permitted",
             "need root or the capability NET_BIND_SERVICE",
         ],
     ];
@@ -254,7 +256,10 @@ fn what_keeps_hosts_apart() {
             ],
             &[
                 &["cannot join seed", "the same SIDECAR_CLUSTER_NAME, here"],
-                &["/no/haproxy cannot be started", "apt-get install haproxy"],
+                &[
+                    "/no/haproxy cannot be started",
+                    "SIDECAR_HAPROXY_BINARY=haproxy",
+                ],
             ],
         ),
         (
@@ -322,7 +327,7 @@ fn a_second_agent_on_one_host() {
     assert_eq!(elsewhere.ends(REFUSED).0, Exit::Code(1));
     let refused: &[Line] = &[&[
         "port 127.0.0.1:7946 is in use: sidecar",
-        "holds it; stop it, or set SIDECAR_BIND_PORT",
+        "another port: SIDECAR_BIND_PORT=79",
     ]];
     says(&elsewhere.log(), refused).unwrap_or_else(|missing| panic!("{missing}"));
     let program = sidecar().display().to_string();
@@ -342,7 +347,7 @@ fn a_second_agent_on_one_host() {
         &["have the same name", "set a different SIDECAR_NODE_NAME"],
         &[
             "no Docker engine and no static file",
-            "start Docker, write the file",
+            "check that the engine runs",
         ],
     ];
     eventually("it says what is wrong", SAID, || says(&second.log(), lines));

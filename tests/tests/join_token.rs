@@ -21,14 +21,20 @@ struct Said {
 
 /// Runs `sidecar join-token` on a host as its operator does, with the state directory of its agent.
 fn join_token(lab: &Lab, host: &Host, words: &str) -> Said {
+    join_token_with(lab, host, &[], words)
+}
+
+/// The same with further variables, or behind a program such as `nsenter`.
+fn join_token_with(lab: &Lab, host: &Host, prefix: &[&str], words: &str) -> Said {
     let state = lab.dir().join(format!("state-{}", host.name));
     let variables = [
         format!("SIDECAR_STATE_DIR={}", state.display()),
         format!("SIDECAR_ADVERTISE_IP={}", host.ip),
     ];
     let program = sidecar().display().to_string();
-    let mut command = vec!["env", &variables[0], &variables[1], &program, "join-token"];
-    command.extend(["--addr", "127.0.0.1"]);
+    let mut command = vec!["env", &variables[0], &variables[1]];
+    command.extend(prefix);
+    command.extend([&program, "join-token", "--addr", "127.0.0.1"]);
     command.extend(words.split_whitespace());
     let output = host.run(&command);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -389,4 +395,126 @@ fn go_sidecars_are_listed_before_a_cluster_is_converted() {
         "{}",
         refused.notes
     );
+}
+
+const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="];
+
+/// Starts an agent as in a container: it has a state directory of its own under the host's path, with `KEYS[0]` in
+/// the file `key`.
+fn in_container(lab: &Lab, builder: AgentBuilder<'_>) -> Agent {
+    let inner = lab.script(
+        "entrypoint",
+        &format!(
+            "#!/bin/sh -e\nmkdir -p $SIDECAR_STATE_DIR\nmount -t tmpfs volume $SIDECAR_STATE_DIR\n\
+             echo {} >$SIDECAR_STATE_DIR/key\nexec '{}'\n",
+            KEYS[0],
+            sidecar().display()
+        ),
+    );
+    let outer = format!("#!/bin/sh\nexec unshare --mount {}\n", inner.display());
+    builder.program(&lab.script("container", &outer)).start()
+}
+
+/// Runs `sidecar join-token` with the files of the agent, as `docker exec` does.
+fn exec_join_token(lab: &Lab, agent: &Agent, words: &str) -> Said {
+    let mounts = format!("--mount=/proc/{}/ns/mnt", agent.pid());
+    join_token_with(lab, &agent.host, &["nsenter", &mounts], words)
+}
+
+impl Said {
+    fn expect_refusal(&self, reason: &str, flags: &str) {
+        assert_eq!((self.code, &*self.line), (Some(1), ""), "{}", self.notes);
+        assert!(self.notes.contains(reason), "{}", self.notes);
+        // The container has an ID if this test runs in one.
+        let command = self.notes.split('`').nth(1).unwrap_or_default();
+        let ending = format!(" sidecar join-token{flags}");
+        assert!(
+            command.contains(" exec ") && command.ends_with(&ending),
+            "{}",
+            self.notes
+        );
+    }
+}
+
+/// Expects that the second host joins the first one with this token.
+fn expect_join(lab: &Lab, token: &str) {
+    let other = private(lab, 1, token).start();
+    eventually("the line is accepted", SETTLED, || {
+        other.expect_members(&["one", "two"])
+    });
+}
+
+#[test]
+fn the_key_of_the_host_is_not_printed_for_an_agent_in_a_container() {
+    let lab = Lab::new(&["one", "two", "elsewhere"]);
+    let token = join_token(&lab, lab.host(2), "").token();
+    join_token(&lab, lab.host(0), "").token();
+    let agent = in_container(&lab, private(&lab, 0, &token));
+    let file = lab.dir().join("state-one/gossip-keys.json");
+    join_token(&lab, lab.host(0), "").expect_refusal("has another key", "");
+    join_token(&lab, lab.host(0), "--rotate").expect_refusal("state directory", " --rotate");
+    fs::remove_file(&file).expect("the host has a key");
+    join_token(&lab, lab.host(0), "").expect_refusal("neither the key file", "");
+    assert!(!file.exists());
+
+    // The host has the right key if the line was printed there.
+    let inside = exec_join_token(&lab, &agent, "").token();
+    fs::copy(lab.dir().join("state-elsewhere/gossip-keys.json"), &file).expect("it is stored");
+    assert_eq!(join_token(&lab, lab.host(0), "").token(), inside);
+    exec_join_token(&lab, &agent, "--rotate").token();
+    let newer = exec_join_token(&lab, &agent, "--finish").token();
+    join_token(&lab, lab.host(0), "").expect_refusal("has another key", "");
+    expect_join(&lab, &newer);
+}
+
+#[test]
+fn no_key_is_stored_outside_the_container_of_an_agent_in_plain_text() {
+    let lab = Lab::new(&["one"]);
+    let agent = in_container(&lab, AgentBuilder::new(&lab, 0));
+    join_token(&lab, lab.host(0), "").expect_refusal("state directory", "");
+    assert!(!lab.dir().join("state-one/gossip-keys.json").exists());
+    let inside = exec_join_token(&lab, &agent, "");
+    assert!(inside.notes.contains("restart it"), "{}", inside.notes);
+    assert_eq!(inside.token(), exec_join_token(&lab, &agent, "").token());
+}
+
+#[test]
+fn a_key_file_counts_only_if_the_agent_has_its_key() {
+    let lab = Lab::new(&["one", "two"]);
+    let file = lab.dir().join("state-one/key");
+    let builder =
+        AgentBuilder::new(&lab, 0).env("SIDECAR_GOSSIP_KEY_FILE", &file.display().to_string());
+    let agent = in_container(&lab, builder);
+    join_token(&lab, lab.host(0), "").expect_refusal("neither the key file", "");
+    fs::write(&file, KEYS[1]).expect("the directory exists");
+    join_token(&lab, lab.host(0), "").expect_refusal("has another key", "");
+    expect_join(&lab, &exec_join_token(&lab, &agent, "").token());
+}
+
+#[test]
+fn a_key_in_a_variable_counts_only_if_the_agent_has_it() {
+    let lab = Lab::new(&["one", "two"]);
+    let allowed = format!("{},{}", lab.host(0).ip, lab.host(1).ip);
+    let builder = AgentBuilder::new(&lab, 0).env("SIDECAR_GOSSIP_KEY", KEYS[0]);
+    let _agent = builder.env("SIDECAR_GOSSIP_ALLOW", &allowed).start();
+    let with_key = |key: &str| {
+        join_token_with(
+            &lab,
+            lab.host(0),
+            &[&format!("SIDECAR_GOSSIP_KEY={key}")],
+            "",
+        )
+    };
+    join_token(&lab, lab.host(0), "").expect_refusal("nor the variable", "");
+    with_key(KEYS[1]).expect_refusal("has another key", "");
+    expect_join(&lab, &with_key(KEYS[0]).token());
+}
+
+#[test]
+fn the_agents_own_file_is_enough_if_its_gossip_excludes_its_host() {
+    let lab = Lab::new(&["one", "two"]);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let builder = private(&lab, 0, &token).env("SIDECAR_GOSSIP_ALLOW", &lab.host(1).ip.to_string());
+    let _agent = builder.start();
+    assert_eq!(join_token(&lab, lab.host(0), "").token(), token);
 }

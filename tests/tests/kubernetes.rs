@@ -304,7 +304,7 @@ fn the_token_is_read_again_when_it_is_refused_and_port_443_speaks_tls() {
     });
     expect_source(&agent, "following").expect("nobody need know");
     assert_eq!(
-        agent.mentions("cannot watch the Kubernetes API"),
+        agent.mentions("msg=\"cannot watch the Kubernetes API"),
         1,
         "of the missing token alone"
     );
@@ -473,7 +473,7 @@ fn doctor_says_what_would_be_announced_or_why_nothing() {
         api.grant(&[&manifests("rbac.yaml")]);
         let said = doctor_with(&namespace, "node-a");
         assert!(said.contains("it answers 403: pods is forbidden"), "{said}");
-        assert!(said.contains("docs/kubernetes/rbac.yaml"), "{said}");
+        assert!(said.contains(manifest), "{said}");
         api.grant(&[&manifests("rbac.yaml"), &manifests(manifest)]);
         let said = doctor_with(&namespace, "node-a");
         assert!(said.contains("pods to announce"), "{said}");
@@ -543,7 +543,7 @@ fn pods_without_a_way_to_them_are_explained() {
         "default/web-0: Service default/shop with the label ServiceName=web does not lead to it",
         "default/web-0: port 2905 of Service default/sig",
         "service port 9102 leads to 192.0.2.11:30521",
-        "kubectl describe pods --all-namespaces --selector ServiceName=web",
+        "kubectl describe pod -n default web-1",
     ] {
         assert!(said.contains(part), "{part:?} is missing:\n{said}");
     }

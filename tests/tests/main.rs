@@ -66,6 +66,7 @@ mod serf_peer;
 mod simulate;
 mod static_file;
 mod systemd;
+mod terminal;
 mod two_hosts_docker;
 mod two_hosts_one_name;
 mod upgrade;

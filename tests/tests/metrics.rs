@@ -152,11 +152,11 @@ fn statsd_gets_the_originals_names_once_a_second() {
     let mut again = Statsd::default();
     eventually("and its return, when lines come again", SETTLED, || {
         again.read(&socket);
-        (again.datagrams > 0 && a.mentions("metrics are sent to statsd again") == 1)
+        (again.datagrams > 0 && a.mentions("resolved: cannot send metrics") == 1)
             .then_some(())
             .ok_or_else(|| format!("{} datagrams", again.datagrams))
     });
-    assert_eq!(a.mentions("cannot send metrics to statsd"), 1);
+    assert_eq!(a.mentions("msg=\"cannot send metrics to statsd"), 1);
     a.kill();
 }
 

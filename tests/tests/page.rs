@@ -1,6 +1,8 @@
 //! The web UI in a real browser, on a host of a real cluster.
 
+mod explanation;
 mod look;
+mod problems;
 mod size;
 mod use_of_it;
 

@@ -2,6 +2,7 @@
 //! `explain` prints, and expects that the problem is gone.
 
 mod cluster;
+mod explain;
 mod host;
 mod keys;
 mod sources;

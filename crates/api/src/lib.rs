@@ -4,9 +4,13 @@
 //! receives them through a queue.
 
 pub mod api_tokens;
+pub mod durations;
+pub mod explain;
 pub mod http;
 pub mod local_status;
 pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod profiler;
+pub mod schema;
+pub mod selection;
 pub mod webhooks;

@@ -4,19 +4,23 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::Serialize;
 use tokio::sync::watch;
 
 use cluster::status::ClusterStatus;
-use discovery::{Remarked, SourceStatus, Sources};
-use health::{CheckStatus, Checks};
-use proxy::{builtin::PlaneStatus, plane::Reports};
+use discovery::Sources;
+use health::Checks;
+use proxy::{builtin::PlaneStatus, envoy, plane::Reports};
 
-use crate::webhooks::ListenerStatus;
+use crate::{
+    schema::{Local, SourceStatus},
+    webhooks::ListenerStatus,
+};
 
 /// Status receivers of all parts.
 #[derive(Debug, Clone)]
 pub struct LocalStatus {
+    /// Returns the problems of the register.
+    pub problems: fn() -> Vec<problem::Problem>,
     /// Sources of services.
     pub sources_rx: watch::Receiver<Sources>,
     /// Health checks.
@@ -41,6 +45,7 @@ impl LocalStatus {
     #[cfg(test)]
     pub(crate) fn idle() -> Self {
         Self {
+            problems: Vec::new,
             sources_rx: watch::channel(Sources::default()).1,
             checks_rx: watch::channel(Checks::default()).1,
             listeners_rx: watch::channel(BTreeMap::new()).1,
@@ -50,37 +55,28 @@ impl LocalStatus {
         }
     }
 
-    /// The document, indented JSON.
-    ///
-    /// # Errors
-    /// None in practice: plain values can be encoded.
-    pub fn document(&self) -> Result<String, serde_json::Error> {
-        #[derive(Serialize)]
-        struct Document<'a> {
-            problems: Vec<problem::Problem>,
-            sources: BTreeMap<&'static str, &'a SourceStatus>,
-            remarks: Vec<Remarked>,
-            checks: &'a BTreeMap<String, CheckStatus>,
-            listeners: &'a BTreeMap<String, ListenerStatus>,
-            cluster: &'a ClusterStatus,
-            #[serde(flatten)]
-            planes: BTreeMap<&'static str, serde_json::Value>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            dns: Option<dns::DnsStatus>,
-        }
-        let planes = self.planes.all().into_iter();
-        let planes = planes.filter_map(|(name, report)| Some((name, report.detail.document()?)));
-        let (sources, checks) = (self.sources_rx.borrow(), self.checks_rx.borrow());
-        let statuses = sources.sources.iter();
-        serde_json::to_string_pretty(&Document {
-            problems: problem::current(),
-            sources: statuses.map(|(name, it)| (name.as_str(), it)).collect(),
-            remarks: sources.remarks(),
-            checks: &checks.by_instance,
-            listeners: &self.listeners_rx.borrow(),
-            cluster: &self.cluster_rx.borrow(),
-            planes: planes.collect(),
+    /// Status of each source of services, by name.
+    pub(crate) fn sources(&self) -> BTreeMap<String, SourceStatus> {
+        let sources = self.sources_rx.borrow().sources.clone().into_iter();
+        sources
+            .map(|(name, status)| (name.as_str().to_owned(), status))
+            .collect()
+    }
+
+    /// Returns the document.
+    pub(crate) fn document(&self) -> Local {
+        let (planes, sources) = (&self.planes, self.sources());
+        Local {
+            problems: (self.problems)(),
+            sources,
+            remarks: self.sources_rx.borrow().remarks(),
+            checks: self.checks_rx.borrow().by_instance.clone(),
+            listeners: self.listeners_rx.borrow().clone(),
+            cluster: Some(self.cluster_rx.borrow().clone()),
+            envoy: planes.detail::<envoy::Board>().map(|board| board.status()),
+            haproxy: planes.detail().map(Arc::unwrap_or_clone),
+            kernel: planes.detail().map(Arc::unwrap_or_clone),
             dns: self.dns.as_ref().map(|board| board.status()),
-        })
+        }
     }
 }

@@ -20,6 +20,7 @@ use std::{
 };
 
 use catalog::Status;
+use problem::Problem;
 use tokio::sync::watch;
 
 use crate::local_status::LocalStatus;
@@ -117,6 +118,19 @@ fn label(value: &str) -> String {
         .replace('\n', "\\n")
 }
 
+fn problems(current: Vec<Problem>, text: &mut MetricsText) {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for Problem { part, severity, .. } in current {
+        let severity = format!("{severity:?}").to_lowercase();
+        *counts
+            .entry(format!("part=\"{part}\",severity=\"{severity}\""))
+            .or_default() += 1;
+    }
+    text.help("Current problems that `sidecar doctor` lists, by part and severity.")
+        .gauge("sidecar_problems")
+        .each(&Vec::from_iter(counts), |count| *count);
+}
+
 impl Metrics {
     /// Returns all metrics.
     pub fn render(&self) -> String {
@@ -134,6 +148,7 @@ impl Metrics {
         self.sources(&mut text);
         self.checks(&mut text);
         self.listeners(&mut text);
+        problems((self.status.problems)(), &mut text);
         text.0
     }
 

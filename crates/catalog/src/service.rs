@@ -6,12 +6,15 @@
 
 use std::{fmt, net::IpAddr};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{LocalityPolicy, Timestamp};
 
 /// Health of an instance. The numbers are those on the wire and keep Go Sidecar's order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[repr(u8)]
 pub enum Status {
     /// 0: healthy; the only status that receives traffic.

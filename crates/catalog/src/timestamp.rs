@@ -2,13 +2,15 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 /// Nanosecond wall-clock time, from year 1 (Go's zero time) far into the future.
 ///
 /// Prints as Go's `time.RFC3339Nano` in UTC: up to nine fraction digits, trailing zeros trimmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Timestamp(jiff::Timestamp);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(rename = "Time", description = "RFC 3339 in UTC.")]
+pub struct Timestamp(#[schemars(with = "String", extend("format" = "date-time"))] jiff::Timestamp);
 
 /// A text that is not an RFC 3339 time.
 #[derive(Debug, thiserror::Error)]

@@ -31,11 +31,12 @@ impl ChangeLog {
             match line {
                 Line::Change(change) => {
                     let service = &change.service;
+                    let is_known = ![Status::Unknown, service.status].contains(&change.previous);
                     info!(
                         service = service.name,
                         instance = service.id,
                         host = service.hostname,
-                        from = %change.previous,
+                        from = is_known.then(|| display(change.previous)),
                         to = %service.status,
                         "service changed"
                     );
@@ -71,7 +72,11 @@ impl ChangeLog {
                 });
             }
         }
-        for change in changes {
+        // A new instance gets its line with the first result of its check.
+        for change in changes
+            .iter()
+            .filter(|change| change.service.status != Status::Unknown)
+        {
             self.began.get_or_insert(now);
             if self.logged < TOLD_MAX {
                 self.logged += 1;
@@ -111,6 +116,7 @@ mod tests {
         let start = Instant::now();
         let mut log = ChangeLog::default();
         let (alive, gone) = (changes(15, Status::Alive), changes(500, Status::Tombstone));
+        assert_eq!(log.lines(&changes(1, Status::Unknown), start), []);
         assert_eq!(log.lines(&alive, start).len(), 15);
         assert_eq!(log.deadline(), None);
         assert_eq!(log.lines(&gone, start + WINDOW / 2).len(), 5);

@@ -9,13 +9,17 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use memberlist::{JoinError, JoinOutcome, Member};
+use memberlist::{JoinOutcome, Member};
+use problem::{Problem, Reporter};
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::info;
 
-use crate::status::{ClusterStatus, SeedStatus};
+use crate::{
+    seeds::{Seed, Seeds, UNRESOLVED},
+    status::{ClusterStatus, SeedStatus},
+};
 use net::{backoff::Backoff, bind_address, resolver::Resolver};
 
 /// First pause after an attempt that left seeds missing.
@@ -24,8 +28,6 @@ const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Longest pause while there are other members and only some seeds are missing.
 pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// The default of `SIDECAR_BIND_PORT`.
-const GOSSIP_PORT: u16 = 7946;
 /// Pauses between attempts, see [`next_pause`].
 pub const BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
 
@@ -40,52 +42,30 @@ pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> D
     }
 }
 
-/// A host to join.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Seed {
-    /// Name or address text.
-    pub host: String,
-    /// Gossip port.
-    pub port: u16,
-}
-
-impl fmt::Display for Seed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
-    }
-}
-
 /// Asks seeds that refuse this host for newer gossip keys. Returns whether there are any.
 pub type KeyRenewal = Box<dyn Fn(Vec<SocketAddr>) -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Joins the seeds, and joins them again when one is missing from the cluster.
 pub struct Joiner {
-    seeds: Vec<Seed>,
-    /// Used in messages only.
-    cluster_name: String,
-    /// The API port, which is often mistaken for the gossip port.
-    api_port: u16,
+    seeds: Seeds,
     gossip: memberlist::Handle,
     /// Address at which peers reach this host.
     advertise_rx: watch::Receiver<IpAddr>,
     resolver: Resolver,
     status_tx: watch::Sender<ClusterStatus>,
     /// The seeds by address, as of the latest attempt.
-    addresses: BTreeMap<SocketAddr, String>,
+    addresses: BTreeMap<SocketAddr, Seed>,
     aliases: AddressAliases,
     /// Seeds that have been joined, or are this host.
-    joined: BTreeSet<String>,
-    /// The logged error of each seed that fails.
-    seed_errors: BTreeMap<String, SeedError>,
+    joined: BTreeSet<Seed>,
+    /// Seeds that are this host.
+    own: BTreeSet<Seed>,
+    /// The problem of each seed that fails.
+    seed_errors: BTreeMap<Seed, Problem>,
+    reporter: Reporter,
     /// Whether seeds were contacted before. The first attempt includes seeds that are members already: gossip may have
     /// announced them, but only an exchange brings their records.
     has_attempted: bool,
-    /// Whether the log states that this host is the only seed.
-    has_logged_only_seed: bool,
     key_renewal: Option<KeyRenewal>,
 }
 
@@ -95,13 +75,6 @@ impl fmt::Debug for Joiner {
             .field("seeds", &self.seeds)
             .finish_non_exhaustive()
     }
-}
-
-/// Reason why a seed is missing, and the remedy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct SeedError {
-    reason: String,
-    remedy: String,
 }
 
 /// Addresses of members that differ from the advertised ones: further addresses of a seed, and published ones.
@@ -130,18 +103,14 @@ impl AddressAliases {
 impl Joiner {
     /// A joiner of the configured seeds.
     pub fn new(
-        seeds: &[Seed],
-        cluster_name: &str,
-        api_port: u16,
+        seeds: Seeds,
         gossip: memberlist::Handle,
         advertise_rx: watch::Receiver<IpAddr>,
         resolver: Resolver,
         status_tx: watch::Sender<ClusterStatus>,
     ) -> Self {
         Self {
-            seeds: seeds.to_vec(),
-            cluster_name: cluster_name.to_owned(),
-            api_port,
+            seeds,
             gossip,
             advertise_rx,
             resolver,
@@ -151,7 +120,8 @@ impl Joiner {
             joined: BTreeSet::new(),
             seed_errors: BTreeMap::new(),
             has_attempted: false,
-            has_logged_only_seed: false,
+            own: BTreeSet::new(),
+            reporter: Reporter::default(),
             key_renewal: None,
         }
     }
@@ -187,14 +157,16 @@ impl Joiner {
         first_attempt().await;
         let mut backoff = BACKOFF;
         let mut pause = backoff.next_pause();
-        while !self.seeds.is_empty() {
+        while !self.seeds.list.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
             let due = Instant::now() + pause.mul_f64(jitter);
             let mut members = self.gossip.members_changed();
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    Ok(()) = members.changed(), if !self.seed_errors.is_empty() => self.remove_joined_errors(),
+                    Ok(()) = members.changed(), if !self.seed_errors.is_empty() || self.has_only_own_seeds() => {
+                        self.remove_joined_errors();
+                    }
                     Ok(()) = self.advertise_rx.changed() => {
                         // The seeds may be reachable from the new address.
                         backoff = BACKOFF;
@@ -211,15 +183,12 @@ impl Joiner {
 
     /// Removes the errors of seeds that have joined this host meanwhile.
     fn remove_joined_errors(&mut self) {
-        let before = self.seed_errors.len();
         for member in self.gossip.members() {
             if let Some(seed) = self.addresses.get(&member.addr) {
                 self.seed_errors.remove(seed);
             }
         }
-        if self.seed_errors.len() < before {
-            self.publish_status();
-        }
+        self.publish_status();
     }
 
     /// Joins the seeds that are not members yet. Returns whether all seeds are joined afterwards.
@@ -228,6 +197,10 @@ impl Joiner {
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
             // A seed would announce an address to the cluster that each host has.
+            let problem =
+                Problem::failed("seeds", "no seed is joined before this host has an address");
+            self.reporter
+                .set([problem.fix("connect it to a network, or set SIDECAR_ADVERTISE_IP")]);
             return false;
         }
         // An address that a name has lost may go to another cluster.
@@ -238,11 +211,13 @@ impl Joiner {
                 .map(|seed| if self.is_own(*seed) { own } else { *seed });
             self.gossip.set_seeds(seeds.collect()).await;
         }
-        let had_addresses = !addresses.is_empty();
-        addresses.retain(|address, _| !self.is_own(*address));
-        if had_addresses && addresses.is_empty() && seed_errors.is_empty() {
-            self.log_only_seed();
-        }
+        let (own, others) = addresses
+            .into_iter()
+            .partition(|(address, _)| self.is_own(*address));
+        addresses = others;
+        self.own = BTreeMap::into_values(own).collect();
+        self.own
+            .retain(|own| addresses.values().all(|seed| seed != own));
         // One address of a seed is enough: the others may belong to networks that this host is not in.
         let mut reached = BTreeSet::new();
         if self.has_attempted {
@@ -260,11 +235,8 @@ impl Joiner {
             let mut failures = BTreeMap::new();
             for (address, error) in outcome.errors {
                 if let Some(seed) = addresses.remove(&address) {
-                    let seed_error = SeedError {
-                        remedy: self.remedy(&error, address.port()),
-                        reason: error.reason,
-                    };
-                    failures.insert(seed, seed_error);
+                    let problem = self.seeds.problem(&seed, error.kind, error.reason);
+                    failures.insert(seed, problem);
                 }
             }
             let members = self.gossip.members();
@@ -280,14 +252,14 @@ impl Joiner {
             }
         }
         let complete = seed_errors.is_empty();
-        self.log_errors(seed_errors);
+        self.seed_errors = seed_errors;
         self.publish_status();
         complete
     }
 
     /// Resolves the seeds. Returns their addresses, and the errors of those without an address.
-    async fn resolve(&self) -> (BTreeMap<SocketAddr, String>, BTreeMap<String, SeedError>) {
-        let lookups = self.seeds.iter().map(async |seed| {
+    async fn resolve(&self) -> (BTreeMap<SocketAddr, Seed>, BTreeMap<Seed, Problem>) {
+        let lookups = self.seeds.list.iter().map(async |seed| {
             let endpoints = self.resolver.endpoints(&seed.host, seed.port).await;
             (seed, endpoints)
         });
@@ -295,15 +267,10 @@ impl Joiner {
         for (seed, endpoints) in join_all(lookups).await {
             match endpoints {
                 Ok(endpoints) => {
-                    addresses.extend(endpoints.into_iter().map(|it| (it, seed.to_string())));
+                    addresses.extend(endpoints.into_iter().map(|address| (address, seed.clone())));
                 }
                 Err(error) => {
-                    let host = &seed.host;
-                    let seed_error = SeedError {
-                        remedy: format!("correct SIDECAR_SEEDS, or the name: getent hosts {host}"),
-                        reason: error.to_string(),
-                    };
-                    seed_errors.insert(seed.to_string(), seed_error);
+                    seed_errors.insert(seed.clone(), self.seeds.problem(seed, UNRESOLVED, error));
                 }
             }
         }
@@ -311,30 +278,48 @@ impl Joiner {
     }
 
     /// Whether this host has no address at which these seeds could reach it.
-    fn has_no_address(&self, seeds: &BTreeMap<SocketAddr, String>) -> bool {
+    fn has_no_address(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
         let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own(*seed);
         self.advertise_rx.borrow().is_loopback()
             && self.gossip.local_addr().ip().is_unspecified()
             && seeds.keys().any(is_remote)
     }
 
-    /// Publishes the state of each seed for the API.
+    fn has_only_own_seeds(&self) -> bool {
+        self.seeds.list.iter().all(|seed| self.own.contains(seed))
+    }
+
+    /// Publishes the state of each seed, and its problem. One joined seed is enough: the problems of the others are
+    /// warnings then. This host counts as one only if it has peers.
     fn publish_status(&mut self) {
-        let names = self.seeds.iter().map(Seed::to_string);
-        let seeds = names.map(|seed| {
-            let seed_error = self.seed_errors.get(&seed);
-            if seed_error.is_none() {
+        let seeds = self.seeds.list.iter().map(|seed| {
+            let problem = self.seed_errors.get(seed);
+            if problem.is_none() {
                 self.joined.insert(seed.clone());
             }
             SeedStatus {
-                joined: self.joined.contains(&seed),
-                reason: seed_error.map(|it| it.reason.clone()),
-                remedy: seed_error.map(|it| it.remedy.clone()),
-                seed,
+                seed: seed.to_string(),
+                joined: self.joined.contains(seed),
+                reason: problem.map(|problem| problem.cause.clone()),
+                remedy: problem.map(Problem::advice),
             }
         });
         let seeds = seeds.collect();
         self.status_tx.send_modify(|cluster| cluster.seeds = seeds);
+
+        let has_peers = self.gossip.members_changed().borrow().len() > 1;
+        let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
+        let problems = self.seed_errors.values().cloned();
+        let problems = problems.map(|problem| {
+            if has_joined {
+                problem.demoted()
+            } else {
+                problem
+            }
+        });
+        let is_alone = !has_peers && !self.own.is_empty() && self.has_only_own_seeds();
+        self.reporter
+            .set(problems.chain(is_alone.then(|| self.seeds.alone())));
     }
 
     /// Whether this agent itself listens at `address`. If it is bound to all addresses, this applies to each address of
@@ -346,66 +331,6 @@ impl Joiner {
             || (bound.ip().is_unspecified()
                 && address.port() == bound.port()
                 && bind_address::is_present(address.ip()))
-    }
-
-    fn log_only_seed(&mut self) {
-        if !std::mem::replace(&mut self.has_logged_only_seed, true) {
-            info!(
-                "SIDECAR_SEEDS names only this host; add another host, unless this is the first one"
-            );
-        }
-    }
-
-    fn log_errors(&mut self, seed_errors: BTreeMap<String, SeedError>) {
-        for (seed, seed_error) in &seed_errors {
-            let SeedError { reason, remedy } = seed_error;
-            // The reason may alternate between attempts.
-            if self
-                .seed_errors
-                .get(seed)
-                .is_none_or(|it| it.remedy != *remedy)
-            {
-                warn!(seed, reason, remedy, "cannot join seed, retrying");
-            }
-        }
-        for seed in self
-            .seed_errors
-            .keys()
-            .filter(|seed| !seed_errors.contains_key(*seed))
-        {
-            debug!(seed, "joined seed after earlier failures");
-        }
-        self.seed_errors = seed_errors;
-    }
-
-    /// The remedy for a seed that refuses this host, or does not answer.
-    fn remedy(&self, error: &JoinError, port: u16) -> String {
-        let cluster_name = &self.cluster_name;
-        match error.kind {
-            _ if port == self.api_port => format!(
-                "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} \
-                 unless SIDECAR_BIND_PORT is set there; remove the port from SIDECAR_SEEDS"
-            ),
-            "stream_io" | "stream_timeout" => format!(
-                "start an agent there, correct SIDECAR_SEEDS, or open the firewall for TCP and UDP \
-                 port {port}"
-            ),
-            // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW unread.
-            "stream_reset" => "add this host to SIDECAR_GOSSIP_ALLOW there".to_owned(),
-            // A host of another cluster gets no answer.
-            "stream_no_answer" | "cluster" => format!(
-                "set the same SIDECAR_CLUSTER_NAME, here {cluster_name:?}, and \
-                 SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW there"
-            ),
-"other_cluster" => "remove it from SIDECAR_SEEDS; or, to move this host there, name only hosts of that \
-                 cluster and restart the agent".to_owned(),
-            "label" => "set the same SIDECAR_GOSSIP_LABEL on both hosts".to_owned(),
-            "encryption" | "plaintext" | "stream_refused" => {
-                "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts"
-                    .to_owned()
-            }
-            _ => "read the log of that host".to_owned(),
-        }
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::metadata;
-use crate::join::Seed;
+use crate::seeds::Seed;
 
 const FILE: StateFile = StateFile {
     name: "members.json",

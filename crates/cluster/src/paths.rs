@@ -9,7 +9,6 @@ use catalog::LocalHost;
 use futures_util::future::join_all;
 use memberlist::Handle;
 use tokio::{net::TcpStream, sync::watch};
-use tracing::{info, warn};
 
 use crate::{
     reach::failure,
@@ -40,12 +39,6 @@ pub async fn watch(
         peers.retain(|path| before.contains(&path.peer));
         host_tx.send_if_modified(|host| {
             let known = std::mem::replace(&mut host.unreachable, names(&peers));
-            for UnreachablePeer { peer, address, reason } in peers.iter().filter(|path| !known.contains(&path.peer)) {
-                warn!(peer, %address, reason, "cannot connect to a member that other hosts reach; check routes and firewalls between the two hosts");
-            }
-            for peer in known.difference(&host.unreachable) {
-                info!(peer, "member is no longer avoided");
-            }
             known != host.unreachable
         });
         status_tx.send_modify(|cluster| {
@@ -75,9 +68,9 @@ fn closed_paths(gossip: &Handle) -> Vec<ClosedPath> {
         peer: member.name.clone(),
         address: member.addr,
         direction: if member.is_heard {
-            "to_peer"
+            "to_peer".into()
         } else {
-            "from_peer"
+            "from_peer".into()
         },
     });
     paths.collect()

@@ -15,6 +15,7 @@ use std::{
 
 use catalog::{Protocol, Service, Snapshot};
 use memberlist::Member;
+use problem::Problem;
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -24,10 +25,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
 
 use super::{
     metadata,
+    problems::unreachable_address,
     query::{self, Answerer, Question, Topic},
 };
 use crate::status::{ClusterStatus, Reachability, ReachabilityState, UnreachableInstance};
@@ -246,26 +247,13 @@ impl ReachProber {
         reports.collect()
     }
 
-    /// Publishes the result of the reports, and logs a change. Returns whether the gossip
+    /// Publishes the result of the reports. Returns whether the gossip
     /// address and all tested instances are reachable.
     fn publish_result(&self, reports: Vec<(String, ReachReport)>) -> bool {
         let address = self.own_address();
         let reachability = evaluate_reports(&reports, address);
         let instances = unreachable_instances(&reports);
-        let before = self.status_tx.borrow().reachability.state;
         let state = reachability.state;
-        if state == ReachabilityState::Unreachable && before != state {
-            warn!(
-                %address,
-                peers = reachability.peers.join(","),
-                reason = reachability.reason,
-                remedy = reachability.remedy,
-                "peers cannot connect to this host's gossip address"
-            );
-        } else if state == ReachabilityState::Reachable && before == ReachabilityState::Unreachable
-        {
-            info!(%address, "peers connect to this host's gossip address again");
-        }
         let is_reachable = state == ReachabilityState::Reachable && instances.is_empty();
         self.status_tx.send_modify(|cluster| {
             // Without a report, the previous result stands.
@@ -289,19 +277,15 @@ fn evaluate_reports(reports: &[(String, ReachReport)], address: SocketAddr) -> R
     };
     let reason = errors.next().flatten().cloned();
     let reason = reason.filter(|_| state == ReachabilityState::Unreachable);
-    let remedy = reason.as_ref().map(|_| {
-        let port = address.port();
-        format!(
-            "open the firewall for TCP and UDP port {port} to {}, or set SIDECAR_ADVERTISE_IP to \
-             the address at which other hosts reach this one",
-            address.ip()
-        )
-    });
+    let problem = reason
+        .as_ref()
+        .map(|reason| unreachable_address(address, reason));
     Reachability {
         state,
         peers,
         reason,
-        remedy,
+        remedy: problem.as_ref().map(Problem::advice),
+        problem,
     }
 }
 

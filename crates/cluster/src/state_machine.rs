@@ -21,6 +21,7 @@ use std::{
 use bytes::Bytes;
 use catalog::{Change, Now, Rejected, Service, Snapshot, Timestamp, Upkeep, json};
 use memberlist::{Event, Member, NodeState, Priority};
+use problem::{Problem, Reporter};
 use rand::{RngExt as _, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 use tracing::{debug, info, warn};
@@ -52,9 +53,10 @@ const JOINS_BEFORE_SYNC: usize = 8;
 /// Delay of the first extra exchange. Most of the joins arrive within this time.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 
-/// Minimum time between two log lines about one name conflict. It is shorter than for other
-/// trouble, because services are at stake.
-const CONFLICT_LOG_INTERVAL_MIN: Duration = Duration::from_secs(300);
+/// Maximum number of names whose conflicts are reported.
+const CONFLICTS_MAX: usize = 64;
+/// Time for which a name conflict is reported after its last sign. Gossip reports no end.
+const CONFLICT_SHOWN: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,11 +158,12 @@ pub struct Core {
     own_clock: Timestamp,
     /// Last logged clock correction, in seconds.
     logged_correction: i64,
+    clock_problem: Reporter,
     /// Total duration of pauses since an exchange last found no difference.
     paused_total: Duration,
     counters: Arc<Counters>,
     log_limit: LogLimiter,
-    conflict_log_limit: LogLimiter,
+    name_conflicts: BTreeMap<String, (Instant, Reporter)>,
     tables_exchanged: Option<Instant>,
     /// Members that joined since an exchange found both member tables equal.
     joins_since_sync: usize,
@@ -182,12 +185,13 @@ impl Core {
             supporters: BTreeSet::new(),
             own_clock: Timestamp::EPOCH,
             logged_correction: 0,
+            clock_problem: Reporter::default(),
             paused_total: Duration::ZERO,
             counters,
             log_limit: LogLimiter::new(LOG_INTERVAL_MIN),
             tables_exchanged: None,
             joins_since_sync: 0,
-            conflict_log_limit: LogLimiter::new(CONFLICT_LOG_INTERVAL_MIN),
+            name_conflicts: BTreeMap::new(),
             rng: Pcg64Mcg::seed_from_u64(seed),
             actions: Vec::new(),
         }
@@ -235,6 +239,8 @@ impl Core {
 
     /// Advances time.
     pub fn tick(&mut self, own: Now) {
+        self.name_conflicts
+            .retain(|_, (until, _)| *until > own.monotonic);
         let now = self.time(own);
         self.request_clocks(now);
         let members = self.snapshot().members.size();
@@ -497,20 +503,24 @@ impl Core {
             add(&self.counters.name_conflicts, 1);
             self.replica.name_conflict_confirmed(now);
         }
-        if self.conflict_log_limit.allows(name, now.monotonic) {
-            let whose = if ours {
-                "this host and another"
-            } else {
-                "two hosts"
-            };
-            warn!(
-                node = name,
-                %existing,
-                %claimed,
-                "{whose} have the same name; the services of one are lost when the other stops: \
-                 set a different SIDECAR_NODE_NAME on each host and restart its agent"
-            );
+        if self.name_conflicts.len() >= CONFLICTS_MAX && !self.name_conflicts.contains_key(name) {
+            return;
         }
+        let whose = if ours {
+            "this host and another"
+        } else {
+            "two hosts"
+        };
+        let problem = Problem::warning("name", format!("{whose} have the same name, {name}"))
+            .about(name)
+            .because(format!(
+                "{existing} and {claimed} have used it lately; the services of one are lost when the other stops"
+            ))
+            .fix("set a different SIDECAR_NODE_NAME on each host and restart its agent");
+        let conflict = self.name_conflicts.entry(name.to_owned());
+        let (until, reporter) = conflict.or_insert_with(|| (now.monotonic, Reporter::default()));
+        *until = now.monotonic + CONFLICT_SHOWN;
+        reporter.set([problem]);
     }
 
     /// Carries out what the replica has decided: writes log lines and counts, and turns the rest into actions.
@@ -563,7 +573,7 @@ impl Core {
                 .log_limit
                 .allows(&format!("stamp {}", record.hostname), now.monotonic)
             {
-                warn!(host = record.hostname, instance = record.id, %why, "refused a record");
+                warn!(host = record.hostname, instance = record.id, %why, remedy = "correct the clock of that host", "refused a record");
             }
         }
         for (host, records) in unconfirmed {

@@ -4,10 +4,12 @@
 
 use std::net::SocketAddr;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Status of this host in its cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct ClusterStatus {
     /// Gossip address announced to peers; `None` before gossip starts.
     pub advertised: Option<SocketAddr>,
@@ -29,7 +31,7 @@ pub struct ClusterStatus {
 }
 
 /// A live member to which this host cannot connect.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnreachablePeer {
     /// Name of the member.
     pub peer: String,
@@ -40,7 +42,7 @@ pub struct UnreachablePeer {
 }
 
 /// A peer that cannot exchange gossip by UDP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClosedPath {
     /// Name of the peer.
     pub peer: String,
@@ -48,11 +50,11 @@ pub struct ClosedPath {
     pub address: SocketAddr,
     /// Direction in which datagrams are lost, as far as this host can determine: `from_peer` if none arrives here,
     /// `to_peer` if the peer's arrive and it does not answer this host's.
-    pub direction: &'static str,
+    pub direction: String,
 }
 
 /// The state of a configured seed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SeedStatus {
     /// The seed as configured, `HOST:PORT`.
     pub seed: String,
@@ -65,7 +67,8 @@ pub struct SeedStatus {
 }
 
 /// The result of the connect-back test.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct Reachability {
     /// `unknown` (no peer has answered), `reachable` or `unreachable` (no peer could connect).
     pub state: ReachabilityState,
@@ -75,10 +78,13 @@ pub struct Reachability {
     pub reason: Option<String>,
     /// The remedy; `None` unless unreachable.
     pub remedy: Option<String>,
+    /// Both as a problem.
+    #[serde(skip)]
+    pub problem: Option<problem::Problem>,
 }
 
 /// See [`Reachability::state`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReachabilityState {
     /// No peer has answered.
@@ -91,7 +97,7 @@ pub enum ReachabilityState {
 }
 
 /// An instance that a peer could not connect to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnreachableInstance {
     /// ID of the instance.
     pub id: String,

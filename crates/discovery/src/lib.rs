@@ -4,6 +4,7 @@ pub mod binding;
 pub mod docker;
 pub mod kubernetes;
 mod lines;
+mod remark;
 pub mod static_file;
 mod status;
 mod supervise;
@@ -12,6 +13,7 @@ mod supervise;
 #[expect(dead_code, reason = "the tests here use the server side alone")]
 mod test_tls;
 
+pub use remark::{Edit, Guidance, Remark};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
 pub use supervise::{present, run};
 
@@ -63,6 +65,8 @@ pub struct Instance {
     pub is_leaving: bool,
     /// Its crash, until it starts again: it is shown if its service has no other instance.
     pub crash: Option<Crash>,
+    /// Advice for the problems of its check.
+    pub guidance: Guidance,
 }
 
 /// The end of a container that was not stopped on purpose.
@@ -207,6 +211,8 @@ pub struct Settings {
     pub docker: docker::Endpoint,
     /// Rule for the names of containers' services.
     pub docker_naming: docker::Naming,
+    /// Rules for labels.
+    pub docker_rules: docker::LabelRules,
     /// Time for which containers stay while the engine is unreachable; `None` is without end.
     pub docker_hold: Option<std::time::Duration>,
     /// Settings for the discovery of pods.

@@ -14,17 +14,19 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use catalog::{Service, Timestamp};
+use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::schema::{List, StaticTarget};
 use super::{
-    CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
+    CheckHeaders, CheckSpec, Guidance, Instance, SourceEvent, SourceName, SourceSender,
+    listener_url,
     status::{Sources, StatusReporter},
 };
 use net::{file_watcher::FileWatcher, invisible::is_invisible, user_file};
@@ -84,49 +86,28 @@ pub enum StaticError {
     },
 }
 
-/// Remark for the owner of a valid file.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StaticRemark {
-    /// Go programs write an empty list so.
-    #[error("static file {path:?} is null instead of a list, so it has no services")]
-    Null {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The name is used without them.
-    #[error("static service {name:?} has blanks around its name, which are left out")]
-    Blanks {
-        /// The name as written.
-        name: String,
-    },
-    /// The entry is left out.
-    #[error("static service {name:?} is listed again with the same ports; the first entry counts")]
-    Repeated {
-        /// Its name.
-        name: String,
-    },
-    /// Like Go Sidecar, the agent accepts any text, but proxies leave the service out.
-    #[error(
-        "static service {name:?}: ProxyMode {mode:?} is not one of http, tcp, ws; proxies ignore it"
-    )]
-    ProxyMode {
-        /// Its name.
-        name: String,
-        /// The mode as written.
-        mode: String,
-    },
-    /// The same for the address of a port.
-    #[error(
-        "static service {name:?}: IP {ip:?} of port {port} is not an address; proxies ignore it"
-    )]
-    Address {
-        /// Its name.
-        name: String,
-        /// The address as written.
-        ip: String,
-        /// The real port.
-        port: u16,
-    },
+impl StaticError {
+    /// The problem of an agent with the file at `path`.
+    pub fn problem(&self, path: &Path) -> Problem {
+        let problem = Problem::failed("static", self.to_string());
+        if matches!(self, Self::Missing { .. }) {
+            return problem;
+        }
+        let problem = problem.fix("correct it, and the agent reads it again at once; to test it");
+        problem.run(format!(
+            "sidecar static check {}",
+            shell_word(&path.to_string_lossy())
+        ))
+    }
+
+    /// The state of the source.
+    fn state(&self) -> &'static str {
+        match self {
+            Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
+            Self::Missing { .. } | Self::NoFile { .. } | Self::Read { .. } => "unreachable",
+            Self::Invalid { .. } => "invalid",
+        }
+    }
 }
 
 /// Content of a valid static file.
@@ -135,7 +116,7 @@ pub struct StaticServices {
     /// Its instances, each with another ID.
     pub instances: Vec<Instance>,
     /// Remarks for the owner of the file.
-    pub remarks: Vec<StaticRemark>,
+    pub remarks: Vec<String>,
 }
 
 /// Parses the text of a static file; every record has `now` as its creation time.
@@ -168,8 +149,11 @@ pub fn parse(
     })?;
     let mut content = StaticServices::default();
     let Some(List(targets)) = targets else {
-        let path = config.path.clone();
-        content.remarks.push(StaticRemark::Null { path });
+        // Go programs write an empty list so.
+        let path = &config.path;
+        content.remarks.push(format!(
+            "static file {path:?} is null instead of a list, so it has no services"
+        ));
         return Ok(content);
     };
     let mut ids = BTreeSet::new();
@@ -178,14 +162,15 @@ pub fn parse(
         let instance = instance(target, config, now);
         let name = instance.service.name.clone();
         if name != written {
-            let name = written;
-            content.remarks.push(StaticRemark::Blanks { name });
+            content.remarks.push(format!(
+                "static service {written:?} has blanks around its name, which are left out"
+            ));
         }
         if ids.insert(instance.service.id.clone()) {
             content.remarks.extend(remarks_on(&instance.service));
             content.instances.push(instance);
         } else {
-            content.remarks.push(StaticRemark::Repeated { name });
+            content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry counts"));
         }
     }
     Ok(content)
@@ -241,6 +226,10 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
         bindings: Vec::new(),
         is_leaving: false,
         crash: None,
+        guidance: Guidance {
+            remedy: format!("correct Check of its entry in {}", config.path.display()),
+            ..Guidance::default()
+        },
     }
 }
 
@@ -302,8 +291,6 @@ pub async fn run(
         reporter: StatusReporter::new(SourceName::Static, sources_tx),
         events_tx,
         announced: BTreeMap::new(),
-        remarks: Vec::new(),
-        logged_error: None,
     };
     tokio::select! {
         () = shutdown.cancelled() => {}
@@ -317,10 +304,6 @@ struct StaticFileWatcher {
     events_tx: SourceSender,
     /// Instances of its last valid content, by ID.
     announced: BTreeMap<String, Instance>,
-    /// Remarks on it.
-    remarks: Vec<StaticRemark>,
-    /// The last logged error, while it lasts.
-    logged_error: Option<String>,
 }
 
 impl StaticFileWatcher {
@@ -329,7 +312,7 @@ impl StaticFileWatcher {
         loop {
             if watcher.changed().await {
                 // After a reload the error is logged again, for the operator.
-                self.logged_error = None;
+                self.reporter.outage = Reporter::default();
             }
             match read(&self.config).await {
                 Ok(content) => {
@@ -341,7 +324,8 @@ impl StaticFileWatcher {
                     if let StaticError::Read { .. } = error {
                         watcher.retry();
                     }
-                    self.log_error(&error);
+                    let (problem, held) = (error.problem(&self.config.path), self.announced.len());
+                    self.reporter.lost(error.state(), problem, held, None);
                 }
             }
         }
@@ -381,17 +365,15 @@ impl StaticFileWatcher {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
         }
         self.send(SourceEvent::InitDone).await?;
-        for remark in &content.remarks {
-            if !self.remarks.contains(remark) {
-                tracing::warn!("{remark}");
-            }
-        }
-        let subject = self.config.path.display().to_string();
-        let remarks = content.remarks.iter().map(ToString::to_string);
-        self.reporter.remark(&subject, remarks.collect());
-        self.remarks = content.remarks;
+        let path = self.config.path.display().to_string();
+        let problem = |remark| {
+            Problem::warning("static", remark)
+                .about(&path)
+                .fix(format!("correct {path}"))
+        };
+        let problems = content.remarks.into_iter().map(problem).collect();
+        self.reporter.remark(&path, &path, None, problems);
         self.announced = now;
-        self.logged_error = None;
         self.reporter.following(self.announced.len());
         Ok(())
     }
@@ -402,54 +384,20 @@ impl StaticFileWatcher {
             .await
             .map_err(|_| ())
     }
-
-    /// Logs an error unless it is the last logged one.
-    fn log_error(&mut self, error: &StaticError) {
-        let complaint = error.to_string();
-        if self.logged_error.as_ref() == Some(&complaint) {
-            return;
-        }
-        let held = self.announced.len();
-        if let StaticError::Missing { .. } = error {
-            tracing::warn!(
-                "{complaint}; waiting for it, its {held} known services stay as they are"
-            );
-        } else {
-            tracing::error!(
-                "{complaint}; correct it, and the agent reads it again at once; its {held} known \
-                 services stay as they are"
-            );
-        }
-        let state = match error {
-            StaticError::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => {
-                "invalid"
-            }
-            StaticError::Missing { .. } | StaticError::NoFile { .. } | StaticError::Read { .. } => {
-                "unreachable"
-            }
-            StaticError::Invalid { .. } => "invalid",
-        };
-        let trouble = complaint.clone();
-        self.reporter.lost(state, &complaint, trouble, held, None);
-        self.logged_error = Some(complaint);
-    }
 }
 
-fn remarks_on(service: &Service) -> Vec<StaticRemark> {
-    let name = || service.name.clone();
-    let mut remarks = Vec::new();
+/// Like Go Sidecar, the agent accepts any text as a mode or an address.
+fn remarks_on(service: &Service) -> Vec<String> {
+    let (name, mode) = (&service.name, &service.proxy_mode);
+    let mut faults = Vec::new();
     if service.mode().is_none() {
-        remarks.push(StaticRemark::ProxyMode {
-            name: name(),
-            mode: service.proxy_mode.clone(),
-        });
+        faults.push(format!("ProxyMode {mode:?} is not one of http, tcp, ws"));
     }
     let ports = service.port_list().iter();
     let ports = ports.filter(|port| Service::address_of(port).is_none());
-    remarks.extend(ports.map(|port| StaticRemark::Address {
-        name: name(),
-        ip: port.ip.clone(),
-        port: port.port,
-    }));
-    remarks
+    faults.extend(
+        ports.map(|port| format!("IP {:?} of port {} is not an address", port.ip, port.port)),
+    );
+    let remark = |fault| format!("static service {name:?}: {fault}; proxies ignore it");
+    faults.into_iter().map(remark).collect()
 }

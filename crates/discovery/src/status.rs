@@ -4,7 +4,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::Serialize;
+use problem::{Problem, Reporter};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::SourceName;
@@ -12,22 +14,24 @@ use crate::SourceName;
 /// Maximum number of remarks about one subject, and of subjects with remarks; more are only counted.
 const REMARKS_MAX: usize = 32;
 const SUBJECTS_MAX: usize = 10_000;
-/// Maximum number of causes logged for one outage.
-const CAUSES_MAX: usize = 4;
+/// Maximum number of subjects of a source whose problems are logged and registered, which leaves room for other parts.
+const REGISTERED_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
-    remarks: BTreeMap<(SourceName, String), Vec<String>>,
+    /// By a key that stays when the subject is renamed.
+    remarks: BTreeMap<(SourceName, String), Remarked>,
 }
 
 /// The status of one source.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename = "Source")]
 pub struct SourceStatus {
     /// One stable word, for programs: `listing`, `following`, `unreachable` or `invalid`.
-    pub state: &'static str,
+    pub state: String,
     /// Start of this state, RFC 3339.
     pub since: String,
     /// The error, for people; `None` without one.
@@ -39,10 +43,10 @@ pub struct SourceStatus {
 }
 
 /// The remarks about a container, a pod or a file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Remarked {
-    /// [`SourceName::as_str`] of its source.
-    pub source: &'static str,
+    /// Name of its source.
+    pub source: String,
     /// Its name.
     pub subject: String,
     /// The remarks, as sentences.
@@ -52,42 +56,13 @@ pub struct Remarked {
 impl Sources {
     /// All remarks.
     pub fn remarks(&self) -> Vec<Remarked> {
-        let remarks = self.remarks.iter();
-        let remarked = remarks.map(|((source, subject), remarks)| Remarked {
-            source: source.as_str(),
-            subject: subject.clone(),
-            remarks: remarks.clone(),
-        });
-        remarked.collect()
+        self.remarks.values().cloned().collect()
     }
 
     /// Number of subjects of a source with remarks.
     pub fn remarked(&self, name: SourceName) -> usize {
         let subjects = self.remarks.keys();
         subjects.filter(|(source, _)| *source == name).count()
-    }
-
-    /// Replaces all remarks about `subject`; none if it is fine or gone.
-    pub(crate) fn remark(&mut self, source: SourceName, subject: &str, mut remarks: Vec<String>) {
-        let key = (source, subject.to_owned());
-        if remarks.is_empty() {
-            self.remarks.remove(&key);
-            return;
-        }
-        let more = remarks.len().saturating_sub(REMARKS_MAX);
-        remarks.truncate(REMARKS_MAX);
-        if more > 0 {
-            remarks.push(format!("and {more} more"));
-        }
-        if self.remarks.len() < SUBJECTS_MAX || self.remarks.contains_key(&key) {
-            self.remarks.insert(key, remarks);
-        }
-    }
-
-    /// Removes the remarks about subjects of this source that do not exist.
-    pub(crate) fn keep_remarks(&mut self, source: SourceName, exists: impl Fn(&str) -> bool) {
-        self.remarks
-            .retain(|(by, subject), _| *by != source || exists(subject));
     }
 }
 
@@ -101,139 +76,145 @@ impl Sources {
     }
 }
 
-/// Publishes the status of one source.
+/// Publishes the status of one source, and registers its problems.
 #[derive(Debug)]
 pub(crate) struct StatusReporter {
     name: SourceName,
-    pub(crate) sources_tx: watch::Sender<Sources>,
-    pub(crate) shown: SourceStatus,
-    /// Causes logged during the current outage; empty while the source answers.
-    causes: Vec<String>,
+    sources_tx: watch::Sender<Sources>,
+    pub(crate) outage: Reporter,
+    /// Problems of containers, pods and files, by their key.
+    subjects: BTreeMap<String, Reporter>,
 }
 
 impl StatusReporter {
     /// A reporter for a source that is listing its instances.
     pub(crate) fn new(name: SourceName, sources_tx: watch::Sender<Sources>) -> Self {
-        let shown = SourceStatus {
-            state: "listing",
-            since: wall_clock(Duration::ZERO),
-            trouble: None,
-            instances: 0,
-            held_until: None,
-        };
+        sources_tx.send_modify(|sources| drop(sources.sources.remove(&name)));
+        let (outage, subjects) = Default::default();
         let reporter = Self {
             name,
             sources_tx,
-            shown,
-            causes: Vec::new(),
+            outage,
+            subjects,
         };
-        reporter.publish();
+        reporter.enter("listing");
         reporter
     }
 
-    fn publish(&self) {
-        self.sources_tx.send_modify(|sources| {
-            sources.sources.insert(self.name, self.shown.clone());
+    fn update(&self, change: impl FnOnce(&mut SourceStatus)) {
+        self.sources_tx.send_if_modified(|sources| {
+            let status = sources.sources.entry(self.name).or_default();
+            let before = status.clone();
+            change(status);
+            *status != before
         });
     }
 
-    fn show(&mut self, status: SourceStatus) {
-        if self.shown != status {
-            self.shown = status;
-            self.publish();
-        }
-    }
-
-    /// Start of `state`, or the current time if the source was in another state.
-    fn since(&self, state: &str) -> String {
-        if self.shown.state == state {
-            self.shown.since.clone()
-        } else {
-            wall_clock(Duration::ZERO)
-        }
+    /// Sets the state, and returns the one before.
+    pub(crate) fn enter(&self, state: &'static str) -> String {
+        let mut before = String::new();
+        self.update(|status| {
+            before = std::mem::replace(&mut status.state, state.to_owned());
+            if before != state {
+                (status.since, status.held_until) = (wall_clock(Duration::ZERO), None);
+            }
+        });
+        before
     }
 
     /// The number of announced instances.
-    pub(crate) fn instances(&mut self, instances: usize) {
-        let shown = self.shown.clone();
-        self.show(SourceStatus { instances, ..shown });
+    pub(crate) fn instances(&self, instances: usize) {
+        self.update(|status| status.instances = instances);
     }
 
-    /// The source lists its instances again.
-    pub(crate) fn listing(&mut self) {
-        let (state, shown) = ("listing", self.shown.clone());
-        self.show(SourceStatus {
-            state,
-            since: self.since(state),
-            ..shown
-        });
-    }
-
-    /// The source answers. Returns whether this ends an outage that was logged.
+    /// The source answers. Returns whether it was listing before.
     pub(crate) fn following(&mut self, instances: usize) -> bool {
-        self.show(SourceStatus {
-            state: "following",
-            since: self.since("following"),
-            trouble: None,
-            instances,
-            held_until: None,
-        });
-        !std::mem::take(&mut self.causes).is_empty()
+        self.outage.set(None);
+        self.update(|status| (status.trouble, status.instances) = (None, instances));
+        self.enter("following") == "listing"
     }
 
     /// The source does not answer, or answers with an error. Its instances stay for `held_for`, or without end.
-    /// Returns whether to log `cause`, which happens once for each cause of an outage.
     pub(crate) fn lost(
         &mut self,
         state: &'static str,
-        cause: &str,
-        trouble: String,
+        mut problem: Problem,
         instances: usize,
         held_for: Option<Duration>,
-    ) -> bool {
-        let known = self.shown.held_until.clone();
-        let known = known.filter(|_| self.shown.state == state);
-        let held_for = held_for.filter(|_| instances > 0);
-        self.show(SourceStatus {
-            state,
-            since: self.since(state),
-            trouble: Some(trouble),
-            instances,
-            held_until: held_for.map(|it| known.unwrap_or_else(|| wall_clock(it))),
+    ) {
+        self.update(|status| status.trouble = Some(problem.to_string()));
+        self.enter(state);
+        self.update(|status| {
+            let known = status.held_until.take();
+            let held_for = held_for.filter(|_| instances > 0);
+            status.held_until = held_for.map(|left| known.unwrap_or_else(|| wall_clock(left)));
+            status.instances = instances;
+            if instances > 0 {
+                let until = status.held_until.as_deref().unwrap_or("it is corrected");
+                let held = format!(
+                    "{}; its {instances} known instances stay until {until}",
+                    problem.cause
+                );
+                problem.cause = held.trim_start_matches("; ").to_owned();
+            }
         });
-        let is_news = self.causes.len() < CAUSES_MAX && !self.causes.iter().any(|it| it == cause);
-        if is_news {
-            self.causes.push(cause.to_owned());
+        self.outage.set([problem]);
+    }
+
+    /// The instances of a source that does not answer have expired, after the time in this variable.
+    pub(crate) fn expired(&self, instances: usize, variable: &str) {
+        tracing::warn!(
+            source = self.name.as_str(),
+            "a source was unreachable for too long: its {instances} instances are deregistered until it answers \
+             ({variable})"
+        );
+        self.update(|status| (status.instances, status.held_until) = (0, None));
+    }
+
+    /// Replaces the remarks about a subject. `state` is one that is no problem.
+    pub(crate) fn remark(
+        &mut self,
+        key: &str,
+        subject: &str,
+        state: Option<String>,
+        problems: Vec<Problem>,
+    ) {
+        let shown = problems.iter().take(REMARKS_MAX);
+        let mut remarks = Vec::from_iter(state.into_iter().chain(shown.map(Problem::to_string)));
+        if problems.len() > REMARKS_MAX {
+            remarks.push(format!("and {} more", problems.len() - REMARKS_MAX));
         }
-        is_news
-    }
-
-    /// ` until …` for log lines about an outage; empty without an end.
-    pub(crate) fn until(&self) -> String {
-        let until = self.shown.held_until.as_ref();
-        until.map_or_else(String::new, |until| format!(" until {until}"))
-    }
-
-    /// The instances of a source that does not answer have expired.
-    pub(crate) fn expired(&mut self) {
-        let shown = self.shown.clone();
-        self.show(SourceStatus {
-            instances: 0,
-            held_until: None,
-            ..shown
+        if problems.is_empty() {
+            self.subjects.remove(key).unwrap_or_default().set(None);
+        } else if self.subjects.len() < REGISTERED_MAX || self.subjects.contains_key(key) {
+            let reporter = self.subjects.entry(key.to_owned()).or_default();
+            reporter.set(problems.into_iter().take(REMARKS_MAX));
+        }
+        let (source, subject) = (self.name.as_str().to_owned(), subject.to_owned());
+        let key = (self.name, key.to_owned());
+        self.sources_tx.send_modify(|sources| {
+            sources.remarks.remove(&key);
+            if !remarks.is_empty() && sources.remarks.len() < SUBJECTS_MAX {
+                sources.remarks.insert(
+                    key,
+                    Remarked {
+                        source,
+                        subject,
+                        remarks,
+                    },
+                );
+            }
         });
     }
 
-    /// See [`Sources::remark`].
-    pub(crate) fn remark(&self, subject: &str, remarks: Vec<String>) {
-        self.sources_tx
-            .send_modify(|sources| sources.remark(self.name, subject, remarks));
-    }
-
-    /// See [`Sources::keep_remarks`].
-    pub(crate) fn keep_remarks(&self, exists: impl Fn(&str) -> bool) {
-        self.sources_tx
-            .send_modify(|sources| sources.keep_remarks(self.name, exists));
+    /// Removes the remarks about subjects that do not exist, by their key.
+    pub(crate) fn keep_remarks(&mut self, exists: impl Fn(&str) -> bool) {
+        self.subjects.retain(|key, _| exists(key));
+        self.sources_tx.send_modify(|sources| {
+            sources
+                .remarks
+                .retain(|(source, key), _| *source != self.name || exists(key));
+        });
     }
 }
 
@@ -248,43 +229,69 @@ pub fn wall_clock(from_now: Duration) -> String {
 mod tests {
     use super::*;
 
-    #[test]
-    fn remarks_are_replaced_bounded_and_forgotten() {
-        let mut sources = Sources::default();
-        let many = (0..40).map(|number| number.to_string()).collect();
-        sources.remark(SourceName::Docker, "web", many);
-        sources.remark(SourceName::Static, "static.json", vec!["odd".to_owned()]);
-        let remarks = sources.remarks();
-        assert_eq!(remarks[0].subject, "web");
-        assert_eq!(remarks[0].remarks.len(), REMARKS_MAX + 1);
-        assert_eq!(remarks[0].remarks[REMARKS_MAX], "and 8 more");
-
-        sources.remark(SourceName::Docker, "web", vec!["fewer".to_owned()]);
-        assert_eq!(sources.remarks()[0].remarks, ["fewer"]);
-        sources.keep_remarks(SourceName::Docker, |_| false);
-        assert_eq!(sources.remarks()[0].source, "static");
-        sources.remark(SourceName::Static, "static.json", Vec::new());
-        assert!(sources.remarks().is_empty());
+    fn reporter() -> (StatusReporter, watch::Receiver<Sources>) {
+        let (sources_tx, sources_rx) = watch::channel(Sources::default());
+        (
+            StatusReporter::new(SourceName::Docker, sources_tx),
+            sources_rx,
+        )
     }
 
     #[test]
-    fn each_cause_of_an_outage_is_news_once() {
-        let mut reporter = StatusReporter::new(SourceName::Docker, watch::Sender::default());
-        let lost = |reporter: &mut StatusReporter, cause: &str| {
-            let hold = Some(Duration::from_secs(60));
-            reporter.lost("unreachable", cause, cause.to_owned(), 2, hold)
+    fn remarks_are_replaced_bounded_and_forgotten() {
+        let (mut reporter, sources_rx) = reporter();
+        let problem = |number: usize| Problem::warning("docker", number.to_string());
+        reporter.remark("ab", "web", None, (0..40).map(problem).collect());
+        let remarks = sources_rx.borrow().remarks();
+        assert_eq!(remarks[0].remarks.len(), REMARKS_MAX + 1);
+        assert_eq!(remarks[0].remarks[REMARKS_MAX], "and 8 more");
+
+        reporter.remark("ab", "shop", Some("stopping".into()), vec![problem(1)]);
+        let [remarked] = &sources_rx.borrow().remarks()[..] else {
+            panic!("a new name replaces the subject");
         };
-        assert!(lost(&mut reporter, "refused"));
-        let until = reporter.until();
-        assert!(until.starts_with(" until "), "{until}");
-        assert!(!lost(&mut reporter, "refused"));
-        assert!(lost(&mut reporter, "no such file"));
-        assert_eq!(reporter.until(), until);
-        reporter.expired();
-        assert_eq!(reporter.shown.instances, 0);
-        assert!(reporter.following(3));
-        assert!(!reporter.following(3));
-        let status = reporter.sources_tx.borrow().sources[&SourceName::Docker].clone();
-        assert_eq!((status.state, status.instances), ("following", 3));
+        assert_eq!(remarked.subject, "shop");
+        assert_eq!(remarked.remarks, ["stopping", "1"]);
+        assert_eq!(reporter.subjects["ab"].problems(), [problem(1)]);
+
+        for number in 0..2 * REGISTERED_MAX {
+            reporter.remark(&number.to_string(), "web", None, vec![problem(number)]);
+        }
+        assert_eq!(reporter.subjects.len(), REGISTERED_MAX);
+        reporter.keep_remarks(|key| key == "ab");
+        assert_eq!(sources_rx.borrow().remarked(SourceName::Docker), 1);
+        reporter.remark("ab", "shop", None, Vec::new());
+        assert!(sources_rx.borrow().remarks().is_empty() && reporter.subjects.is_empty());
+    }
+
+    #[test]
+    fn an_outage_is_one_problem_with_one_end_of_the_hold() {
+        let (mut reporter, sources_rx) = reporter();
+        let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
+        let outage = |cause| Problem::failed("docker", "down").because(cause);
+        reporter.lost(
+            "unreachable",
+            outage("refused"),
+            2,
+            Some(Duration::from_secs(60)),
+        );
+        let until = status().held_until.unwrap();
+        reporter.lost(
+            "unreachable",
+            outage("reset"),
+            2,
+            Some(Duration::from_secs(30)),
+        );
+        assert_eq!(status().trouble.unwrap(), "down: reset");
+        let cause = format!("reset; its 2 known instances stay until {until}");
+        assert_eq!(reporter.outage.problems(), [outage(&cause)]);
+        reporter.expired(2, "SIDECAR_DOCKER_HOLD");
+        assert_eq!((status().instances, status().held_until), (0, None));
+        reporter.following(3);
+        assert_eq!((&*status().state, status().instances), ("following", 3));
+        assert_eq!(
+            (status().trouble, reporter.outage.problems()),
+            (None, vec![])
+        );
     }
 }

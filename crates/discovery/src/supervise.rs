@@ -1,7 +1,9 @@
 //! Supervisor of the sources: starts those that were chosen, or all that are available, now or later.
 
-use std::{collections::BTreeSet, net::IpAddr, path::Path, time::Duration};
+use std::{io::ErrorKind, net::IpAddr, path::Path, time::Duration};
 
+use problem::{Problem, Reporter};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -18,25 +20,16 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which absent sources are looked for again.
 const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The available sources: an engine that answers, a static file that exists. Also returns the error of an
-/// engine that seems to exist but cannot be used.
+/// The available sources: an engine that answers, a static file that exists.
 pub async fn present(
     docker: &Endpoint,
     static_file: &Path,
     resolver: &Resolver,
-) -> (Vec<SourceName>, Option<EngineError>) {
-    let mut present = Vec::new();
-    let trouble = match is_engine_available(docker, resolver).await {
-        Ok(is_there) => {
-            present.extend(is_there.then_some(SourceName::Docker));
-            None
-        }
-        Err(error) => Some(error),
-    };
-    if static_file.exists() {
-        present.push(SourceName::Static);
-    }
-    (present, trouble)
+) -> Vec<SourceName> {
+    let engine = docker::ping_engine(docker, resolver, ENGINE_TIMEOUT).await;
+    let engine = engine.is_ok().then_some(SourceName::Docker);
+    let file = static_file.exists().then_some(SourceName::Static);
+    engine.into_iter().chain(file).collect()
 }
 
 /// Runs `sources`, and with `automatic` also those that appear later, until `shutdown`.
@@ -48,59 +41,91 @@ pub async fn run(
     events_tx: SourceSender,
     shutdown: CancellationToken,
 ) {
-    let mut tasks = tokio::task::JoinSet::new();
-    let mut missing = BTreeSet::from([SourceName::Docker, SourceName::Static]);
-    for source in sources {
-        missing.remove(&source);
-        start(
-            &mut tasks, source, &settings, &resolver, &events_tx, &shutdown,
-        );
+    let mut tasks = JoinSet::new();
+    let supervisor = Supervisor {
+        settings,
+        resolver,
+        events_tx,
+        shutdown,
+    };
+    for source in &sources {
+        tasks.spawn(supervisor.clone().supervise(*source));
     }
-    let mut reload = settings.reload_rx.clone();
-    let mut has_reload = true;
-    while automatic && !missing.is_empty() {
-        tokio::select! {
-            () = shutdown.cancelled() => break,
-            () = tokio::time::sleep(DETECTION_INTERVAL) => {}
-            asked = reload.changed(), if has_reload => has_reload = asked.is_ok(),
-        }
-        for source in missing.clone() {
-            let there = match source {
-                SourceName::Docker => is_engine_available(&settings.docker, &resolver)
-                    .await
-                    .unwrap_or(false),
-                // Never missing: it is only used when it was chosen.
-                SourceName::Kubernetes => false,
-                SourceName::Static => settings.static_file.exists(),
-            };
-            if there {
-                missing.remove(&source);
-                info!(?source, "found a new source of services");
-                start(
-                    &mut tasks, source, &settings, &resolver, &events_tx, &shutdown,
-                );
-            }
-        }
+    if automatic {
+        supervisor.detect(sources, &mut tasks).await;
     }
     while tasks.join_next().await.is_some() {}
 }
 
-fn start(
-    tasks: &mut tokio::task::JoinSet<()>,
-    source: SourceName,
-    settings: &Settings,
-    resolver: &Resolver,
-    events_tx: &SourceSender,
-    shutdown: &CancellationToken,
-) {
-    let (settings, resolver) = (settings.clone(), resolver.clone());
-    let (events_tx, shutdown) = (events_tx.clone(), shutdown.clone());
-    tasks.spawn(async move {
-        let mut advertise_rx = settings.advertise_rx.clone();
+#[derive(Clone)]
+struct Supervisor {
+    settings: Settings,
+    resolver: Resolver,
+    events_tx: SourceSender,
+    shutdown: CancellationToken,
+}
+
+impl Supervisor {
+    /// Starts the engine and the static file when they appear, unless they are `started`.
+    async fn detect(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
+        let settings = &self.settings;
+        let (mut reload_rx, mut reporter) = (settings.reload_rx.clone(), Reporter::default());
+        loop {
+            let has_file = started.contains(&SourceName::Static) || settings.static_file.exists();
+            let mut error = None;
+            if !started.contains(&SourceName::Docker) {
+                error = docker::ping_engine(&settings.docker, &self.resolver, ENGINE_TIMEOUT)
+                    .await
+                    .err();
+            }
+            reporter.set(
+                error
+                    .as_ref()
+                    .and_then(|error| self.problem(error, has_file)),
+            );
+            for (source, is_there) in [
+                (SourceName::Docker, error.is_none()),
+                (SourceName::Static, has_file),
+            ] {
+                if is_there && !started.contains(&source) {
+                    info!(source = source.as_str(), "found a new source of services");
+                    started.push(source);
+                    tasks.spawn(self.clone().supervise(source));
+                }
+            }
+            if has_file && error.is_none() {
+                return;
+            }
+            tokio::select! {
+                () = self.shutdown.cancelled() => return,
+                () = tokio::time::sleep(DETECTION_INTERVAL) => {}
+                Ok(()) = reload_rx.changed() => {}
+            }
+        }
+    }
+
+    /// The problem of an engine that was not chosen. A host with a static file needs none.
+    fn problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
+        let mut problem = error.problem(&self.settings.docker);
+        if !matches!(error, EngineError::Connect(error) if error.kind() == ErrorKind::NotFound) {
+            return Some(problem);
+        }
+        let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
+        problem.what =
+            "there is no Docker engine and no static file, so this host announces no services"
+                .to_owned();
+        let problem = problem.because(format!(
+            "{docker} and {file} do not exist; the agent uses both as soon as they appear"
+        ));
+        (!has_file).then_some(problem)
+    }
+
+    async fn supervise(self, source: SourceName) {
+        let mut advertise_rx = self.settings.advertise_rx.clone();
         loop {
             let ip = *advertise_rx.borrow_and_update();
-            let stop = shutdown.child_token();
-            let running = run_source(source, &settings, ip, &resolver, &events_tx, stop.clone());
+            let stop = self.shutdown.child_token();
+            let running = self.clone().run_source(source, ip, stop.clone());
             tokio::pin!(running);
             tokio::select! {
                 () = &mut running => return,
@@ -111,62 +136,39 @@ fn start(
                 }
             }
         }
-    });
-}
+    }
 
-/// Runs a source until `shutdown`, with the host's current address.
-async fn run_source(
-    source: SourceName,
-    settings: &Settings,
-    advertise_ip: IpAddr,
-    resolver: &Resolver,
-    events_tx: &SourceSender,
-    shutdown: CancellationToken,
-) {
-    let (resolver, events_tx) = (resolver.clone(), events_tx.clone());
-    match source {
-        SourceName::Docker => {
-            let config = DockerConfig {
-                endpoint: settings.docker.clone(),
-                naming: settings.docker_naming.clone(),
-                hold: settings.docker_hold,
-                sources_tx: settings.status_tx.clone(),
-                host_tx: settings.host_tx.clone(),
-                hostname: settings.hostname.clone(),
-                advertise_ip,
-            };
-            docker::run(config, resolver, events_tx, shutdown).await;
-        }
-        SourceName::Kubernetes => {
-            let (kubernetes, hostname) = (settings.kubernetes.clone(), settings.hostname.clone());
-            let status_tx = settings.status_tx.clone();
-            kubernetes::run(
-                kubernetes, hostname, status_tx, resolver, events_tx, shutdown,
-            )
-            .await;
-        }
-        SourceName::Static => {
-            let config = StaticConfig {
-                path: settings.static_file.clone(),
-                hostname: settings.hostname.clone(),
-                advertise_ip,
-            };
-            let (status_tx, reload_rx) = (settings.status_tx.clone(), settings.reload_rx.clone());
-            static_file::run(config, status_tx, reload_rx, events_tx, shutdown).await;
+    /// Runs a source until `stop`, with the host's current address.
+    async fn run_source(self, source: SourceName, advertise_ip: IpAddr, stop: CancellationToken) {
+        let (settings, resolver, events_tx) = (self.settings, self.resolver, self.events_tx);
+        let (hostname, sources_tx) = (settings.hostname, settings.status_tx);
+        match source {
+            SourceName::Docker => {
+                let config = DockerConfig {
+                    endpoint: settings.docker,
+                    naming: settings.docker_naming,
+                    rules: settings.docker_rules,
+                    hold: settings.docker_hold,
+                    sources_tx,
+                    host_tx: settings.host_tx,
+                    hostname,
+                    advertise_ip,
+                };
+                docker::run(config, resolver, events_tx, stop).await;
+            }
+            SourceName::Kubernetes => {
+                let config = settings.kubernetes;
+                kubernetes::run(config, hostname, sources_tx, resolver, events_tx, stop).await;
+            }
+            SourceName::Static => {
+                let path = settings.static_file;
+                let config = StaticConfig {
+                    path,
+                    hostname,
+                    advertise_ip,
+                };
+                static_file::run(config, sources_tx, settings.reload_rx, events_tx, stop).await;
+            }
         }
     }
-}
-
-/// Whether there is an engine; an error if its socket exists but does not give access to it.
-async fn is_engine_available(
-    endpoint: &Endpoint,
-    resolver: &Resolver,
-) -> Result<bool, EngineError> {
-    if let Endpoint::Unix(path) = endpoint
-        && !path.exists()
-    {
-        return Ok(false);
-    }
-    docker::ping_engine(endpoint, resolver, ENGINE_TIMEOUT).await?;
-    Ok(true)
 }

@@ -29,9 +29,10 @@ use tokio::{
     sync::watch,
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
-use net::port_trouble;
+use net::port_trouble::AgentPort;
+use problem::Problem;
 use routes::{Routes, View};
 pub use status::{Board, DnsStatus};
 pub use zone::Facts;
@@ -51,20 +52,14 @@ pub fn run(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            board.set_listening(Err(error.to_string()));
-            warn!(%error, "cannot serve DNS");
-            return;
-        }
-    };
-    runtime.block_on(async {
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = serve(address, facts, views_rx, board) => {}
-        }
+    let served = runtime.and_then(|runtime| {
+        let served = shutdown.run_until_cancelled(serve(address, facts, views_rx, board));
+        runtime.block_on(served).unwrap_or(Ok(()))
     });
+    if let Err(error) = served {
+        let problem = Problem::failed("dns", "the DNS server has failed").because(error);
+        board.set_listening(Err(problem.fix("restart the agent")));
+    }
 }
 
 async fn serve(
@@ -72,29 +67,23 @@ async fn serve(
     facts: Facts,
     mut views_rx: watch::Receiver<Arc<View>>,
     board: &Arc<Board>,
-) {
+) -> io::Result<()> {
     let (datagrams, streams) = bind(address, board).await;
     // Before routing begins the set of services is unknown. Questions wait in the sockets.
     if routes::routing_begins(&mut views_rx).await.is_none() {
-        return;
+        return Ok(());
     }
     let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(facts)));
-    let answered = async {
-        let datagrams = datagrams::serve(datagrams, zones_rx.clone(), board.clone());
-        tokio::select! {
-            ended = datagrams => ended,
-            () = streams::serve(streams, zones_rx.clone(), board.clone()) => Ok(()),
-        }
-    };
     tokio::select! {
         // Polled first, so that the zone is filled before the first answer.
         biased;
-        () = publish_zones(views_rx, &zones_tx, board) => {}
-        ended = answered => {
-            let error = ended.err().map_or_else(String::new, |it| it.to_string());
-            board.set_listening(Err(error.clone()));
-            warn!(%address, error, "the DNS server has failed");
-        }
+        () = publish_zones(views_rx, &zones_tx, board) => Ok(()),
+        ended = async {
+            tokio::select! {
+                ended = datagrams::serve(datagrams, zones_rx.clone(), board.clone()) => ended,
+                () = streams::serve(streams, zones_rx.clone(), board.clone()) => Ok(()),
+            }
+        } => ended,
     }
 }
 
@@ -124,7 +113,6 @@ async fn publish_zones(
 
 /// Binds the port by UDP and by TCP; retries until both succeed.
 async fn bind(address: SocketAddr, board: &Board) -> (UdpSocket, TcpListener) {
-    let mut is_logged = false;
     loop {
         let bound = async {
             let datagrams = UdpSocket::bind(address).await?;
@@ -139,12 +127,7 @@ async fn bind(address: SocketAddr, board: &Board) -> (UdpSocket, TcpListener) {
             }
             Err(error) => error,
         };
-        let trouble = format!("cannot listen at {address}: {error}");
-        board.set_listening(Err(trouble));
-        if !std::mem::replace(&mut is_logged, true) {
-            let trouble = port_trouble::DNS.trouble(address, &error);
-            warn!("cannot serve DNS; retrying, everything else works: {trouble}");
-        }
+        board.set_listening(Err(AgentPort::Dns.problem(address, &error)));
         tokio::time::sleep(BIND_RETRY).await;
     }
 }

@@ -10,7 +10,9 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
-use serde::Serialize;
+use problem::{Problem, Reporter};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::{answer::AnsweredQuery, zone::Zone};
 
@@ -31,7 +33,8 @@ const RECORD_TYPES: [RecordType; 6] = [
 const OUTCOMES: [&str; 5] = ["answered", "no-data", "no-name", "refused", "malformed"];
 
 /// Status of the DNS server, as `/api/v2/local` shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct DnsStatus {
     /// Listening address; `None` while the server cannot listen.
     pub listening: Option<SocketAddr>,
@@ -42,6 +45,7 @@ pub struct DnsStatus {
     /// Reasons why other services have no name of their own, at most 1,024.
     pub nameless: Vec<String>,
     /// Questions by type and outcome.
+    #[serde(skip_deserializing)]
     pub queries: BTreeMap<&'static str, BTreeMap<&'static str, u64>>,
     /// Truncated answers, which clients request again by TCP.
     pub truncated: u64,
@@ -53,6 +57,7 @@ pub struct DnsStatus {
 #[derive(Debug, Default)]
 pub struct Board {
     state: Mutex<DnsStatus>,
+    reporter: Mutex<Reporter>,
     queries: [[AtomicU64; OUTCOMES.len()]; RECORD_TYPES.len() + 1],
     truncated: AtomicU64,
     unsent: AtomicU64,
@@ -81,10 +86,11 @@ impl Board {
         }
     }
 
-    pub(super) fn set_listening(&self, at: Result<SocketAddr, String>) {
+    pub(super) fn set_listening(&self, at: Result<SocketAddr, Problem>) {
         let mut state = self.lock();
         state.listening = at.as_ref().ok().copied();
-        state.trouble = at.err();
+        state.trouble = at.as_ref().err().map(Problem::to_string);
+        net::lock(&self.reporter).set(at.err());
     }
 
     pub(super) fn set_zone(&self, zone: &Zone) {

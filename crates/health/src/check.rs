@@ -11,18 +11,25 @@ mod port;
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
 use super::{
     arguments::{self, Evaluated},
-    policy::{self, BadSetting, CheckPolicy},
+    policy::{self, CheckPolicy},
 };
-use discovery::{Crash, EngineHealth, Instance};
+use discovery::{Crash, EngineHealth, Instance, Remark};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
     shell_words,
+    suggest::Vocabulary,
 };
+
+/// Labels of a check's kind and arguments, and the prefix of those with header fields.
+const KIND: &str = "HealthCheck";
+const ARGS: &str = "HealthCheckArgs";
+const HEADER: &str = "HealthCheckHeader_";
 
 /// Check plan of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +40,12 @@ pub(super) struct CheckPlan {
     pub(super) check: Check,
     /// Interval, timeout and thresholds.
     pub(super) policy: CheckPolicy,
-    /// Notices for the owner.
-    pub(super) notices: Vec<Notice>,
+    /// Mistakes of the owner.
+    pub(super) notices: Vec<Remark>,
+    /// The notice that the owner has given no check, which is no mistake.
+    pub(super) default: Option<Remark>,
+    /// The notice that explains a failure of the check.
+    pub(super) cause: Option<Remark>,
 }
 
 impl CheckPlan {
@@ -54,12 +65,6 @@ impl CheckPlan {
             Check::Crashed(crash) => Some(crash),
             _ => None,
         }
-    }
-
-    /// The notice that explains a failure of the check, if there is one.
-    pub(super) fn cause(&self) -> Option<&Notice> {
-        let mut notices = self.notices.iter();
-        notices.find(|it| matches!(it, Notice::ShellSyntax { .. }))
     }
 }
 
@@ -219,106 +224,12 @@ impl Check {
     }
 }
 
-/// Notice for the owner of an instance about its check.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Notice {
-    /// No check is given. For information; all others are warnings.
-    #[error("no health check given, using the default: {kind} {check}", kind = kind.as_str())]
-    Default {
-        /// The kind that is used.
-        kind: CheckKind,
-        /// The check that is used.
-        check: Check,
-    },
-    /// The kind is none of the known ones.
-    #[error(
-        "health check {kind:?} is not one of {}; using HttpGet instead",
-        known_kinds()
-    )]
-    UnknownKind {
-        /// The configured kind.
-        kind: String,
-    },
-    /// Arguments where none are used.
-    #[error("health check arguments {args:?} are ignored because {reason}")]
-    IgnoredArguments {
-        /// The configured arguments.
-        args: String,
-        /// Reason why they are ignored.
-        reason: &'static str,
-    },
-    /// The template of the arguments failed; its text is used as it stands.
-    #[error(
-        "health check arguments {args:?} are used literally because the template fails: {error}"
-    )]
-    Template {
-        /// The configured arguments.
-        args: String,
-        /// Reason for the failure.
-        error: arguments::ArgumentsError,
-    },
-    /// The check runs without this header field.
-    #[error("header {name:?} of the health check is ignored: {reason}")]
-    Header {
-        /// Name of the field.
-        name: String,
-        /// Reason why it is ignored.
-        reason: &'static str,
-    },
-    /// Header fields for a check without a request.
-    #[error("headers of the health check are ignored because {kind} sends none", kind = kind.as_str())]
-    IgnoredHeaders {
-        /// The kind of check.
-        kind: CheckKind,
-    },
-    /// `{{ tcp N }}` or `{{ udp N }}` with a number that is no ServicePort.
-    #[error("the health check arguments name no ServicePort: {remark}")]
-    NoServicePort {
-        /// The call, and a suggested one.
-        remark: String,
-    },
-    /// A command line that only a shell understands.
-    #[error(
-        "the health check command runs without a shell, so {syntax:?} is one of its arguments; \
-         write sh -c {line}"
-    )]
-    ShellSyntax {
-        /// The first word with a meaning only to a shell.
-        syntax: String,
-        /// The arguments as one quoted word.
-        line: String,
-    },
-    /// The published port accepts connections, but the container itself cannot be reached.
-    #[error(
-        "the health check cannot connect to the container itself: {reason}; a published port may \
-         accept connections although no process listens; to check the process, use \
-         HealthCheck=HttpGet, Grpc or Docker"
-    )]
-    Unreached {
-        /// The address and the error.
-        reason: String,
-    },
-    /// An invalid interval, timeout or count.
-    #[error(transparent)]
-    Setting(#[from] BadSetting),
-    /// An interval, timeout or count for a check that does not use it.
-    #[error("{what} of the health check is ignored because {kind} is not repeated", kind = kind.as_str())]
-    IgnoredSetting {
-        /// The settings' labels.
-        what: String,
-        /// The kind of check.
-        kind: CheckKind,
-    },
-    /// The check can never succeed.
-    #[error("the health check can never succeed: {reason}")]
-    Unusable {
-        /// Reason why it cannot succeed.
-        reason: String,
-    },
-}
-
-fn known_kinds() -> String {
-    CheckKind::ALL.map(CheckKind::as_str).join(", ")
+/// Notice for a published port that accepts connections, although the container itself cannot be reached.
+pub(super) fn unreached(reason: &str) -> Remark {
+    Remark::new(format!(
+        "the health check cannot connect to the container itself: {reason}; a published port may accept connections \
+         although no process listens; to check the process, use HealthCheck=HttpGet, Grpc or Docker"
+    ))
 }
 
 /// Settings of this host that checks depend on.
@@ -332,17 +243,54 @@ pub(super) struct CheckDefaults {
     pub(super) policy: CheckPolicy,
 }
 
+impl CheckDefaults {
+    pub(super) fn new(
+        advertise_ip: IpAddr,
+        default_endpoint: &str,
+        interval: Duration,
+        timeout: Duration,
+    ) -> Self {
+        let default_endpoint = default_endpoint.to_owned();
+        // One failure makes an instance unhealthy, one success makes it alive, as in Go Sidecar.
+        let (rise, fall) = (1, 1);
+        let policy = CheckPolicy {
+            interval,
+            timeout,
+            rise,
+            fall,
+        };
+        Self {
+            advertise_ip,
+            default_endpoint,
+            policy,
+        }
+    }
+}
+
+/// The remarks about the check of an instance, on a host with this address. Only their corrections are reliable: the
+/// texts name other defaults than those of the agent.
+pub fn remarks(instance: &Instance, advertise_ip: IpAddr) -> Vec<Remark> {
+    let plan = plan(
+        instance,
+        &CheckDefaults::new(advertise_ip, "", Duration::ZERO, Duration::ZERO),
+    );
+    plan.default.into_iter().chain(plan.notices).collect()
+}
+
 /// Makes the check plan of an instance.
 pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
+    let mut plan = CheckPlan {
+        kind: CheckKind::AlwaysSuccessful,
+        check: Check::AlwaysSuccessful,
+        policy: defaults.policy,
+        notices: Vec::new(),
+        default: None,
+        cause: None,
+    };
     if let Some(crash) = &instance.crash {
-        return CheckPlan {
-            kind: CheckKind::Container,
-            check: Check::Crashed(crash.clone()),
-            policy: defaults.policy,
-            notices: Vec::new(),
-        };
+        (plan.kind, plan.check) = (CheckKind::Container, Check::Crashed(crash.clone()));
+        return plan;
     }
-    let mut notices = Vec::new();
     let spec = &instance.check;
     let word = spec
         .kind
@@ -350,165 +298,227 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         .map(str::trim)
         .filter(|word| !word.is_empty());
     let args = spec.args.as_deref().unwrap_or_default();
-    let (kind, check) = match word {
-        None => default_check(instance, defaults, &mut notices),
-        Some(word) => {
-            let kind = CheckKind::parse(word);
-            if kind.is_none() {
-                notices.push(Notice::UnknownKind {
-                    kind: word.to_owned(),
-                });
-            }
-            let kind = kind.unwrap_or(CheckKind::HttpGet);
-            (kind, given_check(kind, instance, defaults, &mut notices))
-        }
-    };
-    let unread = match (word, kind) {
+    match word {
+        None => plan.set_default_check(instance, defaults),
+        Some(word) => plan.set_given_check(word, instance, defaults),
+    }
+    let unread = match (word, plan.kind) {
         (None, _) => Some("there is no health check; set its type in HealthCheck"),
         (Some(_), CheckKind::Docker) => Some("the engine runs the check of the image"),
         (Some(_), CheckKind::Kubernetes) => Some("Kubernetes runs the probes of the pod"),
         _ => None,
     };
     if let Some(reason) = unread.filter(|_| !args.trim().is_empty()) {
-        notices.push(Notice::IgnoredArguments {
-            args: without_credentials(args),
-            reason,
+        let shown = without_credentials(args);
+        let notice = Remark::new(format!(
+            "health check arguments {shown:?} are ignored because {reason}"
+        ));
+        plan.notices.push(match word {
+            None => notice.set(KIND, kind_for(args)),
+            Some(_) => notice.remove(ARGS),
         });
     }
-    if kind != CheckKind::HttpGet && !spec.headers.0.is_empty() {
-        notices.push(Notice::IgnoredHeaders { kind });
+    if plan.kind != CheckKind::HttpGet && !spec.headers.0.is_empty() {
+        let kind = plan.kind.as_str();
+        let notice = Remark::new(format!(
+            "headers of the health check are ignored because {kind} sends none"
+        ));
+        let labels = spec.headers.0.keys().map(|name| format!("{HEADER}{name}"));
+        plan.notices
+            .push(labels.fold(notice, |notice, label| notice.remove(&label)));
     }
-    let policy = check_policy(kind, &check, instance, defaults, &mut notices);
-    if word.is_none() {
-        let check = check.clone();
-        notices.push(Notice::Default { kind, check });
-    }
-    if let Check::Unusable { reason } = &check {
-        notices.push(Notice::Unusable {
-            reason: reason.clone(),
-        });
-    }
-    CheckPlan {
-        kind,
-        check,
-        policy,
-        notices,
+    plan.set_policy(instance);
+    plan
+}
+
+/// The kind of check that these arguments are probably meant for.
+fn kind_for(args: &str) -> &'static str {
+    match args.split_once([' ', ':']) {
+        Some(("http" | "https", _)) => "HttpGet",
+        None if args.starts_with('/') => "HttpGet",
+        _ if args.contains(' ') && !args.starts_with("{{") => "External",
+        _ => "Tcp",
     }
 }
 
-fn check_policy(
-    kind: CheckKind,
-    check: &Check,
-    instance: &Instance,
-    defaults: &CheckDefaults,
-    notices: &mut Vec<Notice>,
-) -> CheckPolicy {
-    let spec = &instance.check;
-    let (policy, bad) = policy::read(spec, defaults.policy);
-    notices.extend(bad.into_iter().map(Notice::Setting));
-    if !check.is_constant() {
-        return policy;
-    }
-    let given = [
-        ("HealthCheckInterval", &spec.interval),
-        ("HealthCheckTimeout", &spec.timeout),
-        ("HealthCheckRise", &spec.rise),
-        ("HealthCheckFall", &spec.fall),
-    ];
-    let what: Vec<&str> = given
-        .iter()
-        .filter(|(_, value)| value.is_some())
-        .map(|(label, _)| *label)
-        .collect();
-    if !what.is_empty() && !matches!(check, Check::Unusable { .. }) {
-        let what = what.join(", ");
-        notices.push(Notice::IgnoredSetting { what, kind });
-    }
-    // There is only one result, so no threshold above 1 could be reached.
-    CheckPolicy {
-        rise: 1,
-        fall: 1,
-        ..policy
-    }
-}
-
-fn default_check(
-    instance: &Instance,
-    defaults: &CheckDefaults,
-    notices: &mut Vec<Notice>,
-) -> (CheckKind, Check) {
-    let Some(authority) = port::default_authority(instance, defaults.advertise_ip) else {
-        return (CheckKind::AlwaysSuccessful, Check::AlwaysSuccessful);
-    };
-    let endpoint = &defaults.default_endpoint;
-    let slash = if endpoint.starts_with('/') { "" } else { "/" };
-    let url = format!("http://{authority}{slash}{endpoint}");
-    let url = match arguments::evaluate(&url, &instance.service, defaults.advertise_ip) {
-        Ok(evaluated) => evaluated.text,
-        Err(error) => push_template_error(&url, error, notices),
-    };
-    let headers = kinds::headers(instance, notices);
-    (CheckKind::HttpGet, Check::HttpGet { url, headers })
-}
-
-fn given_check(
-    kind: CheckKind,
-    instance: &Instance,
-    defaults: &CheckDefaults,
-    notices: &mut Vec<Notice>,
-) -> Check {
-    match kind {
-        CheckKind::AlwaysSuccessful => return Check::AlwaysSuccessful,
-        CheckKind::Docker => return usable(kinds::docker(instance)),
-        CheckKind::Kubernetes => return usable(kinds::kubernetes(instance)),
-        // No owner sets `Container`.
-        CheckKind::HttpGet
-        | CheckKind::External
-        | CheckKind::Tcp
-        | CheckKind::Grpc
-        | CheckKind::Container => {}
-    }
-    let args = instance.check.args.as_deref().unwrap_or_default();
-    let Evaluated { text, missing } =
-        match arguments::evaluate(args, &instance.service, defaults.advertise_ip) {
-            Ok(evaluated) => evaluated,
-            Err(error) => {
-                let text = push_template_error(args, error, notices);
-                if kind == CheckKind::HttpGet {
-                    let headers = kinds::headers(instance, notices);
-                    return Check::HttpGet { url: text, headers };
-                }
-                Evaluated {
-                    text,
-                    missing: Vec::new(),
-                }
-            }
-        };
-    let missing = missing.into_iter();
-    let mut missing = missing.map(|call| port::missing_port(call, instance));
-    let check = match kind {
-        CheckKind::External => {
-            notices.extend(shell_syntax(&text, args));
-            kinds::external(&text)
+impl CheckPlan {
+    fn set_policy(&mut self, instance: &Instance) {
+        let spec = &instance.check;
+        let (policy, bad) = policy::read(spec, self.policy);
+        self.policy = policy;
+        self.notices.extend(bad);
+        if !self.check.is_constant() {
+            return;
         }
-        CheckKind::Tcp | CheckKind::Grpc => addressed(kind, text.trim(), instance, defaults),
-        _ => kinds::http_get(text, kinds::headers(instance, notices)),
-    };
-    let check = check.map_err(|reason| match missing.next() {
-        Some(remark) => format!("{reason}; {remark}"),
-        None => reason,
-    });
-    notices.extend(missing.map(|remark| Notice::NoServicePort { remark }));
-    if let Ok(Check::Tcp {
-        container: Some(endpoints),
-        ..
-    }) = &check
-        && endpoints.is_empty()
-    {
-        let reason = "the engine reports no address for it".to_owned();
-        notices.push(Notice::Unreached { reason });
+        // There is only one result, so no threshold above 1 could be reached.
+        (self.policy.rise, self.policy.fall) = (1, 1);
+        let settings = [
+            policy::INTERVAL,
+            policy::TIMEOUT,
+            policy::RISE,
+            policy::FALL,
+        ];
+        let given = settings
+            .iter()
+            .zip([&spec.interval, &spec.timeout, &spec.rise, &spec.fall]);
+        let labels: Vec<&str> = given
+            .filter_map(|((label, _), value)| value.as_ref().and(Some(*label)))
+            .collect();
+        if !labels.is_empty() && !matches!(self.check, Check::Unusable { .. }) {
+            let (what, kind) = (labels.join(", "), self.kind.as_str());
+            let notice = Remark::new(format!(
+                "{what} of the health check is ignored because {kind} is not repeated"
+            ));
+            self.notices
+                .push(labels.into_iter().fold(notice, Remark::remove));
+        }
     }
-    usable(check)
+
+    fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+        if let Some(authority) = port::default_authority(instance, defaults.advertise_ip) {
+            let endpoint = &defaults.default_endpoint;
+            let slash = if endpoint.starts_with('/') { "" } else { "/" };
+            let mut url = format!("http://{authority}{slash}{endpoint}");
+            match arguments::evaluate(&url, &instance.service, defaults.advertise_ip) {
+                Ok(evaluated) => url = evaluated.text,
+                Err(error) => self.notices.push(template_error(&url, &error)),
+            }
+            let headers = kinds::headers(instance, &mut self.notices);
+            (self.kind, self.check) = (CheckKind::HttpGet, Check::HttpGet { url, headers });
+        }
+        let (kind, check, spec) = (self.kind.as_str(), &self.check, &instance.check);
+        let notice = Remark::new(format!(
+            "no health check given, using the default: {kind} {check}"
+        ));
+        // Few programs have the path of the default check.
+        let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
+        let is_open = is_routed && spec.args.is_none() && spec.headers.0.is_empty();
+        self.default = Some(if is_open {
+            notice.set(KIND, "Tcp")
+        } else {
+            notice
+        });
+    }
+
+    fn set_given_check(&mut self, word: &str, instance: &Instance, defaults: &CheckDefaults) {
+        self.kind = CheckKind::parse(word).unwrap_or_else(|| {
+            let kinds = CheckKind::ALL.map(CheckKind::as_str);
+            let text = format!(
+                "health check {word:?} is not one of {}; using HttpGet instead",
+                kinds.join(", ")
+            );
+            let meant = Vocabulary::from_iter(kinds).closest(word);
+            self.notices
+                .push(Remark::new(text).set(KIND, meant.unwrap_or("HttpGet")));
+            CheckKind::HttpGet
+        });
+        let check = match self.kind {
+            CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
+            CheckKind::Docker => kinds::docker(instance).map_err(Remark::new),
+            CheckKind::Kubernetes => kinds::kubernetes(instance).map_err(Remark::new),
+            _ => self.check_of_arguments(instance, defaults),
+        };
+        self.check = check.unwrap_or_else(
+            |Remark {
+                 text: reason,
+                 edits,
+             }| {
+                let text = format!("the health check can never succeed: {reason}");
+                self.notices.push(repaired(
+                    Remark { text, edits },
+                    self.kind,
+                    instance,
+                    defaults,
+                ));
+                Check::Unusable { reason }
+            },
+        );
+        if matches!(&self.check, Check::Tcp { container: Some(endpoints), .. } if endpoints.is_empty())
+        {
+            self.notices
+                .push(unreached("the engine reports no address for it"));
+        }
+    }
+
+    fn check_of_arguments(
+        &mut self,
+        instance: &Instance,
+        defaults: &CheckDefaults,
+    ) -> Result<Check, Remark> {
+        let (kind, notices) = (self.kind, &mut self.notices);
+        let args = instance.check.args.as_deref().unwrap_or_default();
+        let Evaluated { text, missing } =
+            match arguments::evaluate(args, &instance.service, defaults.advertise_ip) {
+                Ok(evaluated) => evaluated,
+                Err(error) => {
+                    notices.push(repaired(
+                        template_error(args, &error),
+                        kind,
+                        instance,
+                        defaults,
+                    ));
+                    let (text, missing) = (args.to_owned(), Vec::new());
+                    if kind == CheckKind::HttpGet {
+                        let headers = kinds::headers(instance, notices);
+                        return Ok(Check::HttpGet { url: text, headers });
+                    }
+                    Evaluated { text, missing }
+                }
+            };
+        let mut missing = missing
+            .into_iter()
+            .map(|call| port::missing_port(call, instance));
+        let check = match kind {
+            CheckKind::External => {
+                self.cause = shell_syntax(&text, args);
+                notices.extend(self.cause.clone());
+                kinds::external(&text)
+            }
+            CheckKind::Tcp | CheckKind::Grpc => addressed(kind, text.trim(), instance, defaults),
+            _ => kinds::http_get(text, kinds::headers(instance, notices)),
+        };
+        let check = check.map_err(|reason| match missing.next() {
+            Some(remark) => prefixed(&format!("{reason};"), remark),
+            None => Remark::new(reason),
+        });
+        notices.extend(
+            missing
+                .map(|remark| prefixed("the health check arguments name no ServicePort:", remark)),
+        );
+        check
+    }
+}
+
+fn prefixed(start: &str, mut remark: Remark) -> Remark {
+    remark.text = format!("{start} {remark}");
+    remark
+}
+
+/// Adds the labels of a check that runs to a notice without a correction: a request to the port that clients use, or
+/// else a connection to it.
+fn repaired(
+    notice: Remark,
+    kind: CheckKind,
+    instance: &Instance,
+    defaults: &CheckDefaults,
+) -> Remark {
+    let Some(port) = port::default_port(instance).filter(|_| notice.edits.is_empty()) else {
+        return notice;
+    };
+    let is_at_host = port.service_port != 0 && port.ip == defaults.advertise_ip.to_string();
+    if kind != CheckKind::HttpGet || !is_at_host {
+        return notice.set(KIND, "Tcp").remove(ARGS);
+    }
+    let args = instance.check.args.as_deref().unwrap_or_default().trim();
+    let (scheme, rest) = args.split_once("://").unwrap_or(("", args));
+    let scheme = if scheme == "https" { scheme } else { "http" };
+    let path = rest.split_once('/').map_or("", |(_, path)| path);
+    let path = if path.contains(['{', '@']) { "" } else { path };
+    let port = port.service_port;
+    notice.set(
+        ARGS,
+        format!("{scheme}://{{{{ host }}}}:{{{{ tcp {port} }}}}/{path}"),
+    )
 }
 
 /// A check of `host:port`; the default is the port that clients use.
@@ -537,28 +547,23 @@ fn addressed(
     }
 }
 
-fn usable(check: Result<Check, String>) -> Check {
-    check.unwrap_or_else(|reason| Check::Unusable { reason })
+/// Notice for a failed template. Its source is used as the text.
+fn template_error(source: &str, error: &arguments::ArgumentsError) -> Remark {
+    let args = without_credentials(source);
+    Remark::new(format!(
+        "health check arguments {args:?} are used literally because the template fails: {error}"
+    ))
 }
 
-/// Reports a failed template, and returns its source to be used as the text.
-fn push_template_error(
-    source: &str,
-    error: arguments::ArgumentsError,
-    notices: &mut Vec<Notice>,
-) -> String {
-    notices.push(Notice::Template {
-        args: without_credentials(source),
-        error,
-    });
-    source.to_owned()
-}
-
-fn shell_syntax(text: &str, args: &str) -> Option<Notice> {
-    Some(Notice::ShellSyntax {
-        syntax: shell_words::shell_syntax(text)?,
-        line: shell_words::quote(&without_credentials(args.trim())),
-    })
+/// Notice for a command line that only a shell understands.
+fn shell_syntax(text: &str, args: &str) -> Option<Remark> {
+    let syntax = shell_words::shell_syntax(text)?;
+    let line = |args: &str| format!("sh -c {}", shell_words::quote(args));
+    let notice = Remark::new(format!(
+        "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",
+        line(&without_credentials(args.trim()))
+    ));
+    Some(notice.set(ARGS, line(args.trim())))
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 //! reports each outcome. So a slow check delays no other one. An outcome that arrives after its
 //! instance changed is recognised by its generation and dropped.
 
+mod problems;
+
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use catalog::{Service, Status};
@@ -16,25 +18,21 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     HealthConfig, LocalUpdate,
-    check::{self, Check, CheckDefaults, CheckPlan, Notice},
+    check::{self, Check, CheckDefaults, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
-    policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
-use discovery::{Instance, SourceEvent, SourceName, wall_clock};
+use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
 use net::repeated_failure::RepeatedFailure;
+use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
 const OUTCOMES_MAX: usize = 256;
 /// Maximum length of an instance's output that is shown, in bytes.
 const SHOWN_BYTES_MAX: usize = 1024;
-
-/// Remedy for an instance that fails the default check.
-const DEFAULT_REMEDY: &str = "it has no health check of its own, so the default is used: set the \
-                              labels HealthCheck and HealthCheckArgs, or Check in the static file";
 
 /// Outcome of one run of a check.
 struct CheckOutcome {
@@ -51,8 +49,8 @@ struct MonitoredInstance {
     is_leaving: bool,
     plan: CheckPlan,
     state: CheckState,
-    /// Failures since the last success, for the message at the next one.
-    failures: u64,
+    guidance: Guidance,
+    reporter: Reporter,
     generation: u64,
     last: Option<CheckEvidence>,
     findings: Findings,
@@ -65,9 +63,11 @@ struct MonitoredInstance {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Findings {
     /// A limit of the check, from the last result that passed.
-    notice: Option<Notice>,
+    notice: Option<Remark>,
     /// The endpoint that the last result is about, if it is not the one of the arguments.
     endpoint: Option<SocketAddr>,
+    /// Whether the last result is the wrong answer of a program that runs.
+    has_answered: bool,
 }
 
 struct HealthChecker<P> {
@@ -84,6 +84,7 @@ struct HealthChecker<P> {
     generation: u64,
     /// Checks that could not run for lack of file descriptors.
     shortage: RepeatedFailure,
+    shortage_reporter: Reporter,
     outcomes_tx: mpsc::Sender<CheckOutcome>,
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
@@ -128,6 +129,7 @@ impl<P: Probe> HealthChecker<P> {
             damped_until: BTreeMap::new(),
             generation: 0,
             shortage: RepeatedFailure::default(),
+            shortage_reporter: Reporter::default(),
             outcomes_tx,
             updates_tx,
         }
@@ -228,16 +230,14 @@ impl<P: Probe> HealthChecker<P> {
             Some(mut known) if known.plan == plan && known.service == service => {
                 let differs = std::mem::replace(&mut known.is_leaving, is_leaving) != is_leaving;
                 let update = differs.then(|| known.update());
+                known.guidance = instance.guidance;
+                known.report();
                 self.monitored.insert(service.id.clone(), known);
                 return update;
             }
             // A container that crashes or starts again is another process: its results start over.
             known => known.filter(|known| known.plan.crash().is_some() == plan.crash().is_some()),
         };
-        let logged = known.as_ref().map_or(&[][..], |known| &known.plan.notices);
-        for notice in plan.notices.iter().filter(|it| !logged.contains(it)) {
-            log_notice(&service, notice);
-        }
         let former = known.as_ref().or_else(|| self.monitored.get(predecessor?));
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
         if known.is_none() {
@@ -258,17 +258,22 @@ impl<P: Probe> HealthChecker<P> {
             .filter(|known| known.plan.check == plan.check)
             .map_or_else(Findings::default, |known| known.findings.clone());
         self.generation += 1;
-        let monitored = MonitoredInstance {
+        let (last, reporter) = known
+            .map(|known| (known.last, known.reporter))
+            .unwrap_or_default();
+        let mut monitored = MonitoredInstance {
             task: self.start(&service.id, &plan),
             plan,
             state,
-            failures: known.as_ref().map_or(0, |known| known.failures),
+            guidance: instance.guidance,
+            reporter,
             generation: self.generation,
             findings,
-            last: known.and_then(|known| known.last),
+            last,
             service,
             is_leaving,
         };
+        monitored.report();
         let update = monitored.update();
         let crash = monitored.plan.crash().map(|crash| CheckOutcome {
             id: monitored.service.id.clone(),
@@ -331,19 +336,17 @@ impl<P: Probe> HealthChecker<P> {
             && reason.is_shortage()
         {
             if self.shortage.begins(now.into_std()) {
-                tracing::warn!(
-                    %reason,
-                    "no file descriptor is free for health checks: instances keep their status; raise the limit of \
-                     open files (LimitNOFILE=, docker run --ulimit nofile=)"
-                );
+                let what =
+                    "no file descriptor is free for health checks: instances keep their status";
+                let remedy =
+                    "raise the limit of open files (LimitNOFILE=, docker run --ulimit nofile=)";
+                self.shortage_reporter
+                    .set([Problem::warning("check", what).because(reason).fix(remedy)]);
             }
             return None;
         }
-        if let Some(checks) = self.shortage.ends(now.into_std()) {
-            tracing::info!(
-                checks,
-                "health checks run again; some had no file descriptor"
-            );
+        if self.shortage.ends(now.into_std()).is_some() {
+            self.shortage_reporter.set(None);
         }
         // Kubernetes has thresholds of its own, and sends its clients to a pod as soon as it is ready.
         if matches!(monitored.plan.check, Check::Kubernetes { .. }) {
@@ -353,11 +356,22 @@ impl<P: Probe> HealthChecker<P> {
         let healthy = outcome.result.is_ok();
         let is_news = monitored.state.record(healthy, &monitored.plan.policy, now);
         let can_serve = monitored.state.damped_until().is_some();
-        monitored.log_result(&outcome.result, is_news);
-        monitored.failures = if healthy { 0 } else { monitored.failures + 1 };
-        let evidence = evidence(&outcome, monitored.plan.cause(), now);
-        monitored.last = Some(evidence.clone());
+        let evidence = evidence(&outcome, monitored.plan.cause.as_ref(), now);
+        let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
+        let has_changed = is_news || can_serve != was_damped;
+        if has_changed
+            || has_findings
+            || before.is_none_or(|before| before.summary != evidence.summary)
+        {
+            tracing::debug!(
+                instance = outcome.id,
+                healthy,
+                result = evidence.summary,
+                "new result of a check"
+            );
+            monitored.report();
+        }
         self.config.status_tx.send_modify(|checks| {
             let id = &outcome.id;
             if has_findings {
@@ -367,15 +381,10 @@ impl<P: Probe> HealthChecker<P> {
             checks.set_status(id, monitored.state.status, monitored.damped(now));
         });
         match monitored.state.damped_until() {
-            Some(until) => {
-                if !was_damped {
-                    monitored.log_damped(until - now);
-                }
-                self.damped_until.insert(outcome.id, until);
-            }
+            Some(until) => drop(self.damped_until.insert(outcome.id, until)),
             None => drop(self.damped_until.remove(&outcome.id)),
         }
-        (is_news || can_serve != was_damped).then(|| monitored.update())
+        has_changed.then(|| monitored.update())
     }
 
     /// Ends the delay of damped instances that work.
@@ -389,8 +398,7 @@ impl<P: Probe> HealthChecker<P> {
                 return false;
             };
             if monitored.state.update_status(now) {
-                let (service, instance) = (&monitored.service.name, id);
-                tracing::info!(%service, %instance, "instance is no longer held back");
+                monitored.report();
                 updates.push(monitored.update());
             }
             let (status, damped) = (monitored.state.status, monitored.damped(now));
@@ -410,7 +418,8 @@ pub(super) fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus
         is_leaving: instance.is_leaving,
         plan: check::plan(instance, &check_defaults(config)),
         state: CheckState::new(),
-        failures: 0,
+        guidance: Guidance::default(),
+        reporter: Reporter::default(),
         generation: 0,
         last: None,
         findings: Findings::default(),
@@ -420,17 +429,8 @@ pub(super) fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus
 }
 
 fn check_defaults(config: &HealthConfig) -> CheckDefaults {
-    CheckDefaults {
-        advertise_ip: *config.advertise_rx.borrow(),
-        default_endpoint: config.default_endpoint.clone(),
-        // One failure makes an instance unhealthy, one success makes it alive, as in Go Sidecar.
-        policy: CheckPolicy {
-            interval: config.interval,
-            timeout: config.timeout,
-            rise: 1,
-            fall: 1,
-        },
-    }
+    let (ip, endpoint) = (*config.advertise_rx.borrow(), &config.default_endpoint);
+    CheckDefaults::new(ip, endpoint, config.interval, config.timeout)
 }
 
 impl MonitoredInstance {
@@ -459,28 +459,20 @@ impl MonitoredInstance {
         }
     }
 
-    /// Stores the findings of a result, and logs a new notice; returns `false` if nothing changed.
+    /// Stores the findings of a result; returns `false` if nothing changed.
     fn record_findings(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
             Ok(answer) => Findings {
                 notice: answer.notice.clone(),
-                endpoint: None,
+                ..Findings::default()
             },
             Err(failure) => Findings {
                 notice: self.findings.notice.clone(),
                 endpoint: failure.endpoint(),
+                has_answered: failure.is_answer(),
             },
         };
-        if self.findings == findings {
-            return false;
-        }
-        if let Some(notice) = &findings.notice
-            && self.findings.notice.is_none()
-        {
-            log_notice(&self.service, notice);
-        }
-        self.findings = findings;
-        true
+        std::mem::replace(&mut self.findings, findings) != self.findings
     }
 
     /// Status of the check, before the next result.
@@ -491,13 +483,13 @@ impl MonitoredInstance {
         } else {
             policy.interval
         };
-        let notices = self.plan.notices.iter().chain(&self.findings.notice);
+        let notices = self.notices().chain(&self.plan.default);
         let endpoint = self.findings.endpoint.as_ref();
         CheckStatus {
             service: self.service.name.clone(),
-            kind: self.plan.kind.as_str(),
+            kind: self.plan.kind.as_str().into(),
             args: endpoint.map_or_else(|| self.plan.check.to_string(), ToString::to_string),
-            notices: notices.map(Notice::to_string).collect(),
+            notices: notices.map(Remark::to_string).collect(),
             interval_ms: whole_millis(interval),
             timeout_ms: whole_millis(policy.timeout),
             rise: policy.rise,
@@ -516,48 +508,10 @@ impl MonitoredInstance {
             until: wall_clock(left),
         })
     }
-
-    /// Logs a result, at a lower level if the status did not change.
-    fn log_result(&self, result: &Result<ProbeSuccess, ProbeFailure>, is_news: bool) {
-        let (service, instance, failures) = (&self.service.name, &self.service.id, self.failures);
-        let (kind, check) = (self.plan.kind.as_str(), &self.plan.check);
-        match result {
-            Ok(_) if is_news && failures > 0 => {
-                tracing::info!(%service, %instance, failures, "instance is healthy");
-            }
-            Ok(_) => tracing::trace!(%service, %instance, "healthy"),
-            Err(reason) if is_news => {
-                let output = reason.output();
-                let is_default = |it: &Notice| matches!(it, Notice::Default { .. });
-                let remedy = self
-                    .plan
-                    .notices
-                    .iter()
-                    .any(is_default)
-                    .then_some(DEFAULT_REMEDY);
-                tracing::warn!(
-                    %service, %instance, kind, %check, %reason, output, remedy,
-                    "instance is unhealthy"
-                );
-            }
-            Err(reason) => {
-                let output = reason.output();
-                tracing::debug!(%service, %instance, failures, %reason, output, "check failed");
-            }
-        }
-    }
-
-    fn log_damped(&self, left: Duration) {
-        let (service, instance) = (&self.service.name, &self.service.id);
-        tracing::warn!(
-            %service, %instance, rule = RULE, until = wall_clock(left),
-            "instance works again, but is held back because it keeps failing"
-        );
-    }
 }
 
 /// Evidence of one result. `cause` is a known reason for the check to fail.
-fn evidence(outcome: &CheckOutcome, cause: Option<&Notice>, now: Instant) -> CheckEvidence {
+fn evidence(outcome: &CheckOutcome, cause: Option<&Remark>, now: Instant) -> CheckEvidence {
     let (summary, output) = match (&outcome.result, cause) {
         (Ok(answer), _) => (answer.summary.clone(), answer.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
@@ -577,14 +531,6 @@ fn truncate(text: &str) -> &str {
     let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
     let end = bounds.take_while(|end| *end <= SHOWN_BYTES_MAX).last();
     &text[..end.unwrap_or(0)]
-}
-
-fn log_notice(service: &Service, notice: &Notice) {
-    let (service, instance) = (&service.name, &service.id);
-    match notice {
-        Notice::Default { .. } => tracing::debug!(%service, %instance, "{notice}"),
-        _ => tracing::warn!(%service, %instance, "{notice}"),
-    }
 }
 
 #[cfg(test)]

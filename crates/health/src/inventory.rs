@@ -222,6 +222,7 @@ mod tests {
             bindings: Vec::new(),
             is_leaving: false,
             crash: None,
+            guidance: discovery::Guidance::default(),
         }
     }
 

@@ -30,6 +30,7 @@ use catalog::{Service, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+pub use self::check::remarks;
 use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
 use discovery::{Instance, Listeners, SourceEvent, SourceName};

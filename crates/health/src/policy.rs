@@ -3,8 +3,14 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use discovery::CheckSpec;
+use discovery::{CheckSpec, Remark};
 use gotemplate::values::{parse_duration, print_duration};
+
+/// Labels of the settings, and their meaning.
+pub(super) const INTERVAL: (&str, &str) = ("HealthCheckInterval", "health check interval");
+pub(super) const TIMEOUT: (&str, &str) = ("HealthCheckTimeout", "health check timeout");
+pub(super) const RISE: (&str, &str) = ("HealthCheckRise", "number of successes");
+pub(super) const FALL: (&str, &str) = ("HealthCheckFall", "number of failures");
 
 /// Allowed intervals. Shorter ones only cause load, longer ones detect failures too late.
 const INTERVAL_RANGE: RangeInclusive<Duration> =
@@ -31,98 +37,65 @@ pub(super) struct CheckPolicy {
     pub(super) fall: u32,
 }
 
-/// An invalid setting, which is not used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} ({label}) {value:?} is not {expected}; using {instead}")]
-pub(super) struct BadSetting {
-    what: &'static str,
-    label: &'static str,
-    value: String,
-    expected: String,
-    instead: String,
-}
-
 /// Reads the settings of an instance's owner; missing and invalid ones are taken from `agent`.
-pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<BadSetting>) {
+pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Remark>) {
     let mut bad = Vec::new();
-    let mut duration =
-        |what, label, text: Option<&String>, range: RangeInclusive<Duration>, agent| {
-            let parse = |text: &str| parse_duration(text).filter(|it| range.contains(it));
-            setting(text, parse).unwrap_or_else(|value| {
-                let [least, most] = [range.start(), range.end()].map(|it| print_duration(*it));
-                bad.push(BadSetting {
-                    what,
-                    label,
-                    value,
-                    expected: format!("a duration from {least} to {most} such as \"3s\""),
-                    instead: print_duration(agent),
-                });
-                None
-            })
+    let mut duration = |name, text: &Option<String>, range: RangeInclusive<Duration>, agent| {
+        let [least, most] = [range.start(), range.end()].map(|limit| print_duration(*limit));
+        let expected = format!(
+            "a duration from {least} to {most} such as \"3s\"; using {}",
+            print_duration(agent)
+        );
+        let parse = |text: &str| parse_duration(text).filter(|value| range.contains(value));
+        setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
+    };
+    let interval = duration(INTERVAL, &spec.interval, INTERVAL_RANGE, agent.interval);
+    let timeout = duration(TIMEOUT, &spec.timeout, TIMEOUT_RANGE, agent.timeout);
+    let mut count = |name, text: &Option<String>, agent: u32| {
+        let (least, most) = COUNT_RANGE.into_inner();
+        let expected = format!("a whole number from {least} to {most}; using {agent}");
+        let parse = |text: &str| {
+            text.parse()
+                .ok()
+                .filter(|value| COUNT_RANGE.contains(value))
         };
-    let interval = duration(
-        "health check interval",
-        "HealthCheckInterval",
-        spec.interval.as_ref(),
-        INTERVAL_RANGE,
-        agent.interval,
-    );
-    let timeout = duration(
-        "health check timeout",
-        "HealthCheckTimeout",
-        spec.timeout.as_ref(),
-        TIMEOUT_RANGE,
-        agent.timeout,
-    );
-    let mut count = |what, label, text: Option<&String>, agent: u32| {
-        let parse = |text: &str| text.parse().ok().filter(|it| COUNT_RANGE.contains(it));
-        setting(text, parse).unwrap_or_else(|value| {
-            bad.push(BadSetting {
-                what,
-                label,
-                value,
-                expected: format!(
-                    "a whole number from {} to {}",
-                    COUNT_RANGE.start(),
-                    COUNT_RANGE.end()
-                ),
-                instead: agent.to_string(),
-            });
-            None
-        })
+        setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };
-    let rise = count(
-        "number of successes",
-        "HealthCheckRise",
-        spec.rise.as_ref(),
-        agent.rise,
-    );
-    let fall = count(
-        "number of failures",
-        "HealthCheckFall",
-        spec.fall.as_ref(),
-        agent.fall,
-    );
-    let policy = CheckPolicy {
-        interval: interval.unwrap_or(agent.interval),
-        timeout: timeout.unwrap_or(agent.timeout),
-        rise: rise.unwrap_or(agent.rise),
-        fall: fall.unwrap_or(agent.fall),
-    };
-    (policy, bad)
+    let rise = count(RISE, &spec.rise, agent.rise);
+    let fall = count(FALL, &spec.fall, agent.fall);
+    (
+        CheckPolicy {
+            interval,
+            timeout,
+            rise,
+            fall,
+        },
+        bad,
+    )
 }
 
-/// The parsed value; `None` if there is no text. Returns an invalid text as the error.
+/// The parsed value; `None` without a text, or with a remark for an invalid one.
 fn setting<T>(
-    text: Option<&String>,
+    (label, what): (&str, &str),
+    text: &Option<String>,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<Option<T>, String> {
-    match text.map(|text| text.trim()) {
-        None | Some("") => Ok(None),
-        Some(text) => parse(text)
-            .map(Some)
-            .ok_or_else(|| text.chars().take(VALUE_CHARS_MAX).collect()),
-    }
+    expected: &str,
+    bad: &mut Vec<Remark>,
+) -> Option<T> {
+    let text = text
+        .as_deref()
+        .map(str::trim)
+        .filter(|text| !text.is_empty())?;
+    parse(text).or_else(|| {
+        let value: String = text.chars().take(VALUE_CHARS_MAX).collect();
+        let remark = Remark::new(format!("{what} ({label}) {value:?} is not {expected}"));
+        let seconds = format!("{text}s");
+        bad.push(match parse(&seconds) {
+            Some(_) => remark.set(label, seconds),
+            None => remark.remove(label),
+        });
+        None
+    })
 }
 
 #[cfg(test)]

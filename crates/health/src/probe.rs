@@ -3,11 +3,11 @@
 use std::{future::Future, net::SocketAddr, time::Duration};
 
 use super::{
-    check::{Check, Notice},
+    check::{Check, unreached},
     grpc::{self, GrpcError},
     tcp::{self, ListenerState},
 };
-use discovery::Crash;
+use discovery::{Crash, Remark};
 use net::{
     command::{self, CommandError},
     connector::{Address, Deadline, DialError, Dialer},
@@ -24,7 +24,7 @@ pub(super) struct ProbeSuccess {
     /// Beginning of the output.
     pub(super) output: String,
     /// A limit of the check that only its run reveals.
-    pub(super) notice: Option<Notice>,
+    pub(super) notice: Option<Remark>,
 }
 
 /// Reason why an instance is not healthy.
@@ -116,6 +116,14 @@ impl ProbeFailure {
     /// Whether the check could not run because this host lacks file descriptors. It says nothing about the instance.
     pub(super) fn is_shortage(&self) -> bool {
         is_caused_by_shortage(self)
+    }
+
+    /// Whether a program has accepted the connection of an HTTP check.
+    pub(super) fn is_answer(&self) -> bool {
+        matches!(
+            self,
+            Self::Status { .. } | Self::Http(HttpError::Answer { .. })
+        )
     }
 
     /// The endpoint that failed, if it is not the one of the check's arguments.
@@ -245,7 +253,7 @@ impl Prober {
                     endpoint,
                 });
             }
-            ListenerState::Unreached(reason) => answer.notice = Some(Notice::Unreached { reason }),
+            ListenerState::Unreached(reason) => answer.notice = Some(unreached(&reason)),
         }
         Ok(answer)
     }

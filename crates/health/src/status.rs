@@ -2,10 +2,11 @@
 //!
 //! The engine writes it; the API and the metrics read it. No decision depends on it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use catalog::Status;
-use serde::{Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::Instant;
 
 /// The status of all checks of this host.
@@ -14,16 +15,17 @@ pub struct Checks {
     /// By ID of the instance.
     pub by_instance: BTreeMap<String, CheckStatus>,
     /// Results by kind of check, since the agent started.
-    pub results: BTreeMap<&'static str, CheckResults>,
+    pub results: BTreeMap<Cow<'static, str>, CheckResults>,
 }
 
 /// Status of an instance's check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename = "Check")]
 pub struct CheckStatus {
     /// Name of the service.
     pub service: String,
     /// `HttpGet`, `Tcp` and so on.
-    pub kind: &'static str,
+    pub kind: Cow<'static, str>,
     /// The argument as evaluated, without credentials.
     pub args: String,
     /// Notices for its owner.
@@ -38,7 +40,6 @@ pub struct CheckStatus {
     pub fall: u32,
     /// Status that follows from the results: `Alive`, `Unhealthy`, or `Unknown` until they have
     /// decided.
-    #[serde(serialize_with = "word")]
     pub status: Status,
     /// Number of equal results in a row, the last one included.
     pub in_a_row: u64,
@@ -49,17 +50,27 @@ pub struct CheckStatus {
 }
 
 /// The result of one check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckEvidence {
     /// Whether the instance passed the check.
     pub healthy: bool,
     /// End of the check, RFC 3339.
     pub at: String,
     /// The same by the monotonic clock; shown as its age, in milliseconds.
-    #[serde(rename = "age_ms", serialize_with = "age")]
+    #[serde(
+        rename = "age_ms",
+        serialize_with = "age",
+        deserialize_with = "from_age"
+    )]
+    #[schemars(with = "u64")]
     pub ended: Instant,
     /// Duration of the check; shown in milliseconds.
-    #[serde(rename = "duration_ms", serialize_with = "millis")]
+    #[serde(
+        rename = "duration_ms",
+        serialize_with = "millis",
+        deserialize_with = "from_millis"
+    )]
+    #[schemars(with = "u64")]
     pub took: Duration,
     /// Status code, exit status or error, in a few words.
     pub summary: String,
@@ -79,7 +90,7 @@ pub struct CheckResults {
 }
 
 /// Flap damping that delays a change of the status.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Damped {
     /// The damping rule.
     pub rule: String,
@@ -87,8 +98,13 @@ pub struct Damped {
     pub until: String,
 }
 
-fn word<S: Serializer>(status: &Status, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(status)
+fn from_age<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Instant, D::Error> {
+    let now = Instant::now();
+    Ok(now.checked_sub(from_millis(deserializer)?).unwrap_or(now))
+}
+
+fn from_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    u64::deserialize(deserializer).map(Duration::from_millis)
 }
 
 fn age<S: Serializer>(ended: &Instant, serializer: S) -> Result<S::Ok, S::Error> {
@@ -110,7 +126,7 @@ impl Checks {
         let Some(check) = self.by_instance.get_mut(id) else {
             return;
         };
-        let results = self.results.entry(check.kind).or_default();
+        let results = self.results.entry(check.kind.clone()).or_default();
         if evidence.healthy {
             results.passed += 1;
         } else {
@@ -130,10 +146,10 @@ impl Checks {
     }
 
     /// Checks by kind and status.
-    pub fn counts(&self) -> BTreeMap<(&'static str, Status), u64> {
+    pub fn counts(&self) -> BTreeMap<(&str, Status), u64> {
         let mut counts = BTreeMap::new();
         for check in self.by_instance.values() {
-            *counts.entry((check.kind, check.status)).or_default() += 1;
+            *counts.entry((&*check.kind, check.status)).or_default() += 1;
         }
         counts
     }
@@ -146,7 +162,7 @@ mod tests {
     fn check(kind: &'static str) -> CheckStatus {
         CheckStatus {
             service: "web".to_owned(),
-            kind,
+            kind: kind.into(),
             args: "http://:1/".to_owned(),
             notices: Vec::new(),
             interval_ms: 3000,
@@ -213,6 +229,6 @@ mod tests {
             failed: 2,
             duration: Duration::from_millis(60),
         };
-        assert_eq!(checks.results, BTreeMap::from([("Tcp", results)]));
+        assert_eq!(checks.results, BTreeMap::from([("Tcp".into(), results)]));
     }
 }

@@ -188,7 +188,7 @@ mod tests {
         };
         let check = CheckStatus {
             service: "web".into(),
-            kind: "HttpGet",
+            kind: "HttpGet".into(),
             args: String::new(),
             notices: Vec::new(),
             interval_ms: 3000,

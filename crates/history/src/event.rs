@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use catalog::{Service, Status, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the evidence of a failed check, in bytes.
 const REASON_BYTES_MAX: usize = 300;
 
 /// An event.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
     /// Time of the event: the stamp of the record, or the time at which this agent noticed a lost member.
     pub at: Timestamp,
@@ -25,7 +26,7 @@ pub struct Event {
 }
 
 /// What has happened.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Incident {
     /// The status of an instance has changed, or the instance is new.
@@ -37,10 +38,8 @@ pub enum Incident {
         /// Version, from its image.
         version: String,
         /// Status before; `Unknown` for a new instance.
-        #[serde(with = "status")]
         previous: Status,
         /// Status after the change.
-        #[serde(with = "status")]
         status: Status,
         /// Evidence of the failed check; known to the host of the instance.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,7 +53,7 @@ pub enum Incident {
 }
 
 /// State of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum HostState {
     /// It has joined.
@@ -115,27 +114,6 @@ fn micros(duration: Duration) -> u64 {
 /// Truncates the evidence of a check.
 fn shortened(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
-}
-
-mod status {
-    use catalog::Status;
-    use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
-
-    pub(super) fn serialize<S: Serializer>(
-        status: &Status,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(status)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Status, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        let mut all = (0..=4).map(Status::from_wire);
-        let status = all.find(|status| status.to_string() == text);
-        status.ok_or_else(|| D::Error::custom("unknown status"))
-    }
 }
 
 #[cfg(test)]

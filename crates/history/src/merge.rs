@@ -7,7 +7,8 @@ use std::{
 };
 
 use catalog::{Status, Timestamp};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::event::{Event, Incident};
 
@@ -15,7 +16,8 @@ use super::event::{Event, Incident};
 const SAME_LOSS_WITHIN: Duration = Duration::from_secs(60);
 
 /// An event of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename = "HistoryEvent")]
 pub struct ClusterEvent {
     /// The event, with the evidence of its host.
     #[serde(flatten)]
@@ -25,7 +27,7 @@ pub struct ClusterEvent {
 }
 
 /// Time until all agents knew an event.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reached {
     /// Number of agents that have observed the event.
     pub hosts: usize,

@@ -9,7 +9,7 @@ use std::{
     fs::{self, DirBuilder, File},
     io,
     net::SocketAddr,
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
@@ -146,7 +146,14 @@ impl Proof {
         let drawn = SysRng.try_fill_bytes(&mut bytes);
         drawn.map_err(io::Error::other)?;
         let text = HEXLOWER.encode(&bytes);
-        let file = directory.join(PROOFS).join(&text);
+        let (keys, proofs) = (directory.join(FILE), directory.join(PROOFS));
+        // The agent could not create it in a state directory that was repaired after its start.
+        if let Ok(keys) = fs::metadata(keys)
+            && DirBuilder::new().mode(0o700).create(&proofs).is_ok()
+        {
+            chown(&proofs, Some(keys.uid()), None)?;
+        }
+        let file = proofs.join(&text);
         File::create_new(&file)?;
         Ok(Self { file, text })
     }

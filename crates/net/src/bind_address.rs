@@ -3,63 +3,44 @@
 //! Services are reached at `192.168.168.168:<ServicePort>` on every host: an address that is not routed,
 //! which containers on a bridge reach through their host. Some interface must have it; this module adds it
 //! to the loopback interface if none has. On Linux it does so by netlink; elsewhere it only returns the
-//! command. The caller logs the result.
+//! command. The caller reports the result.
 //!
 //! The address is never removed: an agent that stops cannot know which other programs use it (another
 //! agent, HAProxy or Envoy on this host, established connections).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-/// Availability of the bind address.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BindAddress {
-    /// The host had the address already.
-    Present(IpAddr),
-    /// The address was added to the loopback interface, where it stays after this process ends.
-    Added(IpAddr),
-    /// The host lacks the address and it could not be added: only clients on this host can use the
-    /// services.
-    Fallback {
-        /// The requested address.
-        wanted: IpAddr,
-        /// The loopback address of the same family, to use instead.
-        used: IpAddr,
-        /// Reason why it could not be added.
-        reason: String,
-        /// Remedy: the command that adds it, for a privileged user.
-        remedy: String,
-    },
-}
+use problem::Problem;
 
-impl BindAddress {
-    /// The address could not be added, for this reason. Falls back to the loopback address until the
-    /// remedy is applied.
-    pub fn not_added(wanted: IpAddr, reason: String, remedy: String) -> Self {
-        Self::Fallback {
-            wanted,
-            used: loopback(wanted),
-            reason,
-            remedy,
-        }
-    }
-
-    /// The address to bind.
-    pub fn ip(&self) -> IpAddr {
-        match self {
-            Self::Present(ip) | Self::Added(ip) | Self::Fallback { used: ip, .. } => *ip,
-        }
-    }
-}
-
-/// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can.
-pub fn ensure(wanted: IpAddr) -> BindAddress {
+/// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can. Returns whether it was added.
+///
+/// # Errors
+/// The host lacks the address, and this process cannot add it.
+pub fn ensure(wanted: IpAddr) -> Result<bool, Problem> {
     if is_present(wanted) {
-        return BindAddress::Present(wanted);
+        return Ok(false);
     }
-    match add(wanted) {
-        Ok(()) => BindAddress::Added(wanted),
-        Err(reason) => BindAddress::not_added(wanted, reason, command_to_add(wanted)),
-    }
+    add(wanted).map_err(|reason| not_added(wanted, &reason))?;
+    Ok(true)
+}
+
+/// Returns the problem of an address that could not be added.
+pub fn not_added(wanted: IpAddr, reason: &str) -> Problem {
+    let used = loopback(wanted);
+    missing(wanted)
+        .because(format!(
+            "it cannot be added, so services are at {used}: {reason}"
+        ))
+        .fix("give the agent CAP_NET_ADMIN, or add the address and restart the agent")
+}
+
+/// Returns the problem of an address that no interface has.
+pub fn missing(wanted: IpAddr) -> Problem {
+    Problem::failed(
+        "bind-ip",
+        format!("no interface has the bind address {wanted}"),
+    )
+    .run(format!("sudo {}", command_to_add(wanted)))
 }
 
 /// Whether this host has the address, without adding it.
@@ -68,7 +49,7 @@ pub fn is_present(wanted: IpAddr) -> bool {
 }
 
 /// The command that adds the address, for a privileged user.
-pub fn command_to_add(wanted: IpAddr) -> String {
+fn command_to_add(wanted: IpAddr) -> String {
     let (family, prefix_bits) = if wanted.is_ipv4() {
         ("inet", 32)
     } else {
@@ -113,7 +94,8 @@ fn can_bind(address: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(address, 0)).is_ok()
 }
 
-fn loopback(wanted: IpAddr) -> IpAddr {
+/// The address to use instead of one that the host lacks.
+pub fn loopback(wanted: IpAddr) -> IpAddr {
     match wanted {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),
@@ -163,7 +145,7 @@ mod tests {
     fn loopback_and_unspecified_addresses_are_always_present() {
         for text in ["127.0.0.1", "0.0.0.0", "::", "::1"] {
             let wanted = text.parse().unwrap();
-            assert_eq!(ensure(wanted), BindAddress::Present(wanted));
+            assert_eq!(ensure(wanted), Ok(false));
         }
     }
 

@@ -7,9 +7,22 @@ use std::fs;
 #[cfg(target_os = "linux")]
 const PROCESSES_MAX: usize = 32_768;
 
-/// The program that listens at the TCP port or has the UDP port, such as `nginx (pid 12)`.
+/// A process that has a port. It is displayed as `nginx (pid 12)`.
+#[derive(Debug)]
+pub struct Owner {
+    name: String,
+    pub pid: u32,
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} (pid {})", self.name, self.pid)
+    }
+}
+
+/// The program that listens at the TCP port or has the UDP port.
 #[cfg(target_os = "linux")]
-pub fn of(port: u16) -> Option<String> {
+pub fn of(port: u16) -> Option<Owner> {
     let mut sockets = Vec::new();
     for (table, is_tcp) in [
         ("tcp", true),
@@ -24,8 +37,9 @@ pub fn of(port: u16) -> Option<String> {
         return None;
     }
     let owns_one = |process: &u32| socket_inodes(*process).any(|it| sockets.contains(&it));
-    let owner = processes().take(PROCESSES_MAX).find(owns_one)?;
-    Some(format!("{} (pid {owner})", process_name(owner)))
+    let pid = processes().take(PROCESSES_MAX).find(owns_one)?;
+    let name = process_name(pid);
+    Some(Owner { name, pid })
 }
 
 /// IDs of the processes of this host.
@@ -55,7 +69,7 @@ pub fn socket_inodes(process: u32) -> impl Iterator<Item = u64> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn of(_port: u16) -> Option<String> {
+pub fn of(_port: u16) -> Option<Owner> {
     None
 }
 
@@ -94,7 +108,9 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let owner = of(listener.local_addr().unwrap().port()).unwrap();
         assert!(
-            owner.ends_with(&format!("(pid {})", std::process::id())),
+            owner
+                .to_string()
+                .ends_with(&format!("(pid {})", std::process::id())),
             "{owner}"
         );
     }

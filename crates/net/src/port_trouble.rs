@@ -1,117 +1,111 @@
-//! Explains why one of the agent's own ports cannot be opened, with a remedy. The log and `sidecar doctor`
-//! share the text.
+//! Problems of the agent's own ports.
 
-use std::{fmt, io, net::SocketAddr};
+use std::{
+    io,
+    net::{SocketAddr, TcpListener, UdpSocket},
+};
+
+use problem::Problem;
 
 use super::port_owner;
 
-/// A port of the agent's own, and the variables that choose another.
-#[derive(Debug, Clone, Copy)]
-pub struct AgentPort {
-    name: &'static str,
-    number: &'static str,
-    address: &'static str,
-}
+/// The only port that most resolvers can use.
+const DNS_PORT: u16 = 53;
+/// Number of following ports among which a free one is suggested.
+const SUGGESTIONS_MAX: u16 = 20;
 
-pub const GOSSIP: AgentPort = AgentPort {
-    name: "gossip port",
-    number: "SIDECAR_BIND_PORT",
-    address: "SIDECAR_GOSSIP_BIND_IP",
-};
-pub const API: AgentPort = AgentPort::with("API port", "SIDECAR_HTTP_BIND");
-pub const DNS: AgentPort = AgentPort::with("DNS port", "SIDECAR_DNS_BIND");
-
-/// An error message in three parts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BindProblem {
-    /// Name of the port, and that it cannot be bound.
-    pub what: String,
-    pub cause: String,
-    pub remedy: String,
-}
-
-impl fmt::Display for BindProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            what,
-            cause,
-            remedy,
-        } = self;
-        write!(f, "{what}: {cause}; {remedy}")
-    }
+/// A port of the agent's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentPort {
+    Gossip,
+    Api,
+    Dns,
+    Xds,
 }
 
 impl AgentPort {
-    const fn with(name: &'static str, variable: &'static str) -> Self {
-        Self {
-            name,
-            number: variable,
-            address: variable,
+    /// Returns the part of the agent, the name of the port, and the variables of its number and its address.
+    pub fn names(self) -> [&'static str; 4] {
+        match self {
+            Self::Gossip => [
+                "gossip",
+                "gossip",
+                "SIDECAR_BIND_PORT",
+                "SIDECAR_GOSSIP_BIND_IP",
+            ],
+            Self::Api => ["api", "API", "SIDECAR_HTTP_BIND", "SIDECAR_HTTP_BIND"],
+            Self::Dns => ["dns", "DNS", "SIDECAR_DNS_BIND", "SIDECAR_DNS_BIND"],
+            Self::Xds => ["envoy", "xDS", "ENVOY_GRPC_PORT", "ENVOY_BIND_IP"],
         }
     }
 
-    /// Explains the system's `error` at opening `address`. Searches the processes of this host for the one
-    /// that uses the port.
-    pub fn trouble(self, address: SocketAddr, error: &io::Error) -> BindProblem {
-        let what = format!("{} {address}", self.name);
-        let number = address.port();
+    /// Explains the system's `error` at opening `address`. Blocks while it searches the processes of this host for the
+    /// one that uses the port.
+    pub fn problem(self, address: SocketAddr, error: &io::Error) -> Problem {
+        let [part, name, of_number, of_address] = self.names();
+        let failed = |state| Problem::failed(part, format!("{name} port {address} {state}"));
+        let problem = failed("cannot be opened").because(error);
         match error.kind() {
             io::ErrorKind::AddrInUse => {
-                let owner = port_owner::of(number);
-                let owner =
-                    owner.unwrap_or_else(|| "another program, of another user or container".into());
-                BindProblem {
-                    what: format!("{what} is in use"),
-                    cause: format!("{owner} holds it"),
-                    remedy: format!(
-                        "stop it, or set {}: ss -lntup 'sport = :{number}'",
-                        self.number
-                    ),
+                let owner = port_owner::of(address.port()).map(|owner| owner.to_string());
+                let owner = owner.as_deref();
+                let owner = owner.unwrap_or("another program, of another user or container");
+                let setting = free_port_after(address).map(|free| match of_number == of_address {
+                    true => format!("{of_number}={free}"),
+                    false => format!("{of_number}={}", free.port()),
+                });
+                let problem = failed("is in use").because(format!("{owner} holds it"));
+                if self == Self::Dns && address.port() == DNS_PORT {
+                    return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
                 }
+                problem
+                    .fix("stop it, or start the agent with another port")
+                    .run(setting.unwrap_or_default())
             }
-            kind => BindProblem {
-                what: format!("{what} cannot be opened"),
-                cause: error.to_string(),
-                remedy: match kind {
-                    io::ErrorKind::AddrNotAvailable => format!(
-                        "no interface has the address, see `ip address`; set {}",
-                        self.address
-                    ),
-                    _ => format!("run as root, or choose another with {}", self.number),
-                },
-            },
+            io::ErrorKind::AddrNotAvailable => problem.fix(format!(
+                "set {of_address} to an address that `ip address` shows"
+            )),
+            _ => problem.fix(format!("run as root, or choose another with {of_number}")),
         }
     }
+}
+
+/// Opens a port for UDP and TCP, and closes it again.
+///
+/// # Errors
+/// Those of the system.
+pub fn try_bind(address: SocketAddr) -> io::Result<()> {
+    UdpSocket::bind(address)?;
+    TcpListener::bind(address).map(drop)
+}
+
+/// Skips the direct neighbours, as the defaults of xDS and the API are next to each other.
+fn free_port_after(address: SocketAddr) -> Option<SocketAddr> {
+    let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
+    let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
+    addresses.find(|address| try_bind(*address).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-
     use super::*;
 
-    fn words(port: AgentPort, address: SocketAddr) -> String {
-        let error = TcpListener::bind(address).expect_err("the address is unavailable");
-        port.trouble(address, &error).to_string()
+    #[test]
+    fn taken_port_names_its_owner_and_a_free_one() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = taken.local_addr().unwrap();
+        let problem = AgentPort::Api.problem(address, &TcpListener::bind(address).unwrap_err());
+        assert_eq!(problem.what, format!("API port {address} is in use"));
+        let owner = format!("(pid {})", std::process::id());
+        assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
+        let free = problem.command.strip_prefix("SIDECAR_HTTP_BIND=").unwrap();
+        assert!(free.parse::<SocketAddr>().unwrap().port() > address.port());
     }
 
     #[test]
-    fn errors_name_the_cause_and_the_variable_to_set() {
-        let taken = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address = taken.local_addr().expect("the listener has an address");
-        let text = words(GOSSIP, address);
-        assert!(
-            text.starts_with(&format!("gossip port {address} is in use: ")),
-            "{text}"
-        );
-        assert!(
-            text.contains(" holds it; stop it, or set SIDECAR_BIND_PORT"),
-            "{text}"
-        );
-        // An address of a block for documentation.
-        let elsewhere = "192.0.2.1:7946".parse().expect("an address");
-        let text = words(GOSSIP, elsewhere);
-        assert!(text.ends_with("set SIDECAR_GOSSIP_BIND_IP"), "{text}");
-        assert!(words(API, elsewhere).ends_with("set SIDECAR_HTTP_BIND"));
+    fn foreign_address_names_the_variable_of_the_address() {
+        let address = "192.0.2.1:7946".parse().unwrap();
+        let problem = AgentPort::Gossip.problem(address, &io::ErrorKind::AddrNotAvailable.into());
+        assert!(problem.remedy.starts_with("set SIDECAR_GOSSIP_BIND_IP"));
     }
 }

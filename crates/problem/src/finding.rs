@@ -66,25 +66,3 @@ impl From<Problem> for Finding {
         }
     }
 }
-
-/// Builders for steps that are no problem of the register.
-impl Finding {
-    pub fn warning(step: &str, what: impl Into<String>) -> Self {
-        Problem::warning(step, what).into()
-    }
-    pub fn failed(step: &str, what: impl Into<String>) -> Self {
-        Problem::failed(step, what).into()
-    }
-    pub fn because(mut self, cause: impl Into<String>) -> Self {
-        self.cause = Some(cause.into());
-        self
-    }
-    pub fn fix(mut self, fix: impl Into<String>) -> Self {
-        self.fix = Some(fix.into());
-        self
-    }
-    pub fn demoted(mut self) -> Self {
-        self.state = self.state.min(Mark::Warning);
-        self
-    }
-}

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::SystemTime};
 
 use catalog::Timestamp;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Traffic until some moment.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -16,10 +17,9 @@ pub struct Traffic {
 }
 
 /// Traffic of one ServicePort. Values that a data plane does not report are `None`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PortTraffic {
     /// Time of the count.
-    #[serde(serialize_with = "time")]
     pub at: Timestamp,
     /// Requests; 0 in mode tcp.
     pub requests_total: u64,
@@ -34,7 +34,7 @@ pub struct PortTraffic {
 }
 
 /// The traffic of one endpoint.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EndpointTraffic {
     /// Address of the endpoint.
     pub address: SocketAddr,
@@ -92,8 +92,4 @@ impl PortTraffic {
         same.sum_ms = [same.sum_ms, endpoint.sum_ms].into_iter().sum();
         same.avoided |= endpoint.avoided;
     }
-}
-
-fn time<S: serde::Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(time)
 }

@@ -1,30 +1,33 @@
-//! Log messages for alive instances that are not routed: one when the exclusion starts and one when
-//! it ends.
+//! Problems of alive instances that are not routed.
 
-use tracing::{info, warn};
+use problem::Problem;
 
-use super::Exclusion;
+use super::{Exclusion, ExclusionReason};
 
-/// Logs the exclusions that are new, and those that have ended. Both lists are sorted.
-pub(super) fn log_exclusions(before: &[Exclusion], now: &[Exclusion]) {
-    for exclusion in now.iter().filter(|it| before.binary_search(it).is_err()) {
-        warn!(
-            service = exclusion.service,
-            service_port = exclusion.service_port,
-            protocol = exclusion.protocol.as_str(),
-            instance = exclusion.id,
-            host = exclusion.hostname,
-            reason = %exclusion.reason,
-            "instance is not routed"
-        );
-    }
-    for exclusion in before.iter().filter(|it| now.binary_search(it).is_err()) {
-        info!(
-            service = exclusion.service,
-            service_port = exclusion.service_port,
-            protocol = exclusion.protocol.as_str(),
-            instance = exclusion.id,
-            "instance is no longer excluded from routing"
-        );
+impl Exclusion {
+    /// Returns the exclusion as a problem. It is a warning: every host has it, and only the instance's own can end it.
+    pub fn problem(&self) -> Problem {
+        let (service, host, port) = (&self.service, &self.hostname, self.service_port);
+        let remedy = match self.reason {
+            ExclusionReason::PortOwnedBy(_) => "give it another service port".to_owned(),
+            ExclusionReason::UnknownMode(_) => "set its ProxyMode to http, tcp or ws".to_owned(),
+            ExclusionReason::ModeDiffers(_) => {
+                format!("give all instances of {service} the same ProxyMode")
+            }
+            ExclusionReason::NoAddress(_) => {
+                format!("publish the port, or set SIDECAR_ADVERTISE_IP on {host}")
+            }
+            ExclusionReason::OnLoopback(_) => {
+                "publish the port on all addresses: -p PORT, not -p 127.0.0.1:…:PORT".to_owned()
+            }
+            ExclusionReason::NoPort => "publish the port with -p".to_owned(),
+        };
+        let (id, protocol) = (&self.id, self.protocol.as_str());
+        let what =
+            format!("instance is not routed: {service} {id} at {host}, {protocol} port {port}");
+        Problem::warning("route", what)
+            .about(id)
+            .because(&self.reason)
+            .fix(remedy)
     }
 }

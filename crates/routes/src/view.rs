@@ -7,9 +7,10 @@ use std::{
 };
 
 use catalog::{LocalHost, Snapshot};
+use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Router, Routes, report::log_exclusions};
+use super::{Exclusion, Router, Routes};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -59,6 +60,7 @@ pub struct RouteDeriver {
     router: Router,
     routes: Arc<Routes>,
     number: u64,
+    exclusions: Reporter,
 }
 
 impl RouteDeriver {
@@ -70,6 +72,7 @@ impl RouteDeriver {
         Self {
             router: Router::of_host_at(advertised),
             routes: Arc::default(),
+            exclusions: Reporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
     }
@@ -79,7 +82,7 @@ impl RouteDeriver {
         self.router.next_deadline(Instant::now())
     }
 
-    /// Returns the routes of a snapshot for this host. Logs exclusions that are new or over.
+    /// Returns the routes of a snapshot for this host. Reports the exclusions as problems.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
@@ -92,7 +95,10 @@ impl RouteDeriver {
             && known.udp == newest.udp
             && known.excluded == newest.excluded;
         if !is_known {
-            log_exclusions(&known.excluded, &newest.excluded);
+            if known.excluded != newest.excluded {
+                self.exclusions
+                    .set(newest.excluded.iter().map(Exclusion::problem));
+            }
             self.number += 1;
             self.routes = Arc::new(Routes {
                 host: host.address,

@@ -37,6 +37,7 @@ use cluster::{registry::Command, status::ClusterStatus};
 use discovery::Sources;
 use health::Checks;
 use net::{advertise::Rule, resolver::Resolver};
+use problem::{Problem, Reporter};
 use routes::View;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -45,7 +46,7 @@ use tracing::{info, warn};
 use self::{address::AddressSelector, api::ApiInputs};
 use crate::{
     config::Config,
-    process::{raise_descriptor_limit, warn_if_few_descriptors},
+    process::{few_descriptors, raise_descriptor_limit},
     signals::{Signals, Stop},
 };
 use net::advertise::Advertised;
@@ -118,14 +119,15 @@ async fn run_member(
 ) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config);
     raise_descriptor_limit();
-    warn_if_few_descriptors();
+    let mut reporter = Reporter::default();
+    let warnings = config.warnings.iter();
+    let warnings = warnings.map(|warning| Problem::warning("config", warning));
+    reporter.set(warnings.chain(few_descriptors()));
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
     let advertised = selector.choose(None).await;
-    address::warn_if_no_address(&advertised);
     #[cfg(target_os = "linux")]
-    let _instance_lock =
-        instance_lock::lock(config.gossip_bind).map_err(|it| anyhow::anyhow!("{it}"))?;
+    let _instance_lock = instance_lock::lock(config.gossip_bind)?;
     let agent = Agent {
         advertise_tx: watch::channel(advertised.ip).0,
         host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),
@@ -244,6 +246,15 @@ impl Agent {
         let shutdown = self.shutdown.clone();
         self.tasks
             .spawn(async move { shutdown.run_until_cancelled(task).await });
+    }
+
+    /// Reports a problem that lasts as long as the agent.
+    fn report(&self, problem: Problem) {
+        self.spawn(async move {
+            let mut reporter = Reporter::default();
+            reporter.set([problem]);
+            std::future::pending::<()>().await;
+        });
     }
 
     /// Starts notifications to the service manager, if there is one.

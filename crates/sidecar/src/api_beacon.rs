@@ -7,13 +7,10 @@
 use std::net::SocketAddr;
 
 /// Prefix of the socket's name.
-#[cfg(target_os = "linux")]
 const PREFIX: &str = "sidecar-api-";
 /// Limit for the kernel's table of Unix sockets, in bytes.
-#[cfg(target_os = "linux")]
 const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of returned addresses.
-#[cfg(target_os = "linux")]
 const AGENTS_MAX: usize = 16;
 
 /// Guard that keeps the address published until it is dropped.
@@ -38,8 +35,7 @@ pub(crate) fn publish(_bound: SocketAddr) -> Option<Beacon> {
     None
 }
 
-/// Returns the bound API addresses of all agents in this network namespace, sorted.
-#[cfg(target_os = "linux")]
+/// Returns the bound API addresses of all agents in this network namespace, sorted; none without Linux's table.
 pub(crate) fn published() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();
@@ -50,15 +46,8 @@ pub(crate) fn published() -> Vec<SocketAddr> {
     addresses(&String::from_utf8_lossy(&table))
 }
 
-/// Returns no address: only Linux has abstract sockets.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn published() -> Vec<SocketAddr> {
-    Vec::new()
-}
-
 /// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of other hosts are
 /// skipped.
-#[cfg(target_os = "linux")]
 fn addresses(table: &str) -> Vec<SocketAddr> {
     let names = table
         .lines()

@@ -8,18 +8,18 @@ use clap::{
 };
 
 use crate::{
-    client::{self, EXIT_CODES_HELP},
+    client::{self, EXIT_CODES_HELP, Exit},
     config::{AgentFlags, variables},
     haproxy_api::settings::HaproxyApiFlags,
 };
 use net::suggest::Vocabulary;
 
-const ABOUT: &str = "Service discovery for all Docker environments: one small binary per host, no central server.\n\
-                     Without a command, sidecar starts the agent of this host.";
+const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
+                     Without a command, it starts the agent. Settings: `sidecar help variables`.";
 
-/// The command line.
+/// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
 #[derive(Debug, Parser)]
-#[command(name = "sidecar", version, about = ABOUT, long_about = ABOUT, after_long_help = long_help())]
+#[command(name = "sidecar", version, about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
 pub struct Cli {
     /// Command to run; without one, start the agent of this host.
     #[command(subcommand)]
@@ -35,13 +35,13 @@ pub enum Command {
     /// Operator's command for a running agent.
     #[command(flatten)]
     Client(client::Command),
-    /// Print the effective configuration with the source of each value, and exit.
+    /// Print the configuration with the source of each value.
     Config {
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Print a new gossip key for SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE, and exit.
+    /// Print a new key for SIDECAR_GOSSIP_KEY or a key file.
     Keygen {
         /// Length of the key in bytes: 16, 24 or 32 (AES-128, AES-192, AES-256).
         #[arg(long, default_value_t = 32, value_parser = parse_key_bytes)]
@@ -53,9 +53,9 @@ pub enum Command {
         #[command(subcommand)]
         action: StaticAction,
     },
-    /// Configure the HAProxy of this host from an agent on another host.
+    /// Configure this host's HAProxy from an agent on another host.
     HaproxyApi(HaproxyApiFlags),
-    /// Print an Envoy bootstrap configuration for this host's agent as JSON, and exit.
+    /// Print an Envoy bootstrap configuration for this host's agent.
     ///
     /// `sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json`
     EnvoyBootstrap {
@@ -68,7 +68,7 @@ pub enum Command {
     },
     /// Run three agents with sample services on this machine.
     Demo,
-    /// Simulate a large cluster in virtual time, and print how fast changes spread and the traffic they cause.
+    /// Simulate a large cluster: how fast changes spread, traffic.
     Simulate(simulator::options::Options),
     /// The process that carries the bytes of the built-in proxy; agents start it.
     #[cfg(target_os = "linux")]
@@ -81,6 +81,9 @@ pub enum Command {
         #[arg(long)]
         succeed: bool,
     },
+    /// The help topic of `sidecar help variables`.
+    #[command(hide = true, override_help = variables::help_text())]
+    Variables,
     /// Print the version, and exit.
     #[command(hide = true)]
     Version,
@@ -112,22 +115,18 @@ pub enum StaticAction {
     },
 }
 
-fn long_help() -> String {
-    format!("{EXIT_CODES_HELP}\n\n{}", variables::help_text())
-}
-
 /// Returns the exit code for a command line that clap rejects, or that asks for help. The agent and its old
-/// subcommands exit with 1, as the original does; the operator's commands with [`client::Exit::Usage`].
-pub fn exit_code(error: &clap::Error, mut words: impl Iterator<Item = OsString>) -> i32 {
+/// subcommands exit with 1, as the original does; the operator's commands with [`Exit::Usage`].
+pub fn exit_code(error: &clap::Error, mut words: impl Iterator<Item = OsString>) -> Exit {
     if !error.use_stderr() {
-        return 0;
+        return Exit::Ok;
     }
     let is_client = |word: &OsString| client::Command::has_subcommand(&word.to_string_lossy());
     // Flags of the agent may precede a subcommand.
     if words.any(|word| is_client(&word)) {
-        i32::from(client::Exit::Usage as u8)
+        Exit::Usage
     } else {
-        1
+        Exit::No
     }
 }
 
@@ -157,6 +156,9 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
             None => format!("set the variable {}", variable.name),
         },
         (None, Some(suggested)) => format!("did you mean {suggested}?"),
+        (None, None) if path == "sidecar" => {
+            "`sidecar --help` lists all flags, `sidecar help variables` all settings".to_owned()
+        }
         (None, None) => format!("`{path} --help` lists all flags"),
     };
     Some(format!("unknown flag {flag}; {remedy}"))
@@ -202,14 +204,10 @@ fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) 
 /// similar with it.
 fn setting(flag: &str) -> Option<&'static variables::Variable> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
-    let names: Vocabulary<'_> = variables::VARIABLES
-        .iter()
-        .map(|variable| short(variable.name))
-        .collect();
+    let mut all = variables::VARIABLES.iter();
+    let names: Vocabulary<'_> = all.clone().map(|variable| short(variable.name)).collect();
     let meant = names.closest(flag)?;
-    variables::VARIABLES
-        .iter()
-        .find(|variable| short(variable.name) == meant)
+    all.find(|variable| short(variable.name) == meant)
 }
 
 fn parse_key_bytes(text: &str) -> Result<usize, String> {
@@ -228,7 +226,8 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent_and_help_names_every_variable() {
         Cli::command().debug_assert();
-        let help = Cli::command().render_long_help().to_string();
+        let help = Cli::try_parse_from(["sidecar", "help", "variables"]);
+        let help = help.unwrap_err().to_string();
         for variable in variables::VARIABLES {
             assert!(help.contains(variable.name), "{}", variable.name);
             if let Some(flag) = variable.flag {
@@ -258,11 +257,11 @@ mod tests {
             ),
             (
                 "sidecar --frobnicate",
-                "unknown flag --frobnicate; `sidecar --help` lists all flags",
+                "unknown flag --frobnicate; `sidecar --help` lists all flags, `sidecar help variables` all settings",
             ),
             (
                 "sidecar --jsn",
-                "unknown flag --jsn; `sidecar --help` lists all flags",
+                "unknown flag --jsn; `sidecar --help` lists all flags, `sidecar help variables` all settings",
             ),
             (
                 "sidecar --clustr-name a",

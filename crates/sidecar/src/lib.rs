@@ -6,7 +6,6 @@ pub mod agent;
 mod api_beacon;
 pub mod cli;
 pub mod client;
-mod columns;
 pub mod config;
 pub mod demo;
 pub mod haproxy_api;

@@ -1,12 +1,7 @@
 //! The `sidecar` binary: parse, resolve, run, exit code.
 
-use std::{
-    io::{self, Write as _},
-    net::SocketAddr,
-    process::ExitCode,
-};
+use std::{env, net::SocketAddr, process::ExitCode};
 
-use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 use proxy::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
@@ -14,7 +9,7 @@ use sidecar::proxy_worker as worker;
 use sidecar::{
     agent,
     cli::{self, Cli, Command, StaticAction},
-    client::{self, Comparison},
+    client::{self, Comparison, Exit, Failure, Output},
     config::{self, ConfigError, LogFormat},
     demo,
     haproxy_api::{self, settings::HaproxyApiFlags},
@@ -23,52 +18,75 @@ use sidecar::{
     static_check,
 };
 
-/// Exit code of every fatal error, as in the original.
-const FATAL: u8 = 1;
-
 fn main() -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|error| {
-        match cli::complaint(&error, std::env::args_os().skip(1)) {
-            Some(complaint) => print_error(&complaint),
+    let exit = match Cli::try_parse() {
+        Ok(cli) => run(&cli).unwrap_or_else(|error| {
+            // Other fatal errors have the exit code 1, as in the original.
+            let exit = error.downcast_ref().map(|failure: &Failure| failure.exit);
+            if exit != Some(Exit::Ok) {
+                print_error(&format!("{error:#}"));
+            }
+            exit.unwrap_or(Exit::No)
+        }),
+        Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
-            None => drop(error.print()),
+            match cli::complaint(&error, env::args_os().skip(1)) {
+                Some(complaint) => print_error(&complaint),
+                None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
+                None => drop(Output::stdout().styled(&error.render())),
+            }
+            cli::exit_code(&error, env::args_os().skip(1))
         }
-        let words = std::env::args_os().skip(1);
-        std::process::exit(cli::exit_code(&error, words))
-    });
+    };
+    ExitCode::from(exit as u8)
+}
+
+fn run(cli: &Cli) -> anyhow::Result<Exit> {
     if cli.agent.with_parent {
         process::end_with_parent();
     }
-    let outcome = match &cli.command {
-        None => run_agent(&cli),
+    let output = &mut Output::stdout();
+    match &cli.command {
+        None => run_agent(cli)?,
         Some(Command::Client(command)) => {
-            return client::run(command, &cli.agent, Cli::command).into();
+            return Ok(block_on(client::run(
+                command,
+                &cli.agent,
+                Cli::command,
+                output,
+            ))??);
         }
-        Some(Command::Config { json: true }) => print_config_as_json(&cli),
-        Some(Command::Config { json: false }) => print_config(&cli),
-        Some(Command::Keygen { bytes }) => print_key(*bytes),
-        Some(Command::Static { action }) => check_static_file(&cli, action),
-        Some(Command::HaproxyApi(flags)) => run_companion(flags.clone()),
-        Some(Command::EnvoyBootstrap { sotw, admin }) => print_bootstrap(&cli, *sotw, *admin),
-        Some(Command::Demo) => run(demo::run()),
-        Some(Command::Simulate(options)) => simulator::run(options),
+        Some(Command::Config { json }) => block_on(print_config(cli, *json, output))??,
+        Some(Command::Keygen { bytes }) => {
+            output.write(&keygen::generate(*bytes)?)?;
+            output.write("\n")?;
+        }
+        Some(Command::Static { action }) => block_on(check_static_file(cli, action, output))??,
+        Some(Command::HaproxyApi(flags)) => run_companion(flags.clone())?,
+        Some(Command::EnvoyBootstrap { sotw, admin }) => {
+            output.json(&bootstrap(cli, *sotw, *admin)?)?;
+        }
+        Some(Command::Demo) => block_on(demo::run())??,
+        Some(Command::Simulate(options)) => {
+            let report = simulator::run(options, output.colours)?;
+            if options.json {
+                output.write(&report)?;
+            } else {
+                output.lines(report.lines())?;
+            }
+        }
         #[cfg(target_os = "linux")]
-        Some(Command::ProxyWorker { settings, succeed }) => serde_json::from_str(settings)
-            .map_err(anyhow::Error::from)
-            .and_then(|settings| worker::run(&settings, *succeed)),
-        Some(Command::Version) => print(&Cli::command().render_version()),
+        Some(Command::ProxyWorker { settings, succeed }) => {
+            worker::run(&serde_json::from_str(settings)?, *succeed)?;
+        }
+        Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
+        Some(Command::Version) => output.write(&Cli::command().render_version())?,
         Some(Command::SampleService { listen, name }) => {
             let name = name.clone().unwrap_or_else(config::hostname);
-            run(sample_service::run(*listen, &name))
-        }
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            print_error(&format!("{error:#}"));
-            ExitCode::from(FATAL)
+            block_on(sample_service::run(*listen, &name))??;
         }
     }
+    Ok(Exit::Ok)
 }
 
 fn run_agent(cli: &Cli) -> anyhow::Result<()> {
@@ -102,11 +120,14 @@ fn run_until_signal<T: Future<Output = anyhow::Result<()>>>(
     outcome
 }
 
-fn run(task: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(task)
+/// Runs a command on this thread.
+fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build()?;
+    let outcome = runtime.block_on(task);
+    // An unresponsive name server must not delay the exit.
+    runtime.shutdown_background();
+    Ok(outcome)
 }
 
 fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
@@ -118,51 +139,51 @@ fn unusable(errors: &[ConfigError]) -> anyhow::Error {
     anyhow::anyhow!("the configuration is not usable:{}", lines.concat())
 }
 
-/// Like `resolve`, and refuses settings with which the agent starts but is of no use to other
-/// hosts.
-fn resolve_strictly(cli: &Cli) -> Result<config::Config, Vec<ConfigError>> {
-    let config = cli.agent.resolve()?;
-    match config.unreachable_address() {
-        Some(error) => Err(vec![error]),
-        None => Ok(config),
+/// Prints the settings. Refuses those with which the agent starts but is of no use to other hosts, too.
+async fn print_config(cli: &Cli, json: bool, output: &mut Output) -> anyhow::Result<()> {
+    let outcome = cli.agent.resolve().and_then(|config| {
+        let error = config.unreachable_address();
+        error.map_or(Ok(config), |error| Err(vec![error]))
+    });
+    let running = match &outcome {
+        Ok(config) => Comparison::of(config).await,
+        Err(_) => None,
+    };
+    if json {
+        let printed = output.json(&config::print::json(&outcome, running.as_ref())?);
+        let problems = outcome.err().unwrap_or_default().len();
+        anyhow::ensure!(
+            problems == 0,
+            "the configuration is not usable: it has {problems} problems"
+        );
+        return Ok(printed?);
     }
-}
-
-fn print_config(cli: &Cli) -> anyhow::Result<()> {
-    let config = resolve_strictly(cli).map_err(|errors| unusable(&errors))?;
+    let config = outcome.map_err(|errors| unusable(&errors))?;
     let mut lines = config.lines();
     let warnings = config.warnings.iter();
     lines.extend(warnings.map(|warning| format!("warning: {warning}")));
-    lines.extend(client::compare(&config).iter().flat_map(Comparison::lines));
-    print(&format!("{}\n", lines.join("\n")))
+    lines.extend(running.iter().flat_map(Comparison::lines));
+    Ok(output.lines(&lines)?)
 }
 
-fn print_config_as_json(cli: &Cli) -> anyhow::Result<()> {
-    let outcome = resolve_strictly(cli);
-    let running = outcome.as_ref().ok().and_then(client::compare);
-    let document = config::print::json(&outcome, running.as_ref())?;
-    print(&format!("{document}\n"))?;
-    let Err(errors) = outcome else { return Ok(()) };
-    let problems = errors.len();
-    anyhow::bail!("the configuration is not usable: it has {problems} problems")
-}
-
-fn check_static_file(cli: &Cli, action: &StaticAction) -> anyhow::Result<()> {
+async fn check_static_file(
+    cli: &Cli,
+    action: &StaticAction,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     let StaticAction::Check { file, json } = action;
     let config = resolve(cli)?;
     let file = file.clone().unwrap_or_else(|| config.static_file.clone());
-    run(async {
-        let outcome = static_check::check(&config, file).await?;
-        if *json {
-            print(&format!("{}\n", static_check::json(&outcome)?))?;
-        } else if let Ok(preview) = &outcome {
-            print(&preview.to_string())?;
-        }
-        outcome.map(drop).map_err(anyhow::Error::new)
-    })
+    let outcome = static_check::check(&config, file).await?;
+    if *json {
+        let printed = output.json(&static_check::json(&outcome)?);
+        outcome?;
+        return Ok(printed?);
+    }
+    Ok(output.lines(&client::preview_lines(&outcome?, output))?)
 }
 
-fn print_bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result<()> {
+fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result<String> {
     let config = resolve(cli)?;
     let bootstrap = Bootstrap {
         node: config.node_name,
@@ -171,27 +192,10 @@ fn print_bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::
         sotw,
         admin,
     };
-    let document = serde_json::to_string_pretty(&bootstrap.document())?;
-    print(&format!("{document}\n"))
-}
-
-fn print_key(bytes: usize) -> anyhow::Result<()> {
-    let key = keygen::generate(bytes)?;
-    print(key.as_str())?;
-    print("\n")
-}
-
-/// Prints a result. A reader that closes the output early, as `head` does, is no error.
-fn print(text: &str) -> anyhow::Result<()> {
-    let mut stdout = io::stdout().lock();
-    let written = stdout.write_all(text.as_bytes());
-    match written.and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => written.context("cannot write the output"),
-    }
+    Ok(serde_json::to_string_pretty(&bootstrap.document())?)
 }
 
 /// Prints an error. If that fails, there is no other place to report it.
 fn print_error(text: &str) {
-    let _ = writeln!(io::stderr(), "sidecar: {text}");
+    let _ = Output::stderr().lines(format!("sidecar: {text}").lines());
 }

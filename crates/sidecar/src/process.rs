@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use net::descriptors;
+use problem::Problem;
 use tracing::warn;
 
 /// Raises the soft limit of file descriptors to the hard limit. Every proxied connection uses two descriptors; the
@@ -19,16 +20,16 @@ pub(crate) fn raise_descriptor_limit() {
     }
 }
 
-/// Warns if connections of clients will have to wait for file descriptors.
-pub(crate) fn warn_if_few_descriptors() {
-    let limit = descriptors::limit();
-    if limit < descriptors::RECOMMENDED_MIN {
-        warn!(
-            "only {limit} files may be open: under load, clients have to wait; allow {} or more with LimitNOFILE= in \
-             the systemd unit, docker run --ulimit nofile=, or ulimit -n",
-            descriptors::RECOMMENDED_MIN
-        );
-    }
+/// Returns the problem of a limit at which connections of clients have to wait for file descriptors.
+pub(crate) fn few_descriptors() -> Option<Problem> {
+    let (limit, recommended) = (descriptors::limit(), descriptors::RECOMMENDED_MIN);
+    (limit < recommended).then(|| {
+        Problem::warning("limits", format!("only {limit} files may be open"))
+            .because("under load, clients have to wait")
+            .fix(format!(
+                "allow {recommended} or more with LimitNOFILE= in the systemd unit, docker run --ulimit nofile=, or ulimit -n"
+            ))
+    })
 }
 
 /// Whether this process ends with its parent. The kernel keeps this setting per thread, so other threads cannot query

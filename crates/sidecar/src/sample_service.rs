@@ -54,17 +54,14 @@ async fn set_health(
     State(health): State<Arc<AtomicU16>>,
     Query(new): Query<NewHealth>,
 ) -> (StatusCode, String) {
-    match StatusCode::from_u16(new.status) {
-        Ok(_) => {
-            health.store(new.status, Ordering::Relaxed);
-            (
-                StatusCode::OK,
-                format!("health checks now answer {}\n", new.status),
-            )
-        }
-        Err(_) => {
-            let text = format!("status={} is not usable: expected 100 to 999\n", new.status);
-            (StatusCode::BAD_REQUEST, text)
-        }
+    let status = new.status;
+    if StatusCode::from_u16(status).is_err() {
+        let text = format!("status={status} is not usable: expected 100 to 999\n");
+        return (StatusCode::BAD_REQUEST, text);
     }
+    health.store(status, Ordering::Relaxed);
+    (
+        StatusCode::OK,
+        format!("health checks now answer {status}\n"),
+    )
 }

@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt::{self, Write as _},
     path::PathBuf,
     time::{Instant, SystemTime},
 };
@@ -14,7 +13,7 @@ use std::{
 use catalog::{Author, Now, Port, Protocol, Service, State, Status, json::encode_service};
 use tokio::sync::watch;
 
-use crate::{agent, columns::aligned, config::Config};
+use crate::{agent, config::Config};
 use api::http::routes_document;
 use discovery::{
     Instance,
@@ -26,10 +25,10 @@ use routes::Routes;
 /// Services, checks and routes that an agent would derive from a file.
 #[derive(Debug)]
 pub struct Preview {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     pub(crate) services: Vec<(Service, CheckStatus)>,
     /// Routes if all checks pass, without the services of other hosts.
-    routes: Routes,
+    pub(crate) routes: Routes,
     /// Remarks on questionable settings of the services.
     pub(crate) remarks: Vec<String>,
 }
@@ -49,11 +48,8 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
         Ok(instances) => instances,
         Err(error) => return Ok(Err(error)),
     };
-    let health = agent::health_config(
-        config,
-        watch::channel(advertise_ip).1,
-        watch::Sender::default(),
-    );
+    let (_, advertise_rx) = watch::channel(advertise_ip);
+    let health = agent::health_config(config, advertise_rx, watch::Sender::default());
     let now = Now {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
@@ -150,90 +146,6 @@ pub fn json(outcome: &Result<Preview, StaticError>) -> Result<String, serde_json
         }
     };
     serde_json::to_string_pretty(&document)
-}
-
-/// Formats the preview as text.
-impl fmt::Display for Preview {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.path.display();
-        let (services, routes) = (self.services.len(), self.routes.by_port.len());
-        writeln!(f, "{path}: services {services}, routes {routes}")?;
-        let mut rows = vec![
-            ["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]
-                .map(str::to_owned)
-                .to_vec(),
-        ];
-        for (service, check) in &self.services {
-            rows.push(vec![
-                service.name.clone(),
-                service.id.clone(),
-                service.hostname.clone(),
-                service.proxy_mode.clone(),
-                ports(service),
-                format!("{} {}", check.kind, check.args)
-                    .trim_end()
-                    .to_owned(),
-            ]);
-        }
-        write_table(f, "announced", &rows)?;
-        let mut rows = vec![
-            ["PORT", "SERVICE", "MODE", "TO"]
-                .map(str::to_owned)
-                .to_vec(),
-        ];
-        for (port, route) in &self.routes.by_port {
-            let to = route.endpoints.iter().map(|it| it.address.to_string());
-            rows.push(vec![
-                port.to_string(),
-                route.service.clone(),
-                route.mode.as_str().to_owned(),
-                to.collect::<Vec<_>>().join(", "),
-            ]);
-        }
-        write_table(f, "routed, once the checks pass", &rows)?;
-        let mut rows = vec![
-            ["PORT", "SERVICE", "ID", "BECAUSE"]
-                .map(str::to_owned)
-                .to_vec(),
-        ];
-        for it in &self.routes.excluded {
-            rows.push(vec![
-                it.service_port.to_string(),
-                it.service.clone(),
-                it.id.clone(),
-                it.reason.to_string(),
-            ]);
-        }
-        write_table(f, "not routed", &rows)?;
-        for remark in &self.remarks {
-            writeln!(f, "\nremark: {remark}")?;
-        }
-        Ok(())
-    }
-}
-
-fn ports(service: &Service) -> String {
-    let ports = service.port_list().iter().map(|port| {
-        let mut text = format!("{}:{}/{}", port.ip, port.port, port.kind);
-        if port.service_port != 0 {
-            // Writing to a string does not fail.
-            let _ = write!(text, " as {}", port.service_port);
-        }
-        text
-    });
-    ports.collect::<Vec<_>>().join(", ")
-}
-
-/// Writes a table, or nothing if there are no rows below the heading.
-fn write_table(f: &mut fmt::Formatter<'_>, title: &str, rows: &[Vec<String>]) -> fmt::Result {
-    if rows.len() < 2 {
-        return Ok(());
-    }
-    writeln!(f, "\n{title}:")?;
-    for line in aligned(rows) {
-        writeln!(f, "  {line}")?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -257,7 +257,7 @@ async fn ask_kubernetes(access: Access) -> Result<(), String> {
         hold: None,
     };
     let asked = kubernetes::preview(config, "n1", Resolver::default());
-    asked.await.map(drop)
+    asked.await.map(drop).map_err(|problem| problem.to_string())
 }
 
 async fn api_certificate_and_key(dir: &Path) -> Said {

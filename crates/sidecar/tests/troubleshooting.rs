@@ -1,28 +1,11 @@
-//! Checks that `docs/troubleshooting.md` has a row for every warning, and no row for a message that does not exist.
-//!
-//! The messages are extracted from the sources. A row begins with a message up to its first colon, semicolon or
-//! bracket, with `…` for variable parts.
+//! Checks that `docs/troubleshooting.md` lists symptoms, and repeats no text of a problem or a log line: those would
+//! differ after the next change of the program.
 
 use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
-
-/// Enumerations with display texts that are log messages, or causes that operators look up.
-const SPOKEN: [(&str, &str); 11] = [
-    ("discovery/src/docker/client.rs", "EngineError"),
-    ("discovery/src/docker/labels.rs", "LabelWarning"),
-    ("discovery/src/static_file.rs", "StaticError"),
-    ("discovery/src/static_file.rs", "StaticRemark"),
-    ("health/src/check.rs", "Notice"),
-    ("keys/src/key_file.rs", "KeyFileError"),
-    ("api/src/api_tokens.rs", "TokenFileError"),
-    ("proxy/src/builtin/status.rs", "ListenError"),
-    ("proxy/src/kernel/error.rs", "KernelError"),
-    ("sidecar/src/proxy_worker/driver.rs", "DriverError"),
-    ("proxy/src/haproxy/error.rs", "HaproxyError"),
-];
 
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -104,7 +87,7 @@ fn messages<'a>(code: &'a str, opening: &'a str) -> impl Iterator<Item = String>
     calls.filter_map(move |(at, _)| message(&code[at + opening.len()..]))
 }
 
-/// Formats a message as in the page: `…` for placeholders, and only the beginning.
+/// Formats a message with `…` for placeholders, and only the beginning.
 fn beginning(message: &str) -> String {
     let mut text = String::new();
     let mut depth = 0;
@@ -127,72 +110,21 @@ fn beginning(message: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Returns all log messages that an operator may look up.
-fn said() -> BTreeSet<String> {
-    let mut code = Vec::new();
-    for part in [
-        "sidecar",
-        "api",
-        "cluster",
-        "discovery",
-        "dns",
-        "health",
-        "history",
-        "keys",
-        "memberlist",
-        "net",
-        "proxy",
-        "routes",
-    ] {
-        sources(&crates().join(part).join("src"), &mut code);
-    }
-    let warnings = code
-        .iter()
-        .flat_map(|code| messages(code, "warn!(").chain(messages(code, "error!(")));
-    let agent = read(&crates().join("sidecar/src/agent.rs"));
-    let causes = SPOKEN.iter().flat_map(|(file, name)| {
-        let text = read(&crates().join(file));
-        let (_, body) = text
-            .split_once(&format!("enum {name} {{"))
-            .unwrap_or_else(|| panic!("{file} has no {name}"));
-        let body = body.split("\n}").next().unwrap_or_default();
-        messages(body, "#[error(").collect::<Vec<_>>()
-    });
-    let all = warnings.chain(messages(&agent, "bail!(")).chain(causes);
-    let all = all.map(|it| beginning(&it));
-    // Skip messages that consist only of another message.
-    all.filter(|it| it.chars().any(char::is_alphabetic))
-        .collect()
-}
-
-/// Returns the first cells of the tables of messages.
-fn catalogued(text: &str) -> BTreeSet<String> {
-    let mut entries = BTreeSet::new();
-    let mut is_inside = false;
-    for line in text.lines() {
-        is_inside = line.starts_with("| log line |") || (is_inside && line.starts_with('|'));
-        let cell = line.strip_prefix("| `").filter(|_| is_inside);
-        if let Some((message, _)) = cell.and_then(|it| it.split_once("` |")) {
-            assert!(entries.insert(message.to_owned()), "twice: {message}");
-        }
-    }
-    entries
-}
-
 #[test]
-fn documented_warnings_match_the_sources() {
-    let said = said();
-    assert!(
-        said.len() > 100,
-        "the sources cannot be read as they used to: {said:#?}"
-    );
-    let entries = catalogued(&read(&crates().join("../docs/troubleshooting.md")));
-    let missing: Vec<_> = said.difference(&entries).collect();
-    let stale: Vec<_> = entries.difference(&said).collect();
-    assert!(
-        missing.is_empty() && stale.is_empty(),
-        "docs/troubleshooting.md lacks {missing:#?}\nand has rows without a message: {stale:#?}"
-    );
+fn page_repeats_no_message() {
+    let mut code = Vec::new();
+    for entry in fs::read_dir(crates()).expect("the crates").flatten() {
+        sources(&entry.path().join("src"), &mut code);
+    }
+    let calls = ["warn!(", "error!(", "let what = format!("];
+    let texts = code
+        .iter()
+        .flat_map(|code| calls.into_iter().flat_map(|call| messages(code, call)));
+    let texts: BTreeSet<String> = texts.map(|text| beginning(&text)).collect();
+    assert!(texts.len() > 50, "too few messages are found: {texts:#?}");
+    let page = read(&crates().join("../docs/troubleshooting.md"));
+    let is_repeated = |text: &&String| text.split(' ').count() > 2 && page.contains(*text);
+    assert_eq!(Vec::from_iter(texts.iter().filter(is_repeated)), [""; 0]);
 }
 
 #[test]

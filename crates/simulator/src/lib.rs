@@ -22,10 +22,7 @@ pub mod table;
 mod units;
 mod watch;
 
-use std::{
-    io::{IsTerminal as _, Write as _},
-    time::Instant,
-};
+use std::{io::IsTerminal as _, time::Instant};
 
 use anyhow::Context as _;
 use memberlist::sim::HostId;
@@ -41,11 +38,11 @@ use self::{
     report::{Report, Settings, Totals},
 };
 
-/// Runs the simulation, prints the report, and draws it if requested.
+/// Runs the simulation, draws it if requested, and returns the report: JSON, or text with or without colours.
 ///
 /// # Errors
-/// If the plot or the report cannot be written, or the gossip rejects a setting.
-pub fn run(options: &Options) -> anyhow::Result<()> {
+/// If the plot cannot be written, or the gossip rejects a setting.
+pub fn run(options: &Options, colours: bool) -> anyhow::Result<String> {
     let (start, err) = (Instant::now(), std::io::stderr());
     let mut progress = Progress::new(&err, err.is_terminal(), options.expected_time());
     let report = simulate(options, &mut |phase, at| {
@@ -56,17 +53,10 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         std::fs::write(path, plot::svg(&report))
             .with_context(|| format!("the picture cannot be written to {}", path.display()))?;
     }
-    let mut out = std::io::stdout().lock();
-    let text = if options.json {
-        report.json()
-    } else {
-        table::text(&report, out.is_terminal())
-    };
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        // A reader such as `head` may close the output early.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        written => written.context("the report cannot be printed"),
-    }
+    Ok(match options.json {
+        true => report.json(),
+        false => table::text(&report, colours),
+    })
 }
 
 /// Runs the simulation.

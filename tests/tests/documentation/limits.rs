@@ -94,6 +94,8 @@ instances in a wait | api/src/http/v2/wait.rs INSTANCES_MAX
 events in the history | history/src/journal.rs EVENTS_MAX
 age of events in the history | history/src/journal.rs LIFESPAN
 hosts that are asked for their history | history/src/collect.rs HOSTS_MAX
+explanations at a time | api/src/http/handlers.rs EXPLANATIONS_MAX
+instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 a profile | api/src/http/profile.rs SECONDS_MAX
 answer by UDP | dns/src/answer.rs DATAGRAM_BYTES_MAX
 answer by UDP to clients without EDNS | dns/src/answer.rs PLAIN_BYTES_MAX

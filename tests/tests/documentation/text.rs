@@ -178,7 +178,8 @@ fn every_command_line_in_the_text_is_one_of_the_program() {
         // Only the first of several commands, without redirections.
         let own = line.split(['&', '>', ';']).next().unwrap_or_default();
         let mut command = Command::new(&program);
-        command.args(own.split_whitespace().skip(1)).arg("--help");
+        command.args(own.split_whitespace().skip(1));
+        command.args((!own.starts_with("sidecar help")).then_some("--help"));
         let output = command.output().expect("the program starts");
         let words = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{line:?}: {words}");

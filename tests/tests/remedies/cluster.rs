@@ -1,1 +1,94 @@
 //! Mistakes in joining a cluster.
+
+use blackbox::{Agent, AgentBuilder, Lab, eventually};
+
+use super::{SETTLED, Shell};
+
+/// Returns the value of a join line that a host makes before its agent starts.
+fn new_line(lab: &Lab, host: usize) -> String {
+    let state = lab.dir().join(format!("state-{}", lab.host(host).name));
+    let shell = Shell::new(lab, host)
+        .with("SIDECAR_STATE_DIR", &state.display().to_string())
+        .with("SIDECAR_ADVERTISE_IP", &lab.host(host).ip.to_string());
+    value(&shell.types("sidecar join-token"))
+}
+
+fn value(line: &str) -> String {
+    line.trim().trim_start_matches("SIDECAR_JOIN=").to_owned()
+}
+
+fn start_with_line(lab: &Lab, host: usize, line: &str) -> Agent {
+    let builder = AgentBuilder::new(lab, host).without("SIDECAR_SEEDS");
+    let builder = builder.without("SIDECAR_CLUSTER_NAME");
+    builder.env("SIDECAR_JOIN", line).start()
+}
+
+/// Types the remedy of the second host on the first one, and restarts the second agent with the printed line.
+fn joins_by_printed_line(lab: &Lab, agent: &mut Agent, text: &str) {
+    let (there, here) = (Shell::new(lab, 0), Shell::new(lab, 1));
+    let command = here.remedy("doctor", text);
+    assert_eq!(here.run("sidecar doctor").status.code(), Some(1));
+    assert_eq!(agent.mentions("SIDECAR_SEEDS"), 0, "{}", agent.log());
+    here.restart_with(agent, there.types(&command).trim());
+    eventually("the hosts meet", SETTLED, || {
+        agent.expect_members(&["one", "two"])
+    });
+    for shell in [there, here] {
+        shell.expect_gone("doctor", text);
+        shell.types("sidecar doctor");
+    }
+}
+
+#[test]
+fn join_line_made_on_each_host() {
+    let lab = Lab::new(&["one", "two"]);
+    let [_one, mut two] = [0, 1].map(|host| start_with_line(&lab, host, &new_line(&lab, host)));
+    joins_by_printed_line(&lab, &mut two, "this host is alone");
+}
+
+#[test]
+fn old_join_line_that_names_this_host() {
+    let lab = Lab::new(&["one", "two"]);
+    let first = new_line(&lab, 0);
+    let agents = [0, 1].map(|host| start_with_line(&lab, host, &first));
+    eventually("the hosts meet", SETTLED, || {
+        agents[0].expect_members(&["one", "two"])
+    });
+    let old = value(&Shell::new(&lab, 0).types("sidecar join-token"));
+    drop(agents);
+    // The cluster is made anew.
+    for name in ["one", "two"] {
+        std::fs::remove_dir_all(lab.dir().join(format!("state-{name}"))).expect("it exists");
+    }
+    let _one = start_with_line(&lab, 0, &new_line(&lab, 0));
+    let mut two = start_with_line(&lab, 1, &old);
+    joins_by_printed_line(&lab, &mut two, "cannot join seed");
+    assert_ne!(two.mentions("run this on 10.88.0.1"), 0, "{}", two.log());
+}
+
+#[test]
+fn seed_with_the_port_of_the_api() {
+    let lab = Lab::new(&["one", "two"]);
+    let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_SEEDS", "10.88.0.1:7777");
+    let mut two = builder.start();
+    Shell::new(&lab, 1).corrects_setting(&mut two, "cannot join seed");
+    eventually("the hosts meet", SETTLED, || {
+        two.expect_members(&["one", "two"])
+    });
+}
+
+#[test]
+fn advertised_address_of_no_interface() {
+    let lab = Lab::new(&["one", "two"]);
+    let _one = AgentBuilder::new(&lab, 0).without("SIDECAR_SEEDS").start();
+    let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_ADVERTISE_IP", "10.88.0.99");
+    let mut two = builder.start();
+    let shell = Shell::new(&lab, 1);
+    shell.corrects_setting(&mut two, "other hosts cannot connect");
+    eventually("the address is tested", SETTLED, || {
+        let report = String::from_utf8_lossy(&shell.run("sidecar doctor").stdout).into_owned();
+        let is_reached = report.contains("other hosts reach this one at 10.88.0.2");
+        is_reached.then_some(()).ok_or(report)
+    });
+}

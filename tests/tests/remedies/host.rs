@@ -1,1 +1,182 @@
 //! Mistakes in the set-up of a host and its data plane.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use blackbox::{
+    API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Haproxy, Lab, PROXY_IP, Responder, eventually,
+    sidecar,
+};
+use serde_json::{Value, json};
+
+use super::{SETTLED, Shell};
+
+const PORT: u16 = 8300;
+const SERVICE_PORT: u16 = 10_080;
+
+fn with_service(lab: &Lab) -> AgentBuilder<'_> {
+    AgentBuilder::new(lab, 0).services(&[json!({
+        "Service": { "Name": "web", "Ports": [{ "Type": "tcp", "Port": PORT, "ServicePort": SERVICE_PORT }] },
+        "Check": { "Type": "AlwaysSuccessful" },
+    })])
+}
+
+fn expect_served(lab: &Lab) {
+    let _responders = Responder::on_each(lab, PORT);
+    eventually("the service answers", SETTLED, || {
+        lab.host(0).answers(SERVICE_PORT, 1)
+    });
+}
+
+fn anywhere(port: u16) -> SocketAddr {
+    (Ipv4Addr::UNSPECIFIED, port).into()
+}
+
+fn document(agent: &Agent, path: &str) -> Value {
+    serde_json::from_str(&agent.api(path).expect("it answers").body).expect("it is JSON")
+}
+
+#[test]
+fn removed_bind_address_has_one_text_everywhere() {
+    let lab = Lab::new(&["solo"]);
+    let (agent, shell) = (with_service(&lab).start(), Shell::new(&lab, 0));
+    expect_served(&lab);
+    shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
+    let what = format!("no interface has the bind address {PROXY_IP}");
+    let command = shell.remedy("doctor", &what);
+
+    let problem = &document(&agent, "/api/v2/local")["problems"][0];
+    assert_eq!([&problem["what"], &problem["command"]], [&what, &command]);
+    let trouble = document(&agent, "/api/v2/overview")["trouble"].to_string();
+    assert!(
+        trouble.contains(&what) && trouble.contains(&command),
+        "{trouble}"
+    );
+    assert_eq!([agent.mentions(&what), agent.mentions(&command)], [1, 1]);
+    let samples = || agent.metrics("sidecar_problems").expect("it answers");
+    let labels: Vec<String> = samples().into_keys().collect();
+    assert!(
+        labels
+            .concat()
+            .contains(r#"part="bind-ip",severity="failed""#),
+        "{labels:?}"
+    );
+
+    shell.corrects("doctor", &what);
+    assert!(samples().is_empty());
+    assert_eq!(agent.mentions(&format!("resolved: {what}")), 1);
+    expect_served(&lab);
+}
+
+#[test]
+fn agent_without_the_privilege_to_add_the_bind_address() {
+    let lab = Lab::new(&["solo"]);
+    let script = format!(
+        "#!/bin/sh\nexec setpriv --bounding-set -all --inh-caps -all '{}' \"$@\"\n",
+        sidecar().display()
+    );
+    let program = lab.script("unprivileged", &script);
+    let (mut agent, shell) = (
+        with_service(&lab).program(&program).start(),
+        Shell::new(&lab, 0),
+    );
+    shell.types(&shell.remedy("doctor", "it cannot be added"));
+    shell.restart_with(&mut agent, "SIDECAR_CLUSTER_NAME=lab");
+    shell.expect_gone("doctor", "bind address");
+    expect_served(&lab);
+}
+
+#[test]
+fn service_port_of_another_program() {
+    let lab = Lab::new(&["solo"]);
+    let address = anywhere(SERVICE_PORT).to_string();
+    let _other = lab.program(
+        0,
+        "other",
+        &[env!("CARGO_BIN_EXE_lab-backend"), &address, "other"],
+    );
+    eventually("the other program listens", SETTLED, || {
+        let connection = lab
+            .host(0)
+            .connect((Ipv4Addr::LOCALHOST, SERVICE_PORT).into());
+        connection.map_err(|error| error.to_string())
+    });
+    let _agent = with_service(&lab).start();
+    Shell::new(&lab, 0).corrects("doctor", "web: cannot listen");
+    expect_served(&lab);
+}
+
+#[test]
+fn gossip_and_api_ports_of_other_programs() {
+    let lab = Lab::new(&["solo"]);
+    let _others = [GOSSIP_PORT, API_PORT].map(|port| lab.host(0).listen(anywhere(port)));
+    let shell = Shell::new(&lab, 0).with("SIDECAR_ADDR", "127.0.0.1:1");
+    let mut builder = with_service(&lab);
+    for text in ["gossip port", "API port"] {
+        let setting = shell.remedy("doctor", text);
+        let (name, value) = setting.split_once('=').expect("a setting");
+        builder = builder.env(name, value);
+    }
+    let _agent = builder.launch();
+    expect_served(&lab);
+    let shell = Shell::new(&lab, 0);
+    eventually("doctor finds the agent, and no failure", SETTLED, || {
+        let output = shell.run("sidecar doctor");
+        output
+            .status
+            .success()
+            .then_some(())
+            .ok_or_else(|| format!("{output:?}"))
+    });
+}
+
+#[test]
+fn dns_and_xds_ports_of_other_programs() {
+    let lab = Lab::new(&["solo"]);
+    let _others = [5300, 7776].map(|port| lab.host(0).listen(anywhere(port)));
+    let mut agent = with_service(&lab)
+        .env("SIDECAR_DNS_BIND", "127.0.0.1:5300")
+        .start();
+    let shell = Shell::new(&lab, 0);
+    shell.corrects_setting(&mut agent, "DNS port");
+    shell.corrects_setting(&mut agent, "xDS port");
+    let local = document(&agent, "/api/v2/local");
+    assert!(local["dns"]["listening"].is_string() && local["envoy"]["listening"].is_string());
+}
+
+#[test]
+fn key_file_that_others_can_read() {
+    let lab = Lab::new(&["solo"]);
+    let shell = Shell::new(&lab, 0);
+    let file = lab.dir().join("gossip keys").display().to_string();
+    shell.types(&format!("umask 022; sidecar keygen > '{file}'"));
+    let _agent = with_service(&lab)
+        .env("SIDECAR_GOSSIP_KEY_FILE", &file)
+        .start();
+    shell.corrects("doctor", "is not 600");
+}
+
+#[test]
+fn envoy_without_xds_and_without_a_process() {
+    let lab = Lab::new(&["solo"]);
+    let builder = with_service(&lab).env("SIDECAR_PROXY", "envoy");
+    let mut agent = builder.env("ENVOY_USE_GRPC_API", "false").start();
+    let shell = Shell::new(&lab, 0);
+    shell.corrects_setting(&mut agent, "xDS for Envoy is disabled");
+    let command = shell.remedy("doctor", "no Envoy has connected");
+    let line = format!("cd '{}' && {command}", lab.dir().display());
+    let _envoy = lab.program(0, "envoy", &["env", &shell.variables[0], "sh", "-c", &line]);
+    shell.expect_gone("doctor", "no Envoy has connected");
+    expect_served(&lab);
+}
+
+#[test]
+fn wrong_path_of_haproxy() {
+    let lab = Lab::new(&["solo"]);
+    let haproxy = Haproxy::new(&lab, "haproxy");
+    let builder = haproxy.with_ports(with_service(&lab), "10000-10099");
+    let mut agent = builder
+        .env("SIDECAR_HAPROXY_BINARY", "/opt/haproxy")
+        .start();
+    Shell::new(&lab, 0).corrects_setting(&mut agent, "cannot be started");
+    expect_served(&lab);
+}

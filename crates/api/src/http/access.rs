@@ -136,7 +136,7 @@ impl Access {
             let peer = client.peer.ip().to_canonical();
             let mut warnings = net::lock(&self.warnings);
             if warnings.allows(&peer.to_string(), Instant::now()) {
-                warn!(%peer, "refused a request with a wrong API token");
+                warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "refused a request with a wrong API token");
             }
         }
         let status = match refused {

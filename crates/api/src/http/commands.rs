@@ -3,7 +3,7 @@
 //! The old paths answer as Go Sidecar does. The paths under `/api/v2` return more, and can wait until the cluster has
 //! applied the command.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use axum::{
     http::{StatusCode, request::Parts},
@@ -14,8 +14,10 @@ use tokio::sync::oneshot;
 
 use super::{
     Api,
-    response::{JSON, body, error},
+    query::{Query, invalid},
+    response::{JSON, Outcome, body, reject},
 };
+use crate::schema;
 use cluster::{
     registry::{DrainOrder, DrainOutcome, DrainRequest},
     replica::Commanded,
@@ -53,14 +55,10 @@ pub(super) async fn handle_drain(
     undrain: bool,
     api_version: ApiVersion,
     head: &Parts,
-) -> Response {
-    let options = match api_version {
-        ApiVersion::Legacy => Ok(DrainOptions::default()),
-        ApiVersion::V2 => DrainOptions::of_query(head.uri.query().unwrap_or_default(), undrain),
-    };
-    let options = match options {
-        Ok(options) => options,
-        Err(text) => return error(StatusCode::BAD_REQUEST, &text),
+) -> Outcome {
+    let (timeout, wait) = match api_version {
+        ApiVersion::Legacy => (None, None),
+        ApiVersion::V2 => timeout_and_wait(head, undrain)?,
     };
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = DrainRequest {
@@ -68,64 +66,50 @@ pub(super) async fn handle_drain(
         order: if undrain {
             DrainOrder::Undrain
         } else {
-            DrainOrder::Drain {
-                timeout: options.timeout,
-            }
+            DrainOrder::Drain { timeout }
         },
-        wait: options.wait,
+        wait,
         reply_tx,
     };
     let exchange = async {
         api.drain_tx.send(request).await.ok()?;
         reply_rx.await.ok()
     };
-    match tokio::time::timeout(COMMAND_TIMEOUT, exchange).await {
-        Ok(Some(DrainOutcome::Done {
-            done,
-            kept,
-            applied_rx,
-        })) => {
-            let mut written_rx = api.drains_written_rx.clone();
-            // Fails if the agent stops or the disk is slow; the drain is in force in any case.
-            let _ =
-                tokio::time::timeout(PERSIST_TIMEOUT, written_rx.wait_for(|it| *it >= kept)).await;
-            match api_version {
-                ApiVersion::Legacy => legacy_response(&id, &done),
-                ApiVersion::V2 => {
-                    let applied = match applied_rx {
-                        Some(applied_rx) => wait_for_cluster(applied_rx, options.wait).await,
-                        None => None,
-                    };
-                    body(
-                        StatusCode::ACCEPTED,
-                        JSON,
-                        document(&id, &done, applied.as_ref()),
-                    )
-                }
-            }
-        }
-        Ok(Some(DrainOutcome::NotHere)) => {
-            let text = match api_version {
-                ApiVersion::Legacy => format!("Not Found - Service ID \"{id}\" not found"),
-                ApiVersion::V2 => explain_not_found(&api.views_rx.borrow().catalog, &id),
-            };
-            error(StatusCode::NOT_FOUND, &text)
-        }
-        Ok(None) => error(StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping"),
-        Err(_) => {
-            let text = format!("the agent did not answer within {COMMAND_TIMEOUT:?}");
-            error(StatusCode::SERVICE_UNAVAILABLE, &text)
-        }
+    let Ok(outcome) = tokio::time::timeout(COMMAND_TIMEOUT, exchange).await else {
+        let text = format!("the agent did not answer within {COMMAND_TIMEOUT:?}");
+        return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+    };
+    let Some(outcome) = outcome else {
+        return reject(StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping");
+    };
+    let DrainOutcome::Done {
+        done,
+        kept,
+        applied_rx,
+    } = outcome
+    else {
+        let text = match api_version {
+            ApiVersion::Legacy => format!("Not Found - Service ID \"{id}\" not found"),
+            ApiVersion::V2 => explain_not_found(&api.views_rx.borrow().catalog, &id),
+        };
+        return reject(StatusCode::NOT_FOUND, text);
+    };
+    let mut written_rx = api.drains_written_rx.clone();
+    // Fails if the agent stops or the disk is slow; the drain is in force in any case.
+    let _ = tokio::time::timeout(PERSIST_TIMEOUT, written_rx.wait_for(|last| *last >= kept)).await;
+    if api_version == ApiVersion::Legacy {
+        return Ok(legacy_response(&id, &done));
     }
-}
-
-async fn wait_for_cluster(
-    applied_rx: oneshot::Receiver<Applied>,
-    wait: Option<Duration>,
-) -> Option<Applied> {
-    let within = wait.unwrap_or_default() + WAIT_SLACK;
     // The sender is dropped if the agent stops meanwhile.
-    tokio::time::timeout(within, applied_rx).await.ok()?.ok()
+    let applied = tokio::time::timeout(wait.unwrap_or_default() + WAIT_SLACK, async {
+        applied_rx?.await.ok()
+    });
+    let applied = applied.await.ok().flatten();
+    Ok(body(
+        StatusCode::ACCEPTED,
+        JSON,
+        document(id, &done, applied),
+    ))
 }
 
 fn legacy_response(id: &str, done: &Commanded) -> Response {
@@ -137,42 +121,19 @@ fn legacy_response(id: &str, done: &Commanded) -> Response {
     body(StatusCode::ACCEPTED, JSON, document)
 }
 
-fn document(id: &str, done: &Commanded, applied: Option<&Applied>) -> String {
-    let mut out = String::from("{\"id\":");
-    json::write_text(&mut out, id);
-    out.push_str(",\"name\":");
-    json::write_text(&mut out, &done.name);
-    out.push_str(",\"hostname\":");
-    json::write_text(&mut out, &done.hostname);
-    out.push_str(&format!(",\"status\":\"{}\",\"until\":", done.status));
-    match done.until {
-        Some(until) => out.push_str(&format!("\"{until}\"")),
-        None => out.push_str("null"),
-    }
-    out.push_str(",\"applied\":");
-    match applied {
-        None => out.push_str("null"),
-        Some(applied) => {
-            let confirmed: Vec<String> = applied.confirmed_hosts().cloned().collect();
-            let lists = [
-                ("{\"confirmed\":[", &confirmed),
-                ("],\"unconfirmed\":[", &applied.unconfirmed),
-                ("],\"not_asked\":[", &applied.not_asked),
-            ];
-            for (begin, names) in lists {
-                out.push_str(begin);
-                for (place, name) in names.iter().enumerate() {
-                    if place > 0 {
-                        out.push(',');
-                    }
-                    json::write_text(&mut out, name);
-                }
-            }
-            out.push_str("]}");
-        }
-    }
-    out.push('}');
-    out
+fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
+    schema::encode(&schema::Commanded {
+        id,
+        name: done.name.clone(),
+        hostname: done.hostname.clone(),
+        status: done.status.to_string(),
+        until: done.until,
+        applied: applied.map(|applied| schema::Applied {
+            confirmed: applied.confirmed_hosts().cloned().collect(),
+            unconfirmed: applied.unconfirmed,
+            not_asked: applied.not_asked,
+        }),
+    })
 }
 
 /// Explains that the instance is not on this host, and names the hosts that have it.
@@ -195,75 +156,66 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
     )
 }
 
-/// Parameters of a command besides the instance.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct DrainOptions {
-    timeout: Option<Duration>,
-    wait: Option<Duration>,
-}
-
-impl DrainOptions {
-    /// Unknown parameters are rejected: with a mistyped `timeout`, a drain would never end.
-    fn of_query(query: &str, undrain: bool) -> Result<Self, String> {
-        let mut options = Self::default();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (place, range) = match name {
-                "timeout" if !undrain => {
-                    (&mut options.timeout, DRAIN_TIMEOUT_MIN..=DRAIN_TIMEOUT_MAX)
-                }
-                "wait" => (&mut options.wait, Duration::ZERO..=WAIT_MAX),
-                _ => {
-                    let known = if undrain { "wait" } else { "timeout and wait" };
-                    return Err(format!("no parameter {name:?}: expected {known}"));
-                }
-            };
-            if place.is_some() {
-                return Err(format!("the parameter {name} is given twice"));
-            }
-            let duration = parse_duration(value).filter(|it| range.contains(it));
-            *place = Some(duration.ok_or_else(|| {
-                let (example, range) = match name {
-                    "timeout" => ("10m or 1h30m", "from 1s to 8760h"),
-                    _ => ("30s", "up to 5m"),
-                };
-                format!(
-                    "{name}={value:?} is not usable: expected a duration such as {example}, {range}"
-                )
-            })?);
+/// Returns the parameters of a command. Unknown, empty and repeated ones are rejected: with a mistyped `timeout`, a drain
+/// would never end.
+fn timeout_and_wait(head: &Parts, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
+    let query = Query::of(
+        head,
+        if undrain {
+            &["wait"]
+        } else {
+            &["timeout", "wait"]
+        },
+    )?;
+    let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
+        [] => Ok(None),
+        [text] => {
+            let duration = parse_duration(text).filter(|duration| range.contains(duration));
+            duration
+                .map(Some)
+                .ok_or_else(|| invalid(name, text, expected))
         }
-        Ok(options)
-    }
+        [_, second, ..] => Err(invalid(name, second, "one value, not two")),
+    };
+    let (long, short) = (
+        "a duration such as 10m or 1h30m, from 1s to 8760h",
+        "a duration such as 30s, up to 5m",
+    );
+    let timeout = duration("timeout", DRAIN_TIMEOUT_MIN..=DRAIN_TIMEOUT_MAX, long)?;
+    Ok((timeout, duration("wait", Duration::ZERO..=WAIT_MAX, short)?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parsed(query: &str, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
+        let request = axum::http::Request::post(format!("/?{query}")).body(());
+        timeout_and_wait(&request.unwrap().into_parts().0, undrain)
+    }
+
     #[test]
     fn drain_parameters_are_parsed_or_rejected_by_name() {
-        let options = DrainOptions::of_query("timeout=1h30m&wait=30s", false).unwrap();
-        assert_eq!(options.timeout, Some(Duration::from_secs(5400)));
-        assert_eq!(options.wait, Some(Duration::from_secs(30)));
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
         assert_eq!(
-            DrainOptions::of_query("", true),
-            Ok(DrainOptions::default())
+            parsed("timeout=1h30m&wait=30s", false).unwrap(),
+            (seconds(5400), seconds(30))
         );
-        let none = DrainOptions::of_query("wait=0", true).unwrap();
-        assert_eq!(none.wait, Some(Duration::ZERO));
+        assert_eq!(parsed("", true).unwrap(), (None, None));
+        assert_eq!(parsed("wait=0", true).unwrap(), (None, seconds(0)));
         for (query, undrain, expected) in [
-            ("timeout=soon", false, "timeout=\"soon\" is not usable"),
+            ("timeout=soon", false, "timeout=\"soon\" is invalid"),
             ("timeout=10", false, "a duration such as 10m or 1h30m"),
             ("timeout=", false, "timeout=\"\""),
             ("timeout=0", false, "from 1s to 8760h"),
             ("timeout=10000h", false, "from 1s to 8760h"),
-            ("wait=1h", false, "wait=\"1h\" is not usable"),
+            ("wait=1h", false, "wait=\"1h\" is invalid"),
             ("wait=-1s", false, "up to 5m"),
-            ("timeuot=10m", false, "no parameter \"timeuot\""),
+            ("timeuot=10m", false, "unknown parameter \"timeuot\""),
             ("timeout=10m", true, "expected wait"),
-            ("wait=1s&wait=2s", false, "twice"),
+            ("wait=1s&wait=2s", false, "one value"),
         ] {
-            let refused = DrainOptions::of_query(query, undrain).unwrap_err();
+            let refused = parsed(query, undrain).unwrap_err().1;
             assert!(refused.contains(expected), "{query}: {refused}");
         }
     }

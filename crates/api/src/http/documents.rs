@@ -15,7 +15,7 @@ use catalog::{Service, Snapshot, json};
 use flate2::{Compression, write::GzEncoder};
 use tokio::sync::watch;
 
-use super::v2;
+use super::v2::documents::{Totals, instances, summaries};
 use routes::View;
 
 /// Smallest document that is compressed: below this size, the head and a single packet are most of the cost.
@@ -48,22 +48,16 @@ pub(super) enum ServiceDocument {
     Instances,
 }
 
-/// A document and its compressed form, each encoded on first request.
-#[derive(Debug, Default)]
-struct Encoded {
-    plain: OnceLock<Bytes>,
-    gzip: OnceLock<Bytes>,
-}
-
 /// A snapshot and the documents encoded from it so far.
 #[derive(Debug)]
 pub(super) struct CachedDocuments {
     /// Source of the documents.
     pub(super) snapshot: Arc<Snapshot>,
-    encoded: [Encoded; DOCUMENT_KINDS],
+    /// By kind: the plain and the compressed form, each encoded on first request.
+    encoded: [[OnceLock<Bytes>; 2]; DOCUMENT_KINDS],
     by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
     of_services: Mutex<HashMap<(ServiceDocument, String), Bytes>>,
-    counts: OnceLock<v2::Counts>,
+    counts: OnceLock<Totals>,
 }
 
 impl CachedDocuments {
@@ -79,27 +73,25 @@ impl CachedDocuments {
 
     /// Returns the document if it is encoded already.
     fn ready(&self, kind: DocumentKind, compressed: bool) -> Option<Bytes> {
-        let encoded = &self.encoded[kind as usize];
-        let form = if compressed {
-            &encoded.gzip
-        } else {
-            &encoded.plain
-        };
-        form.get().cloned()
+        self.encoded[kind as usize][usize::from(compressed)]
+            .get()
+            .cloned()
     }
 
     /// Returns the document, and encodes it if necessary, which takes some milliseconds for thousands of instances.
     fn encode(&self, kind: DocumentKind, compressed: bool) -> Bytes {
-        let encoded = &self.encoded[kind as usize];
-        let plain = encoded.plain.get_or_init(|| match kind {
+        let [plain, gzipped] = &self.encoded[kind as usize];
+        let plain = plain.get_or_init(|| match kind {
             DocumentKind::Services => json::encode_services(&self.snapshot).into(),
             DocumentKind::State => json::encode_state(&self.snapshot).into(),
             DocumentKind::ByName => json::encode_by_name(&self.snapshot).into(),
-            DocumentKind::Summaries => v2::documents::services(&self.snapshot).into(),
-            DocumentKind::Instances => v2::documents::instances(&self.snapshot).into(),
+            DocumentKind::Summaries => summaries(&self.snapshot).into(),
+            DocumentKind::Instances => {
+                instances(&self.snapshot, None, self.snapshot.services()).into()
+            }
         });
         if compressed {
-            encoded.gzip.get_or_init(|| gzip(plain)).clone()
+            gzipped.get_or_init(|| gzip(plain)).clone()
         } else {
             plain.clone()
         }
@@ -124,7 +116,7 @@ impl CachedDocuments {
 
     /// Returns a document about one service; `None` if it has no instances.
     pub(super) fn of_service(&self, form: ServiceDocument, name: &str) -> Option<Bytes> {
-        let instances = self.service(name)?;
+        let services = self.service(name)?;
         // The cache holds at most one entry per service and form: names without instances have returned above.
         let of_services = || net::lock(&self.of_services);
         let key = (form, name.to_owned());
@@ -134,7 +126,7 @@ impl CachedDocuments {
         let document: Bytes = match form {
             ServiceDocument::Listing => json::encode_service_list(&self.snapshot, name)?.into(),
             ServiceDocument::Instances => {
-                v2::documents::service(&self.snapshot, name, instances).into()
+                instances(&self.snapshot, Some(name), services.iter()).into()
             }
         };
         of_services().insert(key, document.clone());
@@ -142,9 +134,8 @@ impl CachedDocuments {
     }
 
     /// Number of services and instances.
-    pub(super) fn counts(&self) -> &v2::Counts {
-        self.counts
-            .get_or_init(|| v2::Counts::of_snapshot(&self.snapshot))
+    pub(super) fn counts(&self) -> &Totals {
+        self.counts.get_or_init(|| Totals::of(&self.snapshot))
     }
 }
 

@@ -8,8 +8,6 @@ use serde_json::{Value, json};
 
 use routes::{Route, Routes};
 
-type Encoded = Result<String, serde_json::Error>;
-
 /// Settings of these documents. Go Sidecar takes them from the settings of HAProxy.
 #[derive(Debug, Clone, Copy)]
 pub struct EnvoyV1 {
@@ -26,7 +24,7 @@ pub(super) fn registration(
     snapshot: &Snapshot,
     service: &str,
     settings: EnvoyV1,
-) -> Option<Encoded> {
+) -> Option<String> {
     let (name, port) = service.rsplit_once(':')?;
     let port: u16 = port.parse().ok()?;
     let route = routes.by_port.get(&port).filter(|it| it.service == name);
@@ -52,22 +50,22 @@ pub(super) fn registration(
     });
     let hosts: Vec<Value> = hosts.collect();
     let document = json!({ "env": &*snapshot.cluster_name, "hosts": hosts, "service": service });
-    Some(serde_json::to_string(&document))
+    Some(document.to_string())
 }
 
 /// Returns all services at their ServicePorts.
-pub(super) fn clusters(routes: &Routes) -> Encoded {
+pub(super) fn clusters(routes: &Routes) -> String {
     let clusters = routes_by_name(routes).into_iter().map(|(name, _, _)| {
         json!({
             "name": name, "type": "sds", "connect_timeout_ms": 500, "lb_type": "round_robin",
             "service_name": name,
         })
     });
-    serde_json::to_string(&json!({ "clusters": clusters.collect::<Vec<_>>() }))
+    json!({ "clusters": clusters.collect::<Vec<_>>() }).to_string()
 }
 
 /// Returns the listeners of all services. All modes but http are TCP, including ws, as this API has no upgrades.
-pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> Encoded {
+pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> String {
     let listeners = routes_by_name(routes).into_iter().map(|(name, port, route)| {
         let filter = match route.mode {
             ProxyMode::Http => json!({
@@ -94,7 +92,7 @@ pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> Encoded {
         let address = std::net::SocketAddr::new(settings.bind, port);
         json!({ "name": name, "address": format!("tcp://{address}"), "filters": [filter] })
     });
-    serde_json::to_string(&json!({ "listeners": listeners.collect::<Vec<_>>() }))
+    json!({ "listeners": listeners.collect::<Vec<_>>() }).to_string()
 }
 
 fn routes_by_name(routes: &Routes) -> Vec<(String, u16, &Arc<Route>)> {
@@ -144,8 +142,8 @@ mod tests {
             .collect()
     }
 
-    fn parsed(document: Encoded) -> Value {
-        serde_json::from_str(&document.unwrap()).unwrap()
+    fn parsed(document: String) -> Value {
+        serde_json::from_str(&document).unwrap()
     }
 
     #[test]

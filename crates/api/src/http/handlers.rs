@@ -17,17 +17,19 @@ use super::{
     documents::{DocumentCache, DocumentKind, ServiceDocument},
     envoy_v1, key_commands, profile,
     response::{
-        self, JSON, PLAIN, StreamingResponse, allow_any_origin, body, document, empty, error,
-        redirect, with_header,
+        self, JSON, Outcome, PLAIN, Rejection, StreamingResponse, allow_any_origin, body, empty,
+        error, json, redirect, reject, with_header,
     },
     router::{ApiEndpoint, RouteError, resolve},
-    servers_page, ui,
-    watch::{self, WatchFormat},
+    servers_page, ui, watch,
 };
+use crate::schema::{Ready, encode};
 
 /// Paths with this prefix have errors in JSON.
 const V2: &str = "/api/v2/";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
+const EXPLANATIONS_MAX: usize = 2;
 
 /// Answers requests. Shared by all connections.
 #[derive(Debug)]
@@ -36,6 +38,7 @@ pub(super) struct RequestHandler {
     pub(super) document_cache: Arc<DocumentCache>,
     watchers: Arc<Semaphore>,
     watchers_max: usize,
+    pub(super) explanations: Arc<Semaphore>,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -48,6 +51,7 @@ impl RequestHandler {
             document_cache,
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
+            explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
             shutdown,
         }
     }
@@ -58,7 +62,10 @@ impl RequestHandler {
         match resolve(&head.method, path) {
             Ok(target) => match self.api.access.reject(head) {
                 Some(denial) => denial,
-                None => self.handle_endpoint(target, head).await,
+                None => {
+                    let outcome = self.handle_endpoint(target, head).await;
+                    outcome.unwrap_or_else(|Rejection(status, message)| error(status, &message))
+                }
             },
             Err(RouteError::NotFound) if path.starts_with(V2) => {
                 let text = format!("there is no {path}; {V2}openapi.json lists all paths");
@@ -80,8 +87,8 @@ impl RequestHandler {
         }
     }
 
-    async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> Response {
-        match target {
+    async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> Outcome {
+        Ok(match target {
             ApiEndpoint::Home => home(),
             ApiEndpoint::Ui(file) => page(&self.api.page, file, head),
             ApiEndpoint::UiByName => redirect("./"),
@@ -93,13 +100,15 @@ impl RequestHandler {
             ApiEndpoint::Services => self.catalog_document(DocumentKind::Services, head).await,
             ApiEndpoint::State => self.catalog_document(DocumentKind::State, head).await,
             ApiEndpoint::OneService { name } => allow_any_origin(self.one_service(&name)),
-            ApiEndpoint::Watch => self.watch(head.uri.query().unwrap_or_default()),
+            ApiEndpoint::Watch => self.watch(head.uri.query().unwrap_or_default())?,
             ApiEndpoint::Drain {
                 id,
                 undrain,
                 api_version,
-            } => commands::handle_drain(&self.api, id, undrain, api_version, head).await,
-            ApiEndpoint::ChangeKeys(change) => key_commands::handle(&self.api, change, head).await,
+            } => commands::handle_drain(&self.api, id, undrain, api_version, head).await?,
+            ApiEndpoint::ChangeKeys(change) => {
+                key_commands::handle(&self.api, change, head).await?
+            }
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
                 let text = "Not Found - Invalid content type extension";
@@ -110,28 +119,24 @@ impl RequestHandler {
                     answer
                 }
             }
-            ApiEndpoint::V2(v2_endpoint) => self.handle_v2(v2_endpoint, head).await,
+            ApiEndpoint::V2(v2_endpoint) => self.handle_v2(v2_endpoint, head).await?,
             ApiEndpoint::EnvoyRegistration { service } => {
                 let (routes, snapshot) = self.newest_routes();
-                match envoy_v1::registration(&routes, &snapshot, &service, self.api.envoy_v1) {
-                    Some(encoded) => document("registration", encoded),
-                    None => error(
-                        StatusCode::NOT_FOUND,
-                        "Not Found - Unable to split service name and port!",
-                    ),
-                }
+                let document =
+                    envoy_v1::registration(&routes, &snapshot, &service, self.api.envoy_v1);
+                let text = "Not Found - Unable to split service name and port!";
+                document.map_or_else(|| error(StatusCode::NOT_FOUND, text), json)
             }
-            ApiEndpoint::EnvoyClusters => {
-                document("clusters", envoy_v1::clusters(&self.newest_routes().0))
-            }
-            ApiEndpoint::EnvoyListeners => document("listeners", {
-                envoy_v1::listeners(&self.newest_routes().0, self.api.envoy_v1)
-            }),
-            ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await,
+            ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters(&self.newest_routes().0)),
+            ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners(
+                &self.newest_routes().0,
+                self.api.envoy_v1,
+            )),
+            ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await?,
             ApiEndpoint::Metrics => body(StatusCode::OK, PROMETHEUS, (self.api.metrics)()),
-            ApiEndpoint::Health => body(StatusCode::OK, JSON, "{\"status\":\"ok\"}"),
+            ApiEndpoint::Health => json("{\"status\":\"ok\"}"),
             ApiEndpoint::Ready => self.ready(),
-        }
+        })
     }
 
     /// Returns the newest routes, and the snapshot with their instances.
@@ -145,7 +150,7 @@ impl RequestHandler {
     async fn catalog_document(&self, kind: DocumentKind, head: &Parts) -> Response {
         let compressed = response::accepts_gzip(head);
         let (_, content, is_compressed) = self.document_cache.get(kind, compressed).await;
-        let answer = allow_any_origin(body(StatusCode::OK, JSON, content));
+        let answer = allow_any_origin(json(content));
         if is_compressed {
             response::mark_gzipped(answer)
         } else {
@@ -155,50 +160,46 @@ impl RequestHandler {
 
     fn one_service(&self, name: &str) -> Response {
         let documents = self.document_cache.latest();
-        match documents.of_service(ServiceDocument::Listing, name) {
-            Some(document) => body(StatusCode::OK, JSON, document),
-            None => error(
+        let document = documents.of_service(ServiceDocument::Listing, name);
+        let missing = || {
+            error(
                 StatusCode::NOT_FOUND,
                 &format!("no instances of {name} found"),
-            ),
-        }
+            )
+        };
+        document.map_or_else(missing, json)
     }
 
-    fn watch(&self, query: &str) -> Response {
+    fn watch(&self, query: &str) -> Outcome {
         self.stream(|permit| {
-            let form = WatchFormat::of_query(query);
             let (document_cache, shutdown) = (self.document_cache.clone(), self.shutdown.clone());
-            let stream = watch::stream(form, document_cache, shutdown, permit);
-            body(StatusCode::OK, JSON, stream)
+            json(watch::stream(query, document_cache, shutdown, permit))
         })
     }
 
     /// Returns an endless answer, which holds a watcher permit, or an error if there are too many watchers.
-    pub(super) fn stream(&self, answer: impl FnOnce(OwnedSemaphorePermit) -> Response) -> Response {
+    pub(super) fn stream(&self, answer: impl FnOnce(OwnedSemaphorePermit) -> Response) -> Outcome {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
             let text = format!(
                 "{} clients are watching already; try again later",
                 self.watchers_max
             );
-            return error(StatusCode::SERVICE_UNAVAILABLE, &text);
+            return reject(StatusCode::SERVICE_UNAVAILABLE, text);
         };
         let mut answer = answer(permit);
         answer.extensions_mut().insert(StreamingResponse);
-        answer
+        Ok(answer)
     }
 
     fn ready(&self) -> Response {
         let awaited = self.api.ready_rx.borrow().clone();
         if awaited.is_empty() {
-            return body(StatusCode::OK, JSON, "{\"status\":\"ready\"}");
+            return json(encode(&Ready::Ready));
         }
         let waits_for_proxy = awaited.contains(&"proxy");
         let trouble = waits_for_proxy.then(|| self.api.plane_trouble()).flatten();
-        let trouble = trouble.map_or_else(String::new, |trouble| {
-            format!(",\"trouble\":{}", serde_json::Value::from(trouble))
-        });
-        let awaited = serde_json::Value::from(awaited);
-        let document = format!("{{\"status\":\"waiting\",\"awaited\":{awaited}{trouble}}}");
+        let awaited = awaited.into_iter().map(str::to_owned).collect();
+        let document = encode(&Ready::Waiting { awaited, trouble });
         body(StatusCode::SERVICE_UNAVAILABLE, JSON, document)
     }
 

@@ -3,18 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use axum::{
-    http::{StatusCode, request::Parts},
-    response::Response,
-};
-use keys::change::{ChangeReport, KeyChange, change};
-use serde::Serialize;
+use axum::http::{StatusCode, request::Parts};
+use keys::change::{KeyChange, change};
 
 use super::{
     Api,
-    response::{JSON, body, error},
-    router::percent_decode,
+    query::Query,
+    response::{Outcome, json, reject},
 };
+use crate::schema::{ChangeReport, HostProblem, encode};
 
 /// Returns the change with this name in the path.
 pub(super) fn parse_change(name: &str) -> Option<KeyChange> {
@@ -26,77 +23,30 @@ pub(super) fn parse_change(name: &str) -> Option<KeyChange> {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct ReportForm<'a> {
-    done: bool,
-    hosts: Vec<HostForm<'a>>,
-}
-
-#[derive(Debug, Serialize)]
-struct HostForm<'a> {
-    name: &'a str,
-    problem: String,
-}
-
 /// Carries out a change of the keys, and returns the hosts that do not follow it.
-pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Response {
+pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcome {
     let Some(keys) = &api.keys else {
         let text = "this agent was not started with SIDECAR_JOIN, so it cannot change the keys of the cluster";
-        return error(StatusCode::NOT_FOUND, text);
+        return reject(StatusCode::NOT_FOUND, text);
     };
-    let options = match ChangeOptions::of_query(head.uri.query().unwrap_or_default()) {
-        Ok(options) => options,
-        Err(text) => return error(StatusCode::BAD_REQUEST, &text),
-    };
-    let (store, proof) = (keys.clone(), options.proof);
+    let query = Query::of(head, &["proof", "without"])?;
+    let proof = query.get("proof").unwrap_or_default().to_owned();
+    // Hosts that may lose contact.
+    let without = query.all("without").join(",");
+    let without = without.split(',').filter(|name| !name.is_empty());
+    let without: BTreeSet<String> = without.map(str::to_owned).collect();
+    let store = keys.clone();
     let checking = tokio::task::spawn_blocking(move || store.accepts(&proof));
     if !checking.await.unwrap_or_default() {
         let text = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
-        return error(StatusCode::FORBIDDEN, text);
+        return reject(StatusCode::FORBIDDEN, text);
     }
-    match change(keys, wanted, &options.without).await {
-        Ok(report) => body(StatusCode::OK, JSON, document(&report)),
-        Err(refusal) => error(StatusCode::CONFLICT, &refusal.to_string()),
-    }
-}
-
-/// Parameters of a change.
-#[derive(Default)]
-struct ChangeOptions {
-    /// Proof that the client may change the keys.
-    proof: String,
-    /// Names of hosts that may lose contact.
-    without: BTreeSet<String>,
-}
-
-impl ChangeOptions {
-    fn of_query(query: &str) -> Result<Self, String> {
-        let mut options = Self::default();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            match pair.split_once('=') {
-                Some(("proof", proof)) => proof.clone_into(&mut options.proof),
-                Some(("without", names)) => {
-                    let names = names.split(',').filter(|name| !name.is_empty());
-                    let names = names.filter_map(percent_decode);
-                    options.without.extend(names);
-                }
-                _ => {
-                    return Err(format!("no parameter {pair:?}: expected proof and without"));
-                }
-            }
-        }
-        Ok(options)
-    }
-}
-
-fn document(report: &ChangeReport) -> String {
-    let hosts = report.problems.iter().map(|(name, problem)| HostForm {
-        name,
+    let report = change(keys, wanted, &without).await;
+    let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
+    let hosts = report.problems.iter().map(|(name, problem)| HostProblem {
+        name: name.clone(),
         problem: problem.to_string(),
     });
-    let form = ReportForm {
-        done: report.is_done,
-        hosts: hosts.collect(),
-    };
-    serde_json::to_string(&form).expect("invariant: forms of plain values can be encoded")
+    let (done, hosts) = (report.is_done, hosts.collect());
+    Ok(json(encode(&ChangeReport { done, hosts })))
 }

@@ -7,7 +7,7 @@
 //! and `/api/v2/` are additions.
 //!
 //! - `router`: router, from method and path to a request
-//! - `handlers`: request handlers; `response`: response helpers
+//! - `handlers`: request handlers; `query`: their parameters; `response`: response helpers
 //! - `v2`: the documents and events of `/api/v2`
 //! - `documents`: cache of the large documents, encoded once per snapshot
 //! - `watch`: the streaming answer of Go Sidecar; `streaming`: streaming bodies
@@ -27,6 +27,7 @@ mod key_commands;
 mod limits;
 mod profile;
 mod proxy_document;
+mod query;
 mod response;
 mod router;
 pub mod routes_document;
@@ -42,12 +43,12 @@ mod tests;
 
 use std::{
     fmt, io,
-    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use serde::Serialize;
+use catalog::{Service, Snapshot, Status};
+use futures_util::future::join_all;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -56,7 +57,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::local_status::LocalStatus;
+use crate::{
+    explain::Engine,
+    local_status::LocalStatus,
+    schema::{Failures, Plane},
+};
 pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
@@ -78,6 +83,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of unhealthy instances in one answer whose host is asked for the evidence.
+const EVIDENCE_MAX: usize = 8;
 
 /// Data sources of the API, and the destination of its commands.
 #[derive(Clone)]
@@ -109,7 +116,9 @@ pub struct Api {
     /// Members and other known hosts.
     pub hosts: Arc<Hosts>,
     /// The data plane.
-    pub proxy: DataPlaneInfo,
+    pub proxy: Plane,
+    /// The container engine, if it is a source of services.
+    pub engine: Option<Engine>,
     /// The web page.
     pub page: Arc<Page>,
     /// Permit to record a profile; `None` if the profiler is off.
@@ -122,20 +131,26 @@ pub struct Api {
     pub keys: Option<Arc<keys::store::KeyStore>>,
 }
 
-/// The data plane chosen at start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct DataPlaneInfo {
-    /// `builtin`, `kernel`, `haproxy` or `none`.
-    pub plane: &'static str,
-    /// IP address at which services are reached on this host; `None` without a data plane.
-    pub bind_ip: Option<IpAddr>,
-}
-
 impl Api {
+    /// Returns the evidence of the failed checks of the first unhealthy instances, as far as their hosts answer.
+    async fn failures(&self, snapshot: &Snapshot, mut services: Vec<&Arc<Service>>) -> Failures {
+        services.retain(|service| service.status == Status::Unhealthy);
+        let mut questions = Vec::new();
+        for service in services.into_iter().take(EVIDENCE_MAX) {
+            let key = (service.hostname.clone(), service.id.clone());
+            let failure = self
+                .history
+                .last_failure(&self.local.checks_rx, snapshot, service);
+            questions.push(async { Some((key, failure.await?)) });
+        }
+        join_all(questions).await.into_iter().flatten().collect()
+    }
+
     /// Reason why the data plane with the oldest routes does not apply new ones.
     fn plane_trouble(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
-        let problems = reports.filter_map(|report| Some((report.served?.routes, report.trouble?)));
+        let problems =
+            reports.filter_map(|report| Some((report.served?.routes, report.trouble?.to_string())));
         problems.min().map(|(_, trouble)| trouble)
     }
 }
@@ -169,7 +184,7 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
                 Ok((stream, _)) => (permit, stream),
                 Err(error) => {
                     if failure.begins(Instant::now()) {
-                        tracing::warn!(%error, "cannot accept an API connection");
+                        tracing::warn!(%error, remedy = "raise the limit of open files", "cannot accept an API connection");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;

@@ -2,15 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    http::{StatusCode, request::Parts},
-    response::Response,
-};
+use axum::http::{StatusCode, request::Parts};
 use tokio::sync::Mutex;
 
 use super::{
     Api,
-    response::{body, error},
+    response::{Outcome, body, reject},
 };
 
 /// Default length of a profile, in seconds, as in Go.
@@ -22,20 +19,20 @@ const SECONDS_MAX: u64 = 120;
 pub type Profiler = Arc<Mutex<()>>;
 
 /// Records a profile and returns it, which takes as long as the profile.
-pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Response {
+pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Outcome {
     let Some(profiler) = &api.profiler else {
         let text = "the profiler is off; enable it with SIDECAR_PROFILER=true";
-        return error(StatusCode::NOT_FOUND, text);
+        return reject(StatusCode::NOT_FOUND, text);
     };
     let Some(seconds) = seconds(head.uri.query().unwrap_or_default()) else {
         let text = format!(
             "seconds must be a number from 1 to {SECONDS_MAX}; the default is {SECONDS_DEFAULT}"
         );
-        return error(StatusCode::BAD_REQUEST, &text);
+        return reject(StatusCode::BAD_REQUEST, text);
     };
     let Ok(lock) = profiler.clone().try_lock_owned() else {
         let text = "another profile is in progress; try again later";
-        return error(StatusCode::SERVICE_UNAVAILABLE, text);
+        return reject(StatusCode::SERVICE_UNAVAILABLE, text);
     };
     let proxy = api.local.proxy().process;
     let recorded = tokio::task::spawn_blocking(move || {
@@ -44,9 +41,9 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Response {
         recorded
     });
     match recorded.await {
-        Ok(Ok(profile)) => body(StatusCode::OK, "application/octet-stream", profile),
-        Ok(Err(text)) => error(StatusCode::NOT_IMPLEMENTED, &text),
-        Err(failed) => error(StatusCode::INTERNAL_SERVER_ERROR, &failed.to_string()),
+        Ok(Ok(profile)) => Ok(body(StatusCode::OK, "application/octet-stream", profile)),
+        Ok(Err(text)) => reject(StatusCode::NOT_IMPLEMENTED, text),
+        Err(failed) => reject(StatusCode::INTERNAL_SERVER_ERROR, failed),
     }
 }
 

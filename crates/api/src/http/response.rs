@@ -3,7 +3,7 @@
 use axum::{
     body::Body,
     http::{HeaderName, HeaderValue, StatusCode, header, request::Parts},
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
 use catalog::json;
@@ -15,21 +15,27 @@ pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamingResponse;
 
+/// Status and message of a request that has failed.
+#[derive(Debug)]
+pub(super) struct Rejection(pub(super) StatusCode, pub(super) String);
+
+/// Result of a handler.
+pub(super) type Outcome<T = Response> = Result<T, Rejection>;
+
+/// Rejects a request.
+pub(super) fn reject<T>(status: StatusCode, message: impl ToString) -> Outcome<T> {
+    Err(Rejection(status, message.to_string()))
+}
+
 /// An answer without a body.
 pub(super) fn empty(status: StatusCode) -> Response {
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = status;
-    answer
+    status.into_response()
 }
 
 /// An answer with a body.
 pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Body>) -> Response {
-    let mut answer = Response::new(content.into());
-    *answer.status_mut() = status;
-    answer
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    answer
+    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(kind))];
+    (status, kind, content.into()).into_response()
 }
 
 /// An error in the format of Go Sidecar.
@@ -40,18 +46,9 @@ pub(super) fn error(status: StatusCode, message: &str) -> Response {
     body(status, JSON, document)
 }
 
-/// Returns an encoded document, or an internal error if encoding has failed.
-pub(super) fn document<E: std::fmt::Display>(
-    name: &str,
-    encoded: Result<impl Into<Body>, E>,
-) -> Response {
-    match encoded {
-        Ok(document) => body(StatusCode::OK, JSON, document),
-        Err(error_) => {
-            tracing::error!(error = %error_, "cannot encode the {name}");
-            error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")
-        }
-    }
+/// An answer with JSON.
+pub(super) fn json(content: impl Into<Body>) -> Response {
+    body(StatusCode::OK, JSON, content)
 }
 
 /// Adds a header. An invalid value, which may come from a request, is omitted.
@@ -63,17 +60,9 @@ pub(super) fn with_header(mut answer: Response, name: HeaderName, value: &str) -
 }
 
 /// Permits pages of other origins to read an answer.
-pub(super) fn allow_any_origin(mut answer: Response) -> Response {
-    let headers = answer.headers_mut();
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        HeaderValue::from_static("GET"),
-    );
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_ORIGIN,
-        HeaderValue::from_static("*"),
-    );
-    answer
+pub(super) fn allow_any_origin(answer: Response) -> Response {
+    let answer = with_header(answer, header::ACCESS_CONTROL_ALLOW_METHODS, "GET");
+    with_header(answer, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")
 }
 
 /// A permanent redirect.
@@ -115,10 +104,8 @@ pub(super) fn unless_known(head: &Parts, tag: &str, answer: impl FnOnce() -> Res
 }
 
 /// Adds the entity tag, and requires clients to revalidate each time.
-pub(super) fn with_etag(mut answer: Response, tag: &str) -> Response {
-    answer
-        .headers_mut()
-        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+pub(super) fn with_etag(answer: Response, tag: &str) -> Response {
+    let answer = with_header(answer, header::CACHE_CONTROL, "no-cache");
     with_header(answer, header::ETAG, tag)
 }
 

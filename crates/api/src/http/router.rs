@@ -200,7 +200,7 @@ fn one_service(file: &str) -> Option<ApiEndpoint> {
 }
 
 /// Decodes percent-encoding; `None` if it is invalid or the result is not UTF-8.
-pub(super) fn percent_decode(segment: &str) -> Option<String> {
+fn percent_decode(segment: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(segment.len());
     let mut rest = segment.as_bytes();
     while let [first, tail @ ..] = rest {

@@ -1,114 +1,52 @@
 //! `/api/v2/routes`: the routes with an endpoint, and the alive instances that are excluded, with the reason. Every
 //! data plane of this host serves exactly these routes. Routes without an endpoint are not listed.
 
-use std::{net::IpAddr, sync::Arc};
-
-use serde::Serialize;
-
 use routes::{Endpoint, Exclusion, ExclusionReason, Route, Routes};
 
-#[derive(Serialize)]
-struct Document<'a> {
-    routes: Vec<RouteForm<'a>>,
-    /// Routes of UDP ports.
-    udp_routes: Vec<RouteForm<'a>>,
-    excluded: Vec<ExclusionForm<'a>>,
-}
+use crate::schema;
 
-#[derive(Serialize)]
-struct RouteForm<'a> {
-    service_port: u16,
-    service: &'a str,
-    mode: &'static str,
-    endpoints: Vec<EndpointForm<'a>>,
-    /// Instances that are used when none of the endpoints answers.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    reserve: Vec<EndpointForm<'a>>,
-}
-
-#[derive(Serialize)]
-struct EndpointForm<'a> {
-    hostname: &'a str,
-    id: &'a str,
-    address: String,
-    weight: u8,
-}
-
-#[derive(Serialize)]
-struct ExclusionForm<'a> {
-    service_port: u16,
-    protocol: &'static str,
-    service: &'a str,
-    hostname: &'a str,
-    id: &'a str,
-    /// A stable identifier, for programs.
-    reason: &'static str,
-    /// A sentence, for people.
-    explanation: String,
-}
-
-/// Returns the document as indented JSON. The routes include at least the first `version` changes and are served at
-/// `bind_ip`.
-pub(super) fn encode(
-    routes: &Routes,
-    version: u64,
-    bind_ip: Option<IpAddr>,
-) -> Result<String, serde_json::Error> {
-    #[derive(Serialize)]
-    struct Served<D> {
-        version: u64,
-        bind_ip: Option<IpAddr>,
-        #[serde(flatten)]
-        routes: D,
-    }
-    serde_json::to_string_pretty(&Served {
-        version,
-        bind_ip,
-        routes: document(routes),
-    })
-}
-
-/// Returns the document in serializable form.
-pub fn document(routes: &Routes) -> impl Serialize + '_ {
-    Document {
-        routes: routes.served().map(route).collect(),
-        udp_routes: (routes.udp.iter())
-            .map(|(port, it)| RouteForm {
-                mode: "udp",
-                ..route((*port, it))
-            })
+/// Returns the document.
+pub fn document(routes: &Routes) -> schema::Routes {
+    let udp = routes.udp.iter();
+    schema::Routes {
+        routes: routes
+            .served()
+            .map(|(port, served)| route(port, served, served.mode.as_str()))
+            .collect(),
+        udp_routes: udp
+            .map(|(port, served)| route(*port, served, "udp"))
             .collect(),
         excluded: routes.excluded.iter().map(exclusion).collect(),
     }
 }
 
-fn route((service_port, route): (u16, &Arc<Route>)) -> RouteForm<'_> {
-    RouteForm {
+fn route(service_port: u16, route: &Route, mode: &str) -> schema::Route {
+    schema::Route {
         service_port,
-        service: &route.service,
-        mode: route.mode.as_str(),
+        service: route.service.clone(),
+        mode: mode.to_owned(),
         endpoints: route.endpoints.iter().map(endpoint).collect(),
         reserve: route.reserve.iter().map(endpoint).collect(),
     }
 }
 
-fn endpoint(endpoint: &Endpoint) -> EndpointForm<'_> {
-    EndpointForm {
-        hostname: &endpoint.hostname,
-        id: &endpoint.id,
+fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
+    schema::Endpoint {
+        hostname: endpoint.hostname.clone(),
+        id: endpoint.id.clone(),
         address: endpoint.address.to_string(),
         weight: endpoint.weight,
     }
 }
 
-fn exclusion(exclusion: &Exclusion) -> ExclusionForm<'_> {
-    ExclusionForm {
+fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {
+    schema::Exclusion {
         service_port: exclusion.service_port,
-        protocol: exclusion.protocol.as_str(),
-        service: &exclusion.service,
-        hostname: &exclusion.hostname,
-        id: &exclusion.id,
-        reason: reason(&exclusion.reason),
+        protocol: exclusion.protocol.as_str().to_owned(),
+        service: exclusion.service.clone(),
+        hostname: exclusion.hostname.clone(),
+        id: exclusion.id.clone(),
+        reason: reason(&exclusion.reason).to_owned(),
         explanation: exclusion.reason.to_string(),
     }
 }

@@ -1,8 +1,6 @@
 //! `/servers`: Go Sidecar's text page, for people and for scripts that split it into columns. Pure. Values are escaped,
 //! which Go Sidecar forgot; otherwise the page is byte for byte the same.
 
-use std::fmt::Write as _;
-
 use catalog::{Service, Snapshot, Timestamp};
 
 /// Returns the page as of `now`.
@@ -50,11 +48,7 @@ pub(super) fn page(snapshot: &Snapshot, now: Timestamp) -> String {
 
 /// Appends a line. It is escaped after formatting, so that columns keep their width on the screen.
 fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    let mut plain = String::new();
-    plain
-        .write_fmt(text)
-        .expect("invariant: writing to a String cannot fail");
-    for character in plain.chars() {
+    for character in text.to_string().chars() {
         match character {
             '&' => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),

@@ -4,6 +4,7 @@
 mod commanding;
 mod described;
 mod events;
+mod openapi;
 mod recorded;
 mod v2;
 mod waiting;
@@ -211,10 +212,11 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         ready_rx,
         journal: journal.clone(),
         hosts,
-        proxy: DataPlaneInfo {
-            plane: "builtin",
+        proxy: Plane {
+            plane: "builtin".to_owned(),
             bind_ip: Some([192, 168, 168, 168].into()),
         },
+        engine: None,
         page: Arc::new(Page::load(None)),
         profiler: None,
         settings: SETTINGS.into(),

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use problem::{Problem, Reporter};
 use rustls::{ServerConfig, crypto::ring};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -17,7 +18,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use net::{
     file_watcher::FileWatcher,
@@ -103,7 +104,7 @@ impl Follower {
     ) {
         let paths = [&files.certificate, &files.key];
         let mut watcher = FileWatcher::new(&paths).reloaded_by(reloads_rx);
-        let mut last_warning: Option<String> = None;
+        let mut reporter = Reporter::default();
         while shutdown
             .run_until_cancelled(watcher.changed())
             .await
@@ -117,7 +118,7 @@ impl Follower {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));
-                    last_warning = None;
+                    reporter.set(None);
                     let certificate = files.certificate.display();
                     if is_first {
                         info!(%certificate, "the API uses TLS");
@@ -125,15 +126,17 @@ impl Follower {
                         info!(%certificate, "API certificate reloaded");
                     }
                 }
-                Err(error) if last_warning.as_ref() == Some(&error) => {}
                 Err(error) => {
                     let effect = if self.config_tx.borrow().is_some() {
                         "the previous certificate stays in use"
                     } else {
                         "the API rejects all requests until it can be read; everything else works"
                     };
-                    warn!("TLS for the API: {error}; {effect}");
-                    last_warning = Some(error);
+                    let problem =
+                        Problem::warning("api", "cannot load TLS for the API").because(error);
+                    let remedy =
+                        format!("correct SIDECAR_API_TLS_CERT and SIDECAR_API_TLS_KEY; {effect}");
+                    reporter.set([problem.fix(remedy)]);
                 }
             }
         }

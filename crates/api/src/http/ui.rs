@@ -127,6 +127,7 @@ files! {
     "charts.js" SCRIPT,
     "commands.js" SCRIPT,
     "dom.js" SCRIPT,
+    "explanation.js" SCRIPT,
     "feed.js" SCRIPT,
     "filter.js" SCRIPT,
     "foldlist.js" SCRIPT,

@@ -18,33 +18,20 @@ use super::{
 };
 use routes::View;
 
-/// The document to watch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WatchFormat {
-    /// Services by name.
-    ByService,
-    /// The whole state.
-    State,
-}
-
-impl WatchFormat {
-    /// Parses the query: `by_service=false` selects the state, anything else the services.
-    pub(super) fn of_query(query: &str) -> Self {
-        let state = query.split('&').any(|pair| pair == "by_service=false");
-        if state { Self::State } else { Self::ByService }
-    }
-}
-
-/// Returns the body of the answer, which ends when the agent stops.
+/// Returns the body of the answer, which ends when the agent stops. `by_service=false` selects the whole state.
 pub(super) fn stream(
-    form: WatchFormat,
+    query: &str,
     document_cache: Arc<DocumentCache>,
     shutdown: CancellationToken,
     permit: OwnedSemaphorePermit,
 ) -> Body {
     let views_rx = document_cache.subscribe();
+    let kind = match query.split('&').any(|pair| pair == "by_service=false") {
+        true => DocumentKind::State,
+        false => DocumentKind::ByName,
+    };
     streaming::body(Watcher {
-        form,
+        kind,
         document_cache,
         views_rx,
         seen: None,
@@ -54,7 +41,7 @@ pub(super) fn stream(
 }
 
 struct Watcher {
-    form: WatchFormat,
+    kind: DocumentKind,
     document_cache: Arc<DocumentCache>,
     views_rx: watch::Receiver<Arc<View>>,
     /// Change count of the last document sent.
@@ -71,12 +58,8 @@ impl Reader for Watcher {
             // Marked as seen before reading, so that a later publication wakes this task again.
             self.views_rx.mark_unchanged();
             if self.seen != Some(self.document_cache.latest().snapshot.changes) {
-                let kind = match self.form {
-                    WatchFormat::ByService => DocumentKind::ByName,
-                    WatchFormat::State => DocumentKind::State,
-                };
                 // The document may be of a newer snapshot than the one checked above.
-                let (documents, document, _) = self.document_cache.get(kind, false).await;
+                let (documents, document, _) = self.document_cache.get(self.kind, false).await;
                 self.seen = Some(documents.snapshot.changes);
                 return Some((document, self));
             }

@@ -11,12 +11,12 @@ use std::{
     time::Duration,
 };
 
+use problem::{Problem, Reporter};
 use tokio::{
     net::UdpSocket,
     time::{Instant, MissedTickBehavior},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
 
 use super::Metrics;
 use cluster::timings::Timings;
@@ -55,7 +55,7 @@ pub async fn run(
         resolver,
         open: None,
         in_a_row: 0,
-        trouble: None,
+        reporter: Reporter::default(),
     };
     let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -81,8 +81,7 @@ struct Sender {
     open: Option<(UdpSocket, Instant)>,
     /// Number of consecutive reports without an error.
     in_a_row: u32,
-    /// Last error, to log it only once.
-    trouble: Option<String>,
+    reporter: Reporter,
 }
 
 impl Sender {
@@ -92,8 +91,8 @@ impl Sender {
         match sent {
             Ok(()) => {
                 self.in_a_row += 1;
-                if self.in_a_row >= REPORTS_BELIEVED && self.trouble.take().is_some() {
-                    info!(receiver, "metrics are sent to statsd again");
+                if self.in_a_row >= REPORTS_BELIEVED {
+                    self.reporter.set(None);
                 }
             }
             Err(error) => {
@@ -102,15 +101,10 @@ impl Sender {
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     self.open = None;
                 }
-                let error = error.to_string();
-                if self.trouble.as_ref() != Some(&error) {
-                    warn!(
-                        receiver,
-                        error,
-                        "cannot send metrics to statsd (SIDECAR_STATS_ADDR); retrying every second"
-                    );
-                    self.trouble = Some(error);
-                }
+                let what = format!("cannot send metrics to statsd at {receiver}");
+                let problem = Problem::warning("metrics", what).because(error);
+                self.reporter
+                    .set([problem.fix("start it, or correct SIDECAR_STATS_ADDR")]);
             }
         }
     }

@@ -108,7 +108,7 @@ async fn source_metrics_follow_the_source_state() {
     };
     for (state, up) in [("listing", 0), ("following", 1), ("unreachable", 0)] {
         let source = SourceStatus {
-            state,
+            state: state.into(),
             since: String::new(),
             trouble: None,
             instances: 7,

@@ -15,6 +15,7 @@ use std::{
 };
 
 use catalog::{Change, Timestamp, json};
+use problem::{Problem, Reporter};
 use tokio::{
     sync::{
         broadcast::{Receiver, error::RecvError, error::TryRecvError},
@@ -22,7 +23,7 @@ use tokio::{
     },
     time::sleep,
 };
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::{ListenerStatus, cookies::Cookies};
 use net::{
@@ -103,16 +104,20 @@ impl Delivery {
         shown: &mut ListenerStatus,
     ) {
         let (mut failures, mut backoff) = (0, BACKOFF);
+        let mut reporter = Reporter::default();
         while let Err(trouble) = self.post(&change).await {
             failures += 1;
             shown.failed += 1;
             shown.trouble = Some(trouble.clone());
             self.publish_status(shown);
-            if failures == RETRY_DELAYS.len() {
-                warn!(
-                    listener = self.name,
-                    trouble, "listener does not accept events; retrying with the latest one"
-                );
+            if failures >= RETRY_DELAYS.len() {
+                let what = format!("listener {} does not accept events", self.name);
+                let problem = Problem::failed("listener", what)
+                    .about(&self.name)
+                    .because(trouble);
+                let url = &shown.url;
+                reporter
+                    .set([problem.fix(format!("start the program at {url}, or correct the URL"))]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
             sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
@@ -120,12 +125,7 @@ impl Delivery {
                 change = self.newest(changes_rx, shown).unwrap_or(change);
             }
         }
-        if failures >= RETRY_DELAYS.len() {
-            info!(
-                listener = self.name,
-                failures, "listener accepts events again"
-            );
-        }
+        reporter.set(None);
         shown.delivered += 1;
         shown.trouble = None;
         self.publish_status(shown);

@@ -12,7 +12,8 @@ mod tests;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::SystemTime};
 
 use catalog::{Change, Timestamp};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
@@ -29,7 +30,8 @@ use routes::View;
 const LISTENERS_MAX: usize = 256;
 
 /// Status of a webhook.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct ListenerStatus {
     /// Destination of the events, without credentials.
     pub url: String,

@@ -101,7 +101,7 @@ impl Core {
             Err(error) => {
                 add(&self.counters.records_undecodable, 1);
                 if self.log_limit.allows("exchange", now.monotonic) {
-                    warn!(%error, "dropped a peer's message");
+                    warn!(%error, remedy = "run the same version on all hosts", "dropped a peer's message");
                 }
                 return;
             }

@@ -71,7 +71,7 @@ fn a_wrong_clock_is_logged_with_the_remedy() {
         .find(|line| line.contains("this host's clock is"));
     let told = told.unwrap_or_else(|| panic!("{text}"));
     assert!(told.contains("days ahead of the cluster's time"), "{told}");
-    assert!(told.contains("preferably set by NTP"), "{told}");
+    assert!(told.contains("timedatectl set-ntp true"), "{told}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use catalog::Now;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::Core;
 use crate::{
@@ -71,7 +71,7 @@ impl Core {
         self.apply_effects(now);
     }
 
-    /// Logs a changed state of this host's clock.
+    /// Reports a changed state of this host's clock.
     fn report_clock(&mut self, moved: Option<ClockOffset>) {
         let correction = self.clock.correction();
         let shown = &self.counters.clock_correction_seconds;
@@ -79,16 +79,13 @@ impl Core {
         let told = self.logged_correction;
         let news = (correction == 0) != (told == 0)
             || correction.abs_diff(told) >= clock::TOLERANCE.as_secs();
-        if news && correction == 0 {
-            info!("this host's clock agrees with the cluster's time again");
-        } else if news {
+        if news {
+            self.logged_correction = correction;
             let side = if correction < 0 { "ahead of" } else { "behind" };
             let words = clock::humanize(correction.unsigned_abs());
-            warn!(
-                correction_seconds = correction,
-                "this host's clock is {words} {side} the cluster's time; using the cluster's time \
-                 until the clock is correct, preferably set by NTP (chrony, systemd-timesyncd)"
-            );
+            let what = format!("this host's clock is {words} {side} the cluster's time");
+            self.clock_problem
+                .set((correction != 0).then(|| clock::problem(what)));
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
             let words = clock::humanize(moved.unsigned_abs());
@@ -96,9 +93,6 @@ impl Core {
             warn!(
                 "this host's clock was set {way} by {words}; announcing this host's services again"
             );
-        }
-        if news {
-            self.logged_correction = correction;
         }
     }
 

@@ -14,6 +14,7 @@ use hyper::{
     header::{CONTENT_LENGTH, HOST, SERVER, USER_AGENT},
     http::response::Parts,
 };
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -23,7 +24,7 @@ use tokio::{
 
 use super::{
     endpoint::{Encryption, Endpoint},
-    old_mount::{self, is_old_mount},
+    old_mount::is_old_mount,
     tls,
     types::{self, EngineEvent, EventAction, Inspected, Listing, Network},
 };
@@ -61,12 +62,9 @@ pub enum EngineError {
     /// The connection failed.
     #[error("cannot connect: {0}")]
     Connect(#[source] io::Error),
-    /// The socket, or its directory, was deleted and exists only as a mount. A retry does not help; the command does.
-    #[error(
-        "the mounted socket is stale: the engine deleted it when it stopped; once the engine runs \
-         again: {0}"
-    )]
-    OldMount(String),
+    /// The socket, or its directory, was deleted and exists only as a mount. A retry does not help.
+    #[error("the mounted socket is stale: the engine deleted it when it stopped")]
+    OldMount,
     /// TLS failed: certificates or keys do not match.
     #[error("cannot encrypt the connection: {0}")]
     Tls(String),
@@ -95,46 +93,6 @@ pub enum EngineError {
     /// The event stream ended, as it does when the engine stops.
     #[error("it closed the event stream")]
     Closed,
-}
-
-impl EngineError {
-    /// Advice for the operator.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Connect(error) => match error.kind() {
-                io::ErrorKind::PermissionDenied => {
-                    "sidecar's user cannot read and write the socket: run sidecar as root or in \
-                     the socket's group, usually docker"
-                }
-                io::ErrorKind::NotFound => {
-                    "check that the engine runs, its socket is mounted into sidecar's container, \
-                     and DOCKER_URL is correct"
-                }
-                _ => "check that the engine runs and DOCKER_URL is correct",
-            },
-            Self::OldMount(_) => {
-                "to prevent this, mount the directory instead of the socket: -v \
-                 /run:/host/run:ro,rslave -e DOCKER_URL=unix:///host/run/docker.sock"
-            }
-            Self::Resolve(_) => "check the host in DOCKER_URL",
-            Self::Tls(_) => {
-                "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this \
-                 engine, and that its certificate names the host in DOCKER_URL"
-            }
-            Self::Timeout(_) => "read the engine's log: it may hang",
-            Self::Status { message, .. } if message.contains("HTTPS server") => {
-                "it requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
-            }
-            Self::Status { .. } => {
-                "read the log of the engine, or of the proxy in front of its socket"
-            }
-            Self::Connection(_) | Self::Decode(_) | Self::TooLong(_) => {
-                "check that DOCKER_URL names a Docker engine, and set DOCKER_TLS_VERIFY if it \
-                 requires TLS"
-            }
-            Self::Closed => "it is probably restarting",
-        }
-    }
 }
 
 /// The innermost cause: hyper's own text is only "client error".
@@ -268,8 +226,7 @@ impl DockerClient {
 
     /// All containers, stopped ones included.
     pub(super) async fn list(&mut self) -> Result<Listing, EngineError> {
-        let path = format!("{}/containers/json?all=1", self.version_prefix);
-        let listing = self.listing(path).await?;
+        let listing = self.listing("/containers/json?all=1").await?;
         let listed = |id: &String| listing.containers.iter().any(|listed| listed.id == *id);
         self.images.retain(|id, _| listed(id));
         Ok(listing)
@@ -278,12 +235,8 @@ impl DockerClient {
     /// The container with this full ID, if it runs; nothing else.
     pub(super) async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
         let filter = serde_json::json!({ "id": [id] }).to_string();
-        let prefix = &self.version_prefix;
-        let path = format!(
-            "{prefix}/containers/json?filters={}",
-            percent_encoded(&filter)
-        );
-        let mut listing = self.listing(path).await?;
+        let path = format!("/containers/json?filters={}", percent_encoded(&filter));
+        let mut listing = self.listing(&path).await?;
         // The filter also matches longer IDs with this prefix.
         listing.containers.retain(|it| it.id == id);
         listing.unreadable.retain(|it| it.id.as_deref() == Some(id));
@@ -331,34 +284,50 @@ impl DockerClient {
 
     /// Details of the container with this full ID, running or not.
     pub(super) async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
-        let prefix = &self.version_prefix;
-        let path = format!("{prefix}/containers/{}/json", percent_encoded(id));
-        let response = self.get(&path).await?;
-        let body = self.body(response, INSPECTED_BYTES_MAX).await?;
-        Ok(types::inspected(&body)?)
+        let path = format!("/containers/{}/json", percent_encoded(id));
+        Ok(types::inspected(
+            &self.fetch(&path, INSPECTED_BYTES_MAX).await?,
+        )?)
+    }
+
+    /// The whole inspections of the container with this full ID, and of its image.
+    pub(super) async fn describe(&self, id: &str) -> Result<(Value, Value), EngineError> {
+        let path = format!("/containers/{}/json", percent_encoded(id));
+        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
+        let image = percent_encoded(container["Image"].as_str().unwrap_or_default());
+        let image = self
+            .json(&format!("/images/{image}/json"), INSPECTED_BYTES_MAX)
+            .await?;
+        Ok((container, image))
     }
 
     /// All networks.
     pub(super) async fn networks(&self) -> Result<Vec<Network>, EngineError> {
-        let response = self
-            .get(&format!("{}/networks", self.version_prefix))
-            .await?;
-        let body = self.body(response, LISTING_BYTES_MAX).await?;
-        Ok(serde_json::from_slice(&body)?)
+        self.json("/networks", LISTING_BYTES_MAX).await
     }
 
     /// The network with this name.
     pub(super) async fn network(&self, name: &str) -> Result<Network, EngineError> {
-        let prefix = &self.version_prefix;
-        let path = format!("{prefix}/networks/{}", percent_encoded(name));
-        let response = self.get(&path).await?;
-        let body = self.body(response, INSPECTED_BYTES_MAX).await?;
-        Ok(serde_json::from_slice(&body)?)
+        let path = format!("/networks/{}", percent_encoded(name));
+        self.json(&path, INSPECTED_BYTES_MAX).await
     }
 
-    async fn listing(&mut self, path: String) -> Result<Listing, EngineError> {
-        let response = self.get(&path).await?;
-        let mut listing = types::listing(&self.body(response, LISTING_BYTES_MAX).await?)?;
+    async fn json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        bytes_max: usize,
+    ) -> Result<T, EngineError> {
+        Ok(serde_json::from_slice(&self.fetch(path, bytes_max).await?)?)
+    }
+
+    /// The body for a path below the API's version.
+    async fn fetch(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
+        let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
+        self.body(response, bytes_max).await
+    }
+
+    async fn listing(&mut self, path: &str) -> Result<Listing, EngineError> {
+        let mut listing = types::listing(&self.fetch(path, LISTING_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
         let untagged = untagged.filter(|container| container.has_image_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
@@ -426,7 +395,7 @@ impl DockerClient {
                 let stream = UnixStream::connect(socket).await;
                 let stream = stream.map_err(|error| {
                     if is_old_mount(socket) {
-                        EngineError::OldMount(old_mount::restart())
+                        EngineError::OldMount
                     } else {
                         EngineError::Connect(error)
                     }

@@ -12,6 +12,7 @@ use super::{
     types::{Container, short_id},
 };
 use net::resolver::Resolver;
+use problem::{Problem, shell_word};
 
 /// A container on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,9 +23,8 @@ pub struct ContainerDiagnosis {
     pub id: String,
     /// The name of its service.
     pub service: String,
-    /// Reason why it is not announced, and the command that changes that; `None` for one that should be
-    /// announced.
-    pub absence: Option<(String, String)>,
+    /// Reason why it is not announced; `None` for one that should be announced.
+    pub absence: Option<Problem>,
 }
 
 /// All containers of the engine, in its order.
@@ -45,40 +45,39 @@ pub async fn diagnose_containers(
     let listing = tokio::time::timeout(timeout, looking)
         .await
         .map_err(|_| EngineError::Timeout(timeout))??;
-    let containers = listing.containers.iter();
-    Ok(containers.map(|it| sighting(it, naming)).collect())
+    let diagnoses = listing
+        .containers
+        .iter()
+        .map(|container| ContainerDiagnosis {
+            name: container.display_name().to_owned(),
+            id: short_id(&container.id).to_owned(),
+            service: naming.name(container).to_owned(),
+            absence: absence(container),
+        });
+    Ok(diagnoses.collect())
 }
 
-fn sighting(container: &Container, naming: &Naming) -> ContainerDiagnosis {
-    let absence = why_not_announced(container);
-    ContainerDiagnosis {
-        name: container.display_name().to_owned(),
-        id: short_id(&container.id).to_owned(),
-        service: naming.name(container).to_owned(),
-        absence,
-    }
-}
-
-/// Reason why a container is not announced, regardless of its other labels, and the command that changes
-/// that.
-pub(super) fn why_not_announced(container: &Container) -> Option<(String, String)> {
-    let name = container.display_name();
-    if labels::is_hidden(container) {
-        let command = "start it without the label".to_owned();
-        Some((
-            "its label SidecarDiscover=false hides it".to_owned(),
-            command,
-        ))
+/// Reason why a container is not announced, regardless of its other labels.
+pub(super) fn absence(container: &Container) -> Option<Problem> {
+    let (name, subject) = (shell_word(container.display_name()), container.subject());
+    let problem = Problem::failed("docker", format!("container {subject} is not announced"));
+    let (problem, state) = (problem.about(subject), container.state_for_people());
+    Some(if labels::is_hidden(container) {
+        let problem = problem.because("its label SidecarDiscover=false hides it");
+        problem.fix("start it without the label")
     } else if container.is_paused() {
-        Some(("it is paused".to_owned(), format!("docker unpause {name}")))
+        problem
+            .because("it is paused")
+            .run(format!("docker unpause {name}"))
     } else if container.is_restarting() {
-        let cause = "it keeps exiting and restarting";
-        Some((cause.to_owned(), format!("docker logs {name}")))
+        let problem = problem.because(format!("it keeps exiting and restarting: {state}"));
+        problem.run(format!("docker logs {name}"))
     } else if !container.is_running() {
-        let state = container.state_for_people();
-        let command = format!("docker logs {name}, docker start {name}");
-        Some((format!("it is not running: {state}"), command))
+        let problem = problem.because(format!("it is not running: {state}"));
+        problem
+            .fix(format!("read docker logs {name}, then start it"))
+            .run(format!("docker start {name}"))
     } else {
-        None
-    }
+        return None;
+    })
 }

@@ -14,23 +14,22 @@ mod tests;
 
 use std::net::IpAddr;
 
-use catalog::{
-    InvalidService, LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp,
-};
+use catalog::{LocalityPolicy, Port, ProxyMode, Service, Status, Timestamp};
+use net::http_client::without_credentials;
 
 use super::{
     names::Naming,
-    types::{Container, PublishedPort, SERVICE_PORT, short_id},
+    types::{Container, SERVICE_PORT, short_id},
 };
 use crate::{
-    CheckHeaders, CheckSpec, EngineHealth, Instance, find_forbidden_char, listener_url,
-    parse_discover,
+    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, Remark, find_forbidden_char,
+    listener_url, parse_discover,
 };
 
-const CHECK_KIND: &str = "HealthCheck";
+pub(super) const CHECK_KIND: &str = "HealthCheck";
 const CHECK_ARGS: &str = "HealthCheckArgs";
 /// Prefix of labels with a header field of the check; the field's name follows.
-const CHECK_HEADER: &str = "HealthCheckHeader_";
+pub(super) const CHECK_HEADER: &str = "HealthCheckHeader_";
 const CHECK_INTERVAL: &str = "HealthCheckInterval";
 const CHECK_TIMEOUT: &str = "HealthCheckTimeout";
 const CHECK_RISE: &str = "HealthCheckRise";
@@ -60,12 +59,35 @@ const LABELS: [&str; 12] = [
 
 /// The kind of check that the engine runs.
 pub(super) const DOCKER_CHECK: &str = "Docker";
+/// Label of containers that belong to a swarm service.
+pub(super) const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 /// The network of containers that share the host's.
 const HOST_NETWORK: &str = "host";
 /// Maximum length of the value of a label about checks, in bytes.
 const CHECK_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of complaints about one container, which may have thousands of labels.
 const WARNINGS_MAX: usize = 32;
+/// Maximum length of a label's value in messages, in characters.
+const VALUE_CHARS_MAX: usize = 200;
+
+/// Knowledge of other parts of the agent about valid labels.
+#[derive(Debug, Clone)]
+pub struct LabelRules {
+    /// Ports of the agent itself, which cannot be ServicePorts.
+    pub agent_ports: Vec<u16>,
+    /// Returns the remarks about the check of an instance, on a host with this address.
+    pub check_remarks: fn(&Instance, IpAddr) -> Vec<Remark>,
+}
+
+#[cfg(test)]
+impl Default for LabelRules {
+    fn default() -> Self {
+        Self {
+            agent_ports: vec![7777],
+            check_remarks: |_, _| Vec::new(),
+        }
+    }
+}
 
 /// Settings of this host for the announcement of containers.
 #[derive(Debug, Clone, Copy)]
@@ -76,6 +98,8 @@ pub(super) struct MappingContext<'a> {
     pub(super) advertise_ip: IpAddr,
     /// Rule for the names of services.
     pub(super) naming: &'a Naming,
+    /// Rules for labels.
+    pub(super) rules: &'a LabelRules,
     /// The container that owns the network of this one; `None` if that is its own.
     pub(super) network_owner: Option<&'a Container>,
 }
@@ -87,81 +111,24 @@ pub(super) struct MappedContainer {
     /// refused.
     pub(super) instance: Option<Instance>,
     /// Complaints for its owner.
-    pub(super) warnings: Vec<LabelWarning>,
+    pub(super) warnings: Vec<Remark>,
 }
 
-/// A probable mistake in the labels of a container.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub(super) enum LabelWarning {
-    /// The label counts as absent.
-    #[error("label {label}={value:?} is not a port from 0 to 65535 and is ignored")]
-    ServicePortValue { label: String, value: String },
-    /// The label is without effect.
-    #[error("label {label} has no effect: {suffix:?} is not a container port from 1 to 65535")]
-    ServicePortName { label: String, suffix: String },
-    /// The label is without effect.
-    #[error("label {label} has no effect: container port {port} is not published; {remedy}")]
-    ServicePortUnpublished {
-        label: String,
-        port: u16,
-        remedy: String,
-    },
-    /// The port is left out: at the advertise address its number may belong to another container.
-    #[error(
-        "label {label} has no reachable port: container port {port} is published at {published}, \
-         which is not open at {advertise_ip}, this host's address; {remedy}"
-    )]
-    OtherFamily {
-        label: String,
-        port: u16,
-        published: String,
-        advertise_ip: IpAddr,
-        remedy: String,
-    },
-    /// The record keeps the value; proxies leave the service out.
-    #[error("label ProxyMode={value:?} is not one of http, tcp, ws; proxies ignore it")]
-    ProxyMode { value: String },
-    /// The label counts as absent.
-    #[error("label Weight={value:?} is not a number from 1 to 255 and is ignored")]
-    Weight { value: String },
-    /// The label counts as absent.
-    #[error("label Locality={value:?} is not one of any, host, zone and is ignored")]
-    Locality { value: String },
-    /// The record has an empty name; nothing can route to it.
-    #[error("label {label} is empty, so the service has no name")]
-    EmptyName { label: String },
-    /// The service has the name without them.
-    #[error("label {label}={value:?} has blanks around the name, which are left out")]
-    Blanks { label: String, value: String },
-    /// The container is announced.
-    #[error("label SidecarDiscover={value:?} has no effect; the value false hides a container")]
-    Discover { value: String },
-    /// The label counts as absent.
-    #[error(
-        "label {label} is {bytes} bytes long and is ignored; at most {CHECK_BYTES_MAX} are read"
-    )]
-    TooLong { label: String, bytes: usize },
-    /// The label counts as absent.
-    #[error("label {label} contains a NUL character and is ignored")]
-    Nul { label: String },
-    /// The label is without effect.
-    #[error("unknown label {label}; did you mean {meant}?")]
-    Typo { label: String, meant: String },
-    /// The label is without effect.
-    #[error("label SidecarListener={value:?} has no effect: {reason}")]
-    Listener { value: String, reason: &'static str },
-    /// The container is announced as if the label were absent.
-    #[error(
-        "label SidecarNetwork={value:?} has no effect: the container has no address in a network \
-         of that name; its networks: {networks}"
-    )]
-    Network { value: String, networks: String },
-    /// The container is left out.
-    #[error("it is ignored: its name {name:?} contains the invalid character {unfit:?}")]
-    ForbiddenChar { name: String, unfit: char },
-    /// The container is left out.
-    #[error("it is ignored: {0}")]
-    Refused(#[from] InvalidService),
+/// Whether the API shows the value of this label in some form.
+pub(super) fn is_public(label: &str) -> bool {
+    LABELS.contains(&label) || label.starts_with(SERVICE_PORT)
+}
+
+/// A label's value for messages: its beginning, without passwords of URLs.
+pub(super) fn shown(value: &str) -> String {
+    let words: Vec<String> = value.split(' ').map(without_credentials).collect();
+    let text = words.join(" ").replace(char::is_control, " ");
+    text.chars().take(VALUE_CHARS_MAX).collect()
+}
+
+/// A remark about a label that counts as absent.
+fn ignored(label: &str, value: &str, reason: &str) -> Remark {
+    Remark::new(format!("label {label}={:?} {reason}", shown(value))).remove(label)
 }
 
 /// Whether a container is announced by its own address, which changes with its networks.
@@ -184,7 +151,10 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         };
     }
     let name = context.naming.name(container);
+    // The order is that of their correction: each may end the complaints after it.
+    warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
     let ports = ports::ports(container, context.advertise_ip, &mut warnings);
+    warnings.extend(remedy::port_labels(container, context).take(WARNINGS_MAX));
     let service = Service {
         id: short_id(&container.id).to_owned(),
         name: name.to_owned(),
@@ -201,22 +171,28 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     if let Some(label) = context.naming.label()
         && let Some(value) = container.label(label)
     {
-        let (label, value) = (label.to_owned(), value.to_owned());
         if name.is_empty() {
-            warnings.push(LabelWarning::EmptyName { label });
+            let text = format!("label {label} is empty, so the service has no name");
+            warnings.push(Remark::new(text).set(label, container.display_name()));
         } else if name != value {
-            warnings.push(LabelWarning::Blanks { label, value });
+            let reason = "has blanks around the name, which are left out";
+            warnings.push(ignored(label, value, reason).set(label, name));
         }
     }
     let discover = container.label(DISCOVER);
-    if let Some(value) = discover.filter(|it| parse_discover(it).is_none()) {
-        let value = value.to_owned();
-        warnings.push(LabelWarning::Discover { value });
+    if let Some(value) = discover.filter(|value| parse_discover(value).is_none()) {
+        let reason = "has no effect; the value false hides a container";
+        warnings.push(ignored(DISCOVER, value, reason));
     }
     let check = check(container, &mut warnings);
     let listener = listener(container, &service, &mut warnings);
-    unmatched_labels(container, context, &mut warnings);
-    let refused = refusal(&service);
+    let refused = refusal(&service).map(|reason| {
+        let remark = Remark::new(format!("it is ignored: {reason}"));
+        match context.naming.label().filter(|_| service.mode().is_some()) {
+            Some(label) => remark.set(label, container.display_name()),
+            None => remark,
+        }
+    });
     let instance = refused.is_none().then(|| Instance {
         service,
         check,
@@ -228,6 +204,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         bindings: ports.bindings,
         is_leaving: container.is_paused(),
         crash: None,
+        guidance: Guidance::default(),
     });
     // The most severe complaint comes first, in case the list is truncated.
     warnings.splice(0..0, refused);
@@ -236,52 +213,57 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
 }
 
 /// Reason why the record must not be announced.
-fn refusal(service: &Service) -> Option<LabelWarning> {
+fn refusal(service: &Service) -> Option<String> {
     if let Err(error) = service.validate() {
-        return Some(error.into());
+        return Some(error.to_string());
     }
-    find_forbidden_char(service).map(|(name, unfit)| LabelWarning::ForbiddenChar {
-        name: name.to_owned(),
-        unfit,
-    })
+    let (name, unfit) = find_forbidden_char(service)?;
+    Some(format!(
+        "its name {name:?} contains the invalid character {unfit:?}"
+    ))
 }
 
 fn created(container: &Container) -> Timestamp {
     Timestamp::from_unix_nanos(i128::from(container.created.unwrap_or_default()) * 1_000_000_000)
 }
 
-fn proxy_mode(container: &Container, warnings: &mut Vec<LabelWarning>) -> String {
+fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
     let value = container.label(PROXY_MODE).unwrap_or_default();
     if let Some(mode) = ProxyMode::parse(value) {
         return mode.as_str().to_owned();
     }
-    warnings.push(LabelWarning::ProxyMode {
-        value: value.to_owned(),
-    });
+    // The record keeps the value. The mode tcp carries every protocol.
+    let reason = "is not one of http, tcp, ws; proxies ignore it";
+    warnings.push(ignored(PROXY_MODE, value, reason).set(PROXY_MODE, "tcp"));
     value.to_owned()
 }
 
-fn weight(container: &Container, warnings: &mut Vec<LabelWarning>) -> Option<u8> {
+fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
     let value = container.label(WEIGHT).filter(|it| !it.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
-        // Enough to recognise the value.
-        let value = value.chars().take(32).collect();
-        warnings.push(LabelWarning::Weight { value });
+        warnings.push(ignored(
+            WEIGHT,
+            value,
+            "is not a number from 1 to 255 and is ignored",
+        ));
     }
     weight
 }
 
-fn locality(container: &Container, warnings: &mut Vec<LabelWarning>) -> Option<LocalityPolicy> {
+fn locality(container: &Container, warnings: &mut Vec<Remark>) -> Option<LocalityPolicy> {
     let policy = LocalityPolicy::parse(container.label(LOCALITY)?);
     policy.unwrap_or_else(|value| {
-        let value = value.chars().take(32).collect();
-        warnings.push(LabelWarning::Locality { value });
+        warnings.push(ignored(
+            LOCALITY,
+            value,
+            "is not one of any, host, zone and is ignored",
+        ));
         None
     })
 }
 
-fn check(container: &Container, warnings: &mut Vec<LabelWarning>) -> CheckSpec {
+fn check(container: &Container, warnings: &mut Vec<Remark>) -> CheckSpec {
     let headers = container.labels().filter_map(|(label, value)| {
         let name = label.strip_prefix(CHECK_HEADER)?;
         let value = check_value(label, value, warnings)?;
@@ -309,15 +291,16 @@ fn check(container: &Container, warnings: &mut Vec<LabelWarning>) -> CheckSpec {
 }
 
 /// The value of a label about checks; `None` if it is empty or unusable.
-fn check_value(label: &str, value: &str, warnings: &mut Vec<LabelWarning>) -> Option<String> {
-    let (label, bytes) = (label.to_owned(), value.len());
-    if bytes > CHECK_BYTES_MAX {
-        warnings.push(LabelWarning::TooLong { label, bytes });
+fn check_value(label: &str, value: &str, warnings: &mut Vec<Remark>) -> Option<String> {
+    let bytes = value.len();
+    let reason = if bytes > CHECK_BYTES_MAX {
+        format!("is {bytes} bytes long and is ignored; at most {CHECK_BYTES_MAX} are read")
     } else if value.contains('\0') {
-        warnings.push(LabelWarning::Nul { label });
-    } else if !value.is_empty() {
-        return Some(value.to_owned());
-    }
+        "contains a NUL character and is ignored".to_owned()
+    } else {
+        return (!value.is_empty()).then(|| value.to_owned());
+    };
+    warnings.push(Remark::new(format!("label {label} {reason}")).remove(label));
     None
 }
 
@@ -331,7 +314,7 @@ fn container_port(suffix: &str) -> Option<u16> {
 fn listener(
     container: &Container,
     service: &Service,
-    warnings: &mut Vec<LabelWarning>,
+    warnings: &mut Vec<Remark>,
 ) -> Option<String> {
     let value = container.label(LISTENER)?;
     let mut ports = service.port_list().iter();
@@ -345,53 +328,35 @@ fn listener(
             "no ServicePort label of this container has this value for a TCP port"
         }
     };
-    let value = value.to_owned();
-    warnings.push(LabelWarning::Listener { value, reason });
+    warnings.push(ignored(
+        LISTENER,
+        value,
+        &format!("has no effect: {reason}"),
+    ));
     None
 }
 
-fn unmatched_labels(
+fn misspelt_labels(
     container: &Container,
     context: MappingContext<'_>,
-    warnings: &mut Vec<LabelWarning>,
-) {
-    let own_address = follows_networks(container);
+) -> impl Iterator<Item = Remark> {
     let open = remedy::unlabelled_ports(container);
-    for (label, _) in container.labels() {
-        if warnings.len() > WARNINGS_MAX {
-            return;
-        }
-        if label.starts_with(CHECK_HEADER) {
-            continue;
-        }
-        let Some(suffix) = label.strip_prefix(SERVICE_PORT) else {
-            let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open);
-            let label = label.to_owned();
-            warnings.extend(meant.map(|meant| LabelWarning::Typo { label, meant }));
-            continue;
-        };
-        let label = label.to_owned();
-        match container_port(suffix) {
-            None => warnings.push(LabelWarning::ServicePortName {
-                label,
-                suffix: suffix.to_owned(),
-            }),
-            Some(port) => {
-                let published = |it: &PublishedPort| {
-                    it.private() == port
-                        && it.public().is_some()
-                        && Protocol::parse(it.kind()).is_some()
-                };
-                if !own_address && !container.ports().iter().any(published) {
-                    let (owner, advertise_ip) = (context.network_owner, context.advertise_ip);
-                    let remedy = remedy::unpublished(container, owner, port, advertise_ip);
-                    warnings.push(LabelWarning::ServicePortUnpublished {
-                        label,
-                        port,
-                        remedy,
-                    });
-                }
+    let is_other =
+        |label: &str| !label.starts_with(CHECK_HEADER) && !label.starts_with(SERVICE_PORT);
+    let labels = container.labels().filter(move |(label, _)| is_other(label));
+    labels.filter_map(move |(label, value)| {
+        let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open)?;
+        let remark = Remark::new(format!(
+            "unknown label {label}={}; did you mean {meant}?",
+            shown(value)
+        ));
+        Some(match meant.split(' ').next() {
+            // The port is not known.
+            Some(first) if first.ends_with(',') => remark,
+            Some(first) if container.label(first).is_none() => {
+                remark.remove(label).set(first, value)
             }
-        }
-    }
+            _ => remark.remove(label),
+        })
+    })
 }

@@ -8,11 +8,13 @@
 //!
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
 //!
-//! Not here: the meaning of a container's labels (`labels`), HTTP (`client`, `tls`), the engine's JSON
+//! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
+//! HTTP (`client`, `tls`), the engine's JSON
 //! (`types`).
 
 mod bridges;
 mod client;
+mod correction;
 mod diagnose;
 mod endpoint;
 mod event_overrides;
@@ -20,8 +22,9 @@ mod labels;
 mod looks;
 mod names;
 mod old_mount;
+mod outage;
 mod published;
-mod report;
+mod run_line;
 mod shared_network;
 mod stop;
 mod summary;
@@ -47,6 +50,7 @@ pub use self::{
     client::{EngineError, ping_engine},
     diagnose::{ContainerDiagnosis, diagnose_containers},
     endpoint::{Encryption, Endpoint, InvalidEndpoint},
+    labels::LabelRules,
     names::Naming,
 };
 
@@ -57,6 +61,8 @@ pub struct DockerConfig {
     pub endpoint: Endpoint,
     /// Rule for the names of services.
     pub naming: Naming,
+    /// Rules for labels.
+    pub rules: LabelRules,
     /// Time for which instances stay while the engine is unreachable; `None` is without end.
     pub hold: Option<Duration>,
     /// Name of this host, as records carry it.
@@ -67,6 +73,21 @@ pub struct DockerConfig {
     pub sources_tx: watch::Sender<Sources>,
     /// Receives the ports that containers publish.
     pub host_tx: watch::Sender<LocalHost>,
+}
+
+impl DockerConfig {
+    fn context<'a>(
+        &'a self,
+        network_owner: Option<&'a types::Container>,
+    ) -> labels::MappingContext<'a> {
+        labels::MappingContext {
+            hostname: &self.hostname,
+            advertise_ip: self.advertise_ip,
+            naming: &self.naming,
+            rules: &self.rules,
+            network_owner,
+        }
+    }
 }
 
 /// Follows the engine until `shutdown`, or until the receiver of `events` is closed.

@@ -20,17 +20,13 @@ pub(super) fn is_old_mount(socket: &Path) -> bool {
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)
 }
 
-/// The command that renews the mounts of the container in which this process runs.
-pub(super) fn restart() -> String {
-    let mounts = fs::read_to_string(MOUNTS).unwrap_or_default();
-    match own_container(&mounts) {
-        Some(id) => format!("docker restart {id}"),
-        None => "restart the agent's container".to_owned(),
-    }
+/// The short ID of the container in which this process runs.
+pub(super) fn own_container() -> Option<String> {
+    container_of(&fs::read_to_string(MOUNTS).ok()?).map(str::to_owned)
 }
 
 /// The short ID of the container that has these mounts.
-fn own_container(mounts: &str) -> Option<&str> {
+fn container_of(mounts: &str) -> Option<&str> {
     mounts.lines().find_map(|line| {
         let mut fields = line.split(' ').skip(3);
         let (root, mount_point) = (fields.next()?, fields.next()?);
@@ -69,7 +65,7 @@ mod tests {
             ("22 1 254:0 / / rw - ext4 /dev/vda rw".to_owned(), None),
             ("22 1\n\n".to_owned(), None),
         ] {
-            assert_eq!(own_container(&mounts), expected, "{mounts}");
+            assert_eq!(container_of(&mounts), expected, "{mounts}");
         }
     }
 

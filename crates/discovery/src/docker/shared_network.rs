@@ -20,32 +20,6 @@ pub(super) enum ContainerNetwork<'a> {
     Absent(&'a str),
 }
 
-/// Reason why a container that uses the network of another one is not announced.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum NetworkFault {
-    /// The owner has received a signal to end, or has just ended.
-    #[error("it uses the network of {owner}, which is stopping")]
-    Ending { owner: String },
-    /// The owner has ended.
-    #[error(
-        "it has no network: container {owner}, which owns the network, is not running; docker \
-         start {owner} && docker restart {user}"
-    )]
-    Stopped { owner: String, user: String },
-    /// The owner was removed, so that its users cannot be started again either.
-    #[error(
-        "it has no network: container {owner}, which owned the network, was removed; recreate it \
-         with the network of a running container"
-    )]
-    Removed { owner: String },
-    /// The owner has a new network since a restart; its users still have the old one.
-    #[error(
-        "it has no network: {owner}, which owns the network, was started after {user}; docker \
-         restart {user}"
-    )]
-    Outdated { owner: String, user: String },
-}
-
 /// Finds the owner of the network that `container` uses among the `listed` ones.
 pub(super) fn resolve_network<'a>(
     container: &'a Container,

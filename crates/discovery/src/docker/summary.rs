@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    diagnose::why_not_announced,
+    diagnose::absence,
     types::{Container, short_id},
 };
 use crate::Instance;
@@ -45,8 +45,8 @@ pub(super) fn describe_containers(
 
 /// Reason why clients do not reach a container by a well-known port; `None` if they do.
 fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Option<String> {
-    if let Some((cause, _)) = why_not_announced(container) {
-        return Some(cause);
+    if let Some(problem) = absence(container) {
+        return Some(problem.cause);
     }
     let Some(instance) = instance else {
         return Some("it is ignored".to_owned());
@@ -79,6 +79,7 @@ mod tests {
             hostname: "node-a",
             advertise_ip: "10.20.0.11".parse().unwrap(),
             naming: &Naming::default(),
+            rules: &crate::docker::LabelRules::default(),
             network_owner: None,
         };
         let instances = listing.containers.iter();

@@ -185,7 +185,8 @@ async fn who_looks_for_a_container_is_told_why_it_is_not_announced() {
         .map(|it| {
             (
                 it.service,
-                it.absence.map(|it| format!("{}: {}", it.0, it.1)),
+                it.absence
+                    .map(|it| format!("{}: {}", it.cause, it.advice())),
             )
         })
         .collect();
@@ -193,7 +194,7 @@ async fn who_looks_for_a_container_is_told_why_it_is_not_announced() {
     assert_eq!(seen[0].0, "web");
     assert!(absence(0).contains("SidecarDiscover=false"));
     assert_eq!(seen[1], ("db".to_owned(), None));
-    let exited = "it is not running: Exited (1) 3 minutes ago: docker logs db-1, docker start db-1";
+    let exited = "it is not running: Exited (1) 3 minutes ago: read docker logs db-1, then start it: docker start db-1";
     assert_eq!(absence(2), exited);
     assert_eq!(absence(3), "it is paused: docker unpause db-1");
     assert!(absence(4).ends_with("docker logs db-1"));

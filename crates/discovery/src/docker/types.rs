@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::stop;
-use crate::{EngineHealth, binding::HostAddress};
+use crate::{Edit, EngineHealth, binding::HostAddress};
 use net::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
@@ -128,6 +128,21 @@ impl Container {
         self.image = Some(image);
     }
 
+    /// Changes the container as if it was recreated so.
+    pub(super) fn apply(&mut self, edit: &Edit) {
+        let labels = self.labels.get_or_insert_default();
+        match edit {
+            Edit::Label(label, None) => drop(labels.remove(label)),
+            Edit::Label(label, value) => drop(labels.insert(label.clone(), value.clone())),
+            Edit::Publish(_, option) => {
+                let port = option.rsplit(':').next().unwrap_or_default();
+                self.ports
+                    .get_or_insert_default()
+                    .extend(PublishedPort::of_stopped(port, None));
+            }
+        }
+    }
+
     /// The display name, without its slash; the short ID if there is no name.
     pub(super) fn display_name(&self) -> &str {
         let name = self
@@ -138,6 +153,11 @@ impl Container {
             .map(|name| name.trim_start_matches('/'));
         name.filter(|name| !name.is_empty())
             .unwrap_or_else(|| short_id(&self.id))
+    }
+
+    /// Name and short ID, as the subject of its problems.
+    pub(super) fn subject(&self) -> String {
+        format!("{} ({})", self.display_name(), short_id(&self.id))
     }
 
     /// A label's value; a label without one is empty.
@@ -575,6 +595,8 @@ pub(super) struct Inspected {
     pub(super) ended_at: Option<i64>,
     /// Whether the last run ended for lack of memory.
     pub(super) is_out_of_memory: bool,
+    /// Whether the engine has started it again by its restart policy.
+    pub(super) is_restarted: bool,
 }
 
 /// A port of the host that a container publishes by its settings.
@@ -611,6 +633,7 @@ impl PortBinding {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RawInspected {
+    restart_count: Option<u64>,
     state: Option<RawState>,
     config: Option<RawConfig>,
     host_config: Option<RawHostConfig>,
@@ -701,6 +724,7 @@ pub(super) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         .filter_map(|(private, _)| PublishedPort::of_stopped(private, None));
     let stop_signal = raw.config.as_ref().and_then(|it| it.stop_signal.as_ref());
     Ok(Inspected {
+        is_restarted: raw.restart_count > Some(0),
         port_bindings: port_bindings.collect(),
         ports: fixed.chain(random).collect(),
         ended_at: nanos(state.and_then(|state| state.finished_at.as_ref())),

@@ -3,6 +3,7 @@
 mod crash;
 mod instance;
 mod isolation;
+mod problems;
 mod restart;
 mod sharing;
 
@@ -12,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use problem::{Problem, Reporter};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{crash::set_crash, instance::has_docker_check, restart::Restart};
@@ -20,11 +22,12 @@ use super::{
     client::{DockerClient, EngineError},
     event_overrides::{EventOverride, EventOverrides},
     looks::Rechecks,
-    report::DockerReport,
     stop, summary,
     types::{Container, EngineEvent, EventAction, Listing, short_id},
 };
-use crate::{Crash, EngineHealth, Instance, SourceEvent, SourceName, SourceSender};
+use crate::{
+    Crash, EngineHealth, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter,
+};
 use net::backoff::{Backoff, jittered};
 use net::{resolver::Resolver, task::until};
 
@@ -41,6 +44,8 @@ const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after a subscription with replay in which events may be older than the listing.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
+/// Time for which the commands that correct containers may delay a listing.
+const DESCRIBE_WITHIN: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the engine.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -60,7 +65,15 @@ pub(super) struct DockerWatcher {
     config: DockerConfig,
     client: DockerClient,
     events_tx: SourceSender,
-    report: DockerReport,
+    report: StatusReporter,
+    /// Problems of containers that have crashed or are in a restart loop.
+    exits: Reporter,
+    /// Restart loops by short ID, with the time at which they are over.
+    restarts: BTreeMap<String, (Instant, Problem)>,
+    /// Corrections that needed an inspection, by full ID.
+    advice: BTreeMap<String, problems::KnownAdvice>,
+    /// Deadline of such inspections.
+    describe_until: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
     /// Short IDs of containers that were stopped and have not crashed.
@@ -99,7 +112,11 @@ impl DockerWatcher {
         let now = Instant::now();
         Self {
             client: DockerClient::new(config.endpoint.clone(), resolver),
-            report: DockerReport::new(config.endpoint.clone(), config.sources_tx.clone()),
+            report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
+            exits: Reporter::default(),
+            restarts: BTreeMap::new(),
+            advice: BTreeMap::new(),
+            describe_until: now,
             config,
             events_tx,
             announced: BTreeMap::new(),
@@ -139,7 +156,7 @@ impl DockerWatcher {
             }
             let lost_at = *self.lost_at.get_or_insert(now);
             // An engine behind an old mount runs, and its containers with it.
-            let is_old_mount = matches!(error, EngineError::OldMount(_));
+            let is_old_mount = matches!(error, EngineError::OldMount);
             let hold = self.config.hold.filter(|_| !is_old_mount);
             let is_hanging = matches!(error, EngineError::Timeout(_));
             // After the end of a stream, reconnect before any warning: engines restart, and filters
@@ -148,7 +165,9 @@ impl DockerWatcher {
                 tracing::debug!(endpoint = %self.config.endpoint, %error, "docker session ended");
             } else {
                 let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
-                self.report.unreachable(&error, self.announced.len(), left);
+                let problem = error.problem(&self.config.endpoint);
+                self.report
+                    .lost("unreachable", problem, self.announced.len(), left);
             }
             if hold.is_some_and(|hold| now - lost_at >= hold)
                 && self.expire_instances().await.is_err()
@@ -171,8 +190,9 @@ impl DockerWatcher {
         if std::mem::replace(&mut self.is_expired, true) {
             return Ok(());
         }
-        self.report
-            .expired(std::mem::take(&mut self.announced).len());
+        let instances = std::mem::take(&mut self.announced).len();
+        self.report.expired(instances, "SIDECAR_DOCKER_HOLD");
+        self.publish();
         // An empty listing also ends the instances of the previous agent, which the cluster holds.
         self.send(SourceEvent::Init).await?;
         self.send(SourceEvent::InitDone).await
@@ -188,7 +208,7 @@ impl DockerWatcher {
         self.lost_at = None;
         self.is_expired = false;
         self.restart = Restart::None;
-        self.report.reachable(self.announced.len());
+        self.report.following(self.announced.len());
         self.listed_at = Some(Instant::now());
         self.replay_until = since.map(|_| Instant::now() + REPLAY_WINDOW);
         self.client.read_settings().await?;
@@ -220,6 +240,7 @@ impl DockerWatcher {
         let now = Instant::now();
         match event.action {
             EventAction::Started(id) => {
+                self.note_start(&id).await;
                 self.overrides.remove(short_id(&id));
                 self.ended.remove(short_id(&id));
                 self.health.remove(short_id(&id));
@@ -318,7 +339,14 @@ impl DockerWatcher {
         } else {
             self.delete(short).await?;
         }
-        self.report.forget(short);
+        // The remarks of a container that may come back stay, so that they are logged once.
+        if !self.is_still_restarting(id).await {
+            self.restarts.remove(short);
+            if self.known_crash(short).is_none() {
+                self.report.keep_remarks(|other| other != short);
+            }
+        }
+        self.publish();
         self.refresh_users(id).await
     }
 
@@ -418,7 +446,12 @@ impl DockerWatcher {
                 "the container received a stop signal but is still running; announcing it again"
             );
         }
-        self.report.retain(&listed);
+        self.report.keep_remarks(|id| listed.contains(id));
+        let now = self.latest_listing;
+        self.restarts
+            .retain(|id, (until, _)| listed.contains(id.as_str()) && now < *until);
+        self.advice.retain(|id, _| listed.contains(short_id(id)));
+        self.describe_until = now + DESCRIBE_WITHIN;
         // For containers with health only in the inspection, an event may have been missed.
         let unsaid = containers.iter().filter(|it| it.health().is_none());
         let unsaid: BTreeSet<&str> = unsaid.map(|it| short_id(&it.id)).collect();
@@ -457,7 +490,7 @@ impl DockerWatcher {
         }
         self.send(SourceEvent::InitDone).await?;
         self.announced = found;
-        self.report.instances(self.announced.len());
+        self.publish();
         Ok(())
     }
 
@@ -481,6 +514,7 @@ impl DockerWatcher {
             // Its ports are listed with another container.
             return self.resync().await;
         }
+        self.describe_until = Instant::now() + DESCRIBE_WITHIN;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,
             None => None,
@@ -497,7 +531,7 @@ impl DockerWatcher {
         if before.as_ref() == Some(&instance) {
             return Ok(());
         }
-        self.report.instances(known.len());
+        self.publish();
         self.send(SourceEvent::Apply(instance)).await
     }
 
@@ -516,7 +550,7 @@ impl DockerWatcher {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
-        self.report.instances(self.announced.len());
+        self.publish();
         self.send(SourceEvent::Delete { id: id.to_owned() }).await
     }
 

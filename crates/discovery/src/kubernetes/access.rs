@@ -82,7 +82,7 @@ pub(super) struct Tls {
 
 /// The credentials of one cluster, shared by all its clients.
 pub(super) struct CredentialCache {
-    access: Access,
+    pub(super) access: Access,
     held: Mutex<HeldCredentials>,
     _reaper: AbortOnDropHandle<()>,
 }

@@ -16,7 +16,6 @@ mod exec_auth;
 mod kubeconfig;
 mod objects;
 mod reflector;
-mod report;
 mod store;
 mod transport;
 mod watch;
@@ -26,8 +25,13 @@ mod test_recordings;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
+use problem::Problem;
 use tokio::{sync::watch::Sender, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -35,12 +39,11 @@ use self::{
     access::CredentialCache,
     objects::{DISCOVER_LABEL, KubeService, KubernetesObject, NAME_LABEL, Node, Pod},
     reflector::{Reflector, ReflectorEvent},
-    report::KubernetesReport,
-    store::{KubernetesStore, StoreUpdate},
+    store::{KubernetesStore, StoreUpdate, TERMINATING},
     transport::Connector,
     watch::{Event, Selection},
 };
-use super::{SourceEvent, SourceName, SourceSender, Sources};
+use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
 use net::task::until;
 use net::{connector::Dialer, resolver::Resolver};
 
@@ -73,10 +76,10 @@ pub async fn run(
 ) {
     let source = KubernetesSource {
         store: KubernetesStore::new((!config.all_nodes).then(|| node.clone())),
-        report: KubernetesReport::new(config.access.to_string(), sources_tx),
+        report: StatusReporter::new(SourceName::Kubernetes, sources_tx),
         events_tx,
         hold: config.hold,
-        unwatched: BTreeSet::new(),
+        unwatched: BTreeMap::new(),
         lost_at: None,
         is_expired: false,
     };
@@ -92,24 +95,27 @@ pub async fn preview(
     config: KubernetesConfig,
     node: &str,
     resolver: Resolver,
-) -> Result<(usize, Vec<String>), String> {
+) -> Result<(usize, Vec<Problem>), Problem> {
     let mut store = KubernetesStore::new((!config.all_nodes).then(|| node.to_owned()));
     let mut reflectors = Reflectors::new(config, node, resolver);
     let mut latest = StoreUpdate::default();
     while !store.is_synced() {
-        let event = tokio::select! {
-            event = reflectors.pods.next() => event.map(|it| store.apply_pod(it)),
-            event = reflectors.services.next() => event.map(|it| store.apply_service(it)),
-            event = reflectors.nodes.next() => event.map(|it| store.apply_node(it)),
+        latest = tokio::select! {
+            event = reflectors.pods.next_change() => store.apply_pod(event?),
+            event = reflectors.services.next_change() => store.apply_service(event?),
+            event = reflectors.nodes.next_change() => store.apply_node(event?),
         };
-        latest = event?.unwrap_or_default();
     }
-    let remarks = latest.remarks.into_iter();
-    let remarks = remarks.flat_map(|(subject, remarks)| {
-        let remark = move |it| format!("{subject}: {it}");
-        remarks.into_iter().map(remark)
-    });
-    Ok((store.instances(), remarks.collect()))
+    let remarks = latest.remarks.iter();
+    let problems = remarks.flat_map(|(subject, remarks)| problems(subject, remarks));
+    Ok((store.instances(), problems.collect()))
+}
+
+/// The problems among the remarks about a pod or node.
+fn problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
+    let faults = remarks.iter().filter(|remark| *remark != TERMINATING);
+    let problem = |fault| Problem::warning("pods", format!("{subject}: {fault}")).about(subject);
+    faults.map(problem).collect()
 }
 
 /// The reflectors of all kinds of objects.
@@ -160,11 +166,11 @@ struct ReceiverClosed;
 
 struct KubernetesSource {
     store: KubernetesStore,
-    report: KubernetesReport,
+    report: StatusReporter,
     events_tx: SourceSender,
     hold: Option<Duration>,
-    /// Kinds of objects whose watch has failed.
-    unwatched: BTreeSet<&'static str>,
+    /// Kinds of objects whose watch has failed, with the problem unless they are only listed again.
+    unwatched: BTreeMap<&'static str, Option<Problem>>,
     /// Start of the outage; `None` if all watches work.
     lost_at: Option<Instant>,
     is_expired: bool,
@@ -203,16 +209,20 @@ impl KubernetesSource {
                     self.send_update(update).await?;
                 }
             }
-            ReflectorEvent::Lost(cause) => {
+            ReflectorEvent::Lost(problem) => {
                 let left = self.lost_at.get_or_insert_with(Instant::now).elapsed();
                 let left = self.hold.map(|hold| hold.saturating_sub(left));
-                self.report.lost(&cause, self.store.instances(), left);
-                self.unwatched.insert(T::PLURAL);
+                self.unwatched.insert(T::PLURAL, Some(problem));
+                // One outage is one problem, whichever watch has failed last.
+                if let Some(first) = self.unwatched.values().flatten().next().cloned() {
+                    self.report
+                        .lost("unreachable", first, self.store.instances(), left);
+                }
             }
             ReflectorEvent::Listing => {
-                self.unwatched.insert(T::PLURAL);
+                self.unwatched.entry(T::PLURAL).or_default();
                 if self.lost_at.is_none() {
-                    self.report.listing();
+                    self.report.enter("listing");
                 }
             }
             ReflectorEvent::Watching => {
@@ -223,7 +233,10 @@ impl KubernetesSource {
                         let update = self.store.relist();
                         self.send_update(update).await?;
                     }
-                    self.report.following(self.store.instances());
+                    let instances = self.store.instances();
+                    if self.report.following(instances) {
+                        tracing::info!(instances, "watching the Kubernetes API");
+                    }
                 }
             }
         }
@@ -231,7 +244,20 @@ impl KubernetesSource {
     }
 
     async fn send_update(&mut self, update: StoreUpdate) -> Result<(), ReceiverClosed> {
-        self.report.remarks(update.remarks, update.is_complete);
+        if update.is_complete {
+            let subjects: BTreeSet<&str> = update
+                .remarks
+                .iter()
+                .map(|(subject, _)| &**subject)
+                .collect();
+            self.report
+                .keep_remarks(|subject| subjects.contains(subject));
+        }
+        for (subject, remarks) in &update.remarks {
+            let state = remarks.iter().find(|remark| *remark == TERMINATING);
+            self.report
+                .remark(subject, subject, state.cloned(), problems(subject, remarks));
+        }
         if update.events.is_empty() {
             return Ok(());
         }
@@ -257,7 +283,8 @@ impl KubernetesSource {
 
     async fn expire_instances(&mut self) -> Result<(), ReceiverClosed> {
         self.is_expired = true;
-        self.report.expired(self.store.instances());
+        self.report
+            .expired(self.store.instances(), "SIDECAR_KUBERNETES_HOLD");
         let update = self.store.withdraw_all();
         self.send_update(update).await
     }

@@ -3,6 +3,7 @@
 
 use std::{pin::Pin, time::Duration};
 
+use problem::{Problem, shell_word};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -31,18 +32,7 @@ pub(super) enum ReflectorEvent<T> {
     /// The server no longer has all changes, so the objects are listed again.
     Listing,
     /// Changes are not reported at the moment, for this reason.
-    Lost(String),
-}
-
-impl<T> ReflectorEvent<T> {
-    /// Applies `learn` to an event, if it is one. Returns the reason of [`ReflectorEvent::Lost`] as an error.
-    pub(super) fn map<U>(self, learn: impl FnOnce(Event<T>) -> U) -> Result<Option<U>, String> {
-        match self {
-            Self::Event(event) => Ok(Some(learn(event))),
-            Self::Watching | Self::Listing => Ok(None),
-            Self::Lost(cause) => Err(cause),
-        }
-    }
+    Lost(Problem),
 }
 
 /// The next item, and the follower that produces the items after it.
@@ -68,6 +58,17 @@ impl<T: KubernetesObject> Reflector<T> {
         self.next = Box::pin(task.next());
         event
     }
+
+    /// The next event about the objects, or the reason why there is none. Cancel safe.
+    pub(super) async fn next_change(&mut self) -> Result<Event<T>, Problem> {
+        loop {
+            match self.next().await {
+                ReflectorEvent::Event(event) => return Ok(event),
+                ReflectorEvent::Lost(problem) => return Err(problem),
+                ReflectorEvent::Watching | ReflectorEvent::Listing => {}
+            }
+        }
+    }
 }
 
 /// Reason why no changes are reported.
@@ -80,6 +81,8 @@ enum ReflectorError {
 }
 
 struct ReflectorTask<T> {
+    /// The problem of any failure, without cause and remedy.
+    outage: Problem,
     transport: Transport,
     list_watch: ListWatch<T>,
     /// The open watch.
@@ -100,6 +103,13 @@ struct ReflectorTask<T> {
 impl<T: KubernetesObject> ReflectorTask<T> {
     fn new(connector: Connector, selection: Selection) -> Self {
         Self {
+            outage: Problem::failed(
+                "pods",
+                format!(
+                    "cannot watch the Kubernetes API at {}",
+                    connector.credential_cache.access
+                ),
+            ),
             transport: Transport::new(connector),
             list_watch: ListWatch::new(selection),
             watch: None,
@@ -162,7 +172,27 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             // The cluster may come back in another state.
             self.list_watch.relist();
         }
-        Some(ReflectorEvent::Lost(describe_error(error)))
+        Some(ReflectorEvent::Lost(self.problem(error)))
+    }
+
+    fn problem(&self, error: &ReflectorError) -> Problem {
+        let problem = self.outage.clone().because(describe_error(error));
+        let ReflectorError::Watch(WatchError::Refused { code, .. }) = error else {
+            return problem.fix("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
+        };
+        match code {
+            400 => problem.fix("if it has TLS, name it with https:// in SIDECAR_KUBECONFIG"),
+            401 => problem.fix(
+                "renew the token or certificate; without TLS, only a server on this host gets them",
+            ),
+            403 => {
+                let namespace = self.list_watch.selection.namespace.as_deref();
+                let problem =
+                    problem.fix("grant the permission, with the files of sidecar's repository");
+                problem.run(grant(T::PLURAL, namespace))
+            }
+            _ => problem.fix("read the log of the API server"),
+        }
     }
 
     /// Takes one step towards the next item, and returns it once it is complete.
@@ -208,6 +238,18 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
         self.list_watch.receive_page(&body)?;
         Ok(None)
+    }
+}
+
+/// The command that permits reading this kind of objects in a namespace, or in all.
+fn grant(kind: &str, namespace: Option<&str>) -> String {
+    match (kind, namespace) {
+        ("nodes", _) | (_, Some("default")) => "kubectl apply -f docs/kubernetes/rbac.yaml".into(),
+        (_, None) => "kubectl apply -f docs/kubernetes/rbac-all-namespaces.yaml".into(),
+        (_, Some(namespace)) => format!(
+            "sed {} docs/kubernetes/rbac-namespace.yaml | kubectl apply -f -",
+            shell_word(&format!("s/namespace: shop/namespace: {namespace}/"))
+        ),
     }
 }
 
@@ -264,6 +306,17 @@ mod tests {
         assert!(task.handle_error(&refused(403)).is_none());
         advance(GRACE_PERIOD).await;
         assert!(task.handle_error(&refused(403)).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_refusal_names_the_setting_or_the_file_that_helps() {
+        let advice = |code| task().problem(&refused(code)).advice();
+        // Go's answer to plain text at a port with TLS.
+        assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
+        assert!(advice(403).ends_with("/rbac.yaml"));
+        assert!(grant("pods", Some("default")).ends_with("/rbac.yaml"));
+        assert!(grant("pods", None).ends_with("/rbac-all-namespaces.yaml"));
+        assert!(grant("pods", Some("orders")).contains("/rbac-namespace.yaml"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Port, ProxyMode, Service, Status, Timestamp};
+use problem::shell_word;
 
 use super::{
     objects::{
@@ -13,7 +14,9 @@ use super::{
     },
     watch::Event,
 };
-use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_discover};
+use crate::{
+    CheckSpec, EngineHealth, Guidance, Instance, SourceEvent, find_forbidden_char, parse_discover,
+};
 
 /// Maximum number of objects of a kind: twice as many as the largest clusters have.
 const OBJECTS_MAX: usize = 300_000;
@@ -21,6 +24,8 @@ const OBJECTS_MAX: usize = 300_000;
 const REASON_CHARS_MAX: usize = 300;
 /// The kind of check that uses Kubernetes' own result.
 const READINESS_CHECK: &str = "Kubernetes";
+/// Remark about a pod that ends. It is part of every rollout, and no problem.
+pub(super) const TERMINATING: &str = "it is terminating and gets no new connections";
 
 /// Changes for the health checks and for the status.
 #[derive(Debug, Default)]
@@ -189,7 +194,7 @@ impl KubernetesStore {
         }
         let mut remarks = Vec::new();
         if pod.state == PodState::Terminating {
-            remarks.push("it is terminating and gets no new connections".to_owned());
+            remarks.push(TERMINATING.to_owned());
             return (None, remarks);
         }
         let Some(node) = self.nodes.held.get(&pod.node) else {
@@ -249,6 +254,14 @@ impl KubernetesStore {
             bindings: Vec::new(),
             is_leaving: false,
             crash: None,
+            guidance: Guidance {
+                inspection: format!(
+                    "kubectl describe pod -n {} {}",
+                    shell_word(&pod.namespace),
+                    shell_word(&pod.name)
+                ),
+                ..Guidance::default()
+            },
         };
         (Some(instance), remarks)
     }

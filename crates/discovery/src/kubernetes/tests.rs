@@ -96,6 +96,7 @@ pub(super) async fn look(access: Access) -> Result<usize, String> {
     preview(config, "node-a", Resolver::default())
         .await
         .map(|(instances, _)| instances)
+        .map_err(|problem| problem.cause)
 }
 
 fn write(directory: &Path, name: &str, text: &str) -> std::path::PathBuf {

@@ -63,7 +63,7 @@ pub(super) enum Event<T> {
 /// An unusable answer.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WatchError {
-    #[error("it answers {code}: {message}{}", hint(.code))]
+    #[error("it answers {code}: {message}")]
     Refused { code: u16, message: String },
     /// A watch cannot go on where the last answer ended.
     #[error("its history since the last answer has expired")]
@@ -74,17 +74,6 @@ pub(super) enum WatchError {
     TooLong,
     #[error("its listing has no resourceVersion")]
     NoVersion,
-}
-
-fn hint(code: &u16) -> &'static str {
-    match code {
-        400 => "; if it has TLS, name it with https:// in a kubeconfig (SIDECAR_KUBECONFIG)",
-        401 => {
-            "; it does not accept the token or certificate; without TLS, only a server on this host gets them"
-        }
-        403 => "; docs/kubernetes/rbac.yaml has the required permissions",
-        _ => "",
-    }
 }
 
 /// Position of the next request.
@@ -104,7 +93,7 @@ enum ListPosition {
 
 /// Watch state for the objects of one kind.
 pub(super) struct ListWatch<T> {
-    selection: Selection,
+    pub(super) selection: Selection,
     position: ListPosition,
     /// Lines of the current watch.
     lines: LineBuffer,

@@ -221,33 +221,40 @@ object!(RawCheck, "a check such as {\"Type\": \"HttpGet\", \"Args\": \"http://â€
     "Fall" => fall,
 });
 
+/// Parses a number or a text. Each method of the visitor has a function that returns `None` for an invalid value.
+macro_rules! scalar {
+    ($type:ident, $expected:literal, $($method:ident($kind:ident: $raw:ty) => $read:expr),+) => {
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                struct Scalar;
+
+                impl Visitor<'_> for Scalar {
+                    type Value = $type;
+
+                    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                        f.write_str($expected)
+                    }
+
+                    $(fn $method<E: Error>(self, raw: $raw) -> Result<$type, E> {
+                        let read: fn($raw) -> Option<$type> = $read;
+                        read(raw).ok_or_else(|| E::invalid_value(Unexpected::$kind(raw), &self))
+                    })+
+                }
+
+                deserializer.deserialize_any(Scalar)
+            }
+        }
+    };
+}
+
 /// A duration in Go's format, kept as text; empty when not given. The health checks validate its
 /// range.
 #[derive(Debug, Default)]
 pub(super) struct Length(pub(super) String);
 
-impl<'de> Deserialize<'de> for Length {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-
-        impl Visitor<'_> for Text {
-            type Value = Length;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a duration such as \"3s\", \"1m30s\" or \"500ms\"")
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<Length, E> {
-                if text.is_empty() || parse_duration(text).is_some() {
-                    return Ok(Length(text.to_owned()));
-                }
-                Err(E::invalid_value(Unexpected::Str(text), &self))
-            }
-        }
-
-        deserializer.deserialize_any(Text)
-    }
-}
+scalar!(Length, "a duration such as \"3s\", \"1m30s\" or \"500ms\"", visit_str(Str: &str) => |text| {
+    (text.is_empty() || parse_duration(text).is_some()).then(|| Length(text.to_owned()))
+});
 
 /// Header fields by name.
 #[derive(Default)]
@@ -281,28 +288,10 @@ impl<'de> Deserialize<'de> for Headers {
 #[derive(Debug, Default)]
 pub(super) struct Weight(pub(super) Option<u8>);
 
-impl<'de> Deserialize<'de> for Weight {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Share;
-
-        impl Visitor<'_> for Share {
-            type Value = Weight;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a weight from 1 to 255")
-            }
-
-            fn visit_u64<E: Error>(self, number: u64) -> Result<Weight, E> {
-                match u8::try_from(number) {
-                    Ok(weight @ 1..) => Ok(Weight(Some(weight))),
-                    _ => Err(E::invalid_value(Unexpected::Unsigned(number), &self)),
-                }
-            }
-        }
-
-        deserializer.deserialize_any(Share)
-    }
-}
+scalar!(Weight, "a weight from 1 to 255", visit_u64(Unsigned: u64) => |number| {
+    let weight = u8::try_from(number).ok().filter(|weight| *weight > 0)?;
+    Some(Weight(Some(weight)))
+});
 
 /// A preference for near instances; `None` when not given.
 #[derive(Debug, Default)]
@@ -322,32 +311,12 @@ impl<'de> Deserialize<'de> for Preference {
 #[derive(Debug, Default)]
 pub(super) struct Count(pub(super) String);
 
-impl<'de> Deserialize<'de> for Count {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Number;
-
-        impl Visitor<'_> for Number {
-            type Value = Count;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number of results in a row such as 3")
-            }
-
-            fn visit_u64<E: Error>(self, number: u64) -> Result<Count, E> {
-                Ok(Count(number.to_string()))
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<Count, E> {
-                if text.is_empty() || text.parse::<u32>().is_ok() {
-                    return Ok(Count(text.to_owned()));
-                }
-                Err(E::invalid_value(Unexpected::Str(text), &self))
-            }
-        }
-
-        deserializer.deserialize_any(Number)
+scalar!(Count, "a number of results in a row such as 3",
+    visit_u64(Unsigned: u64) => |number| Some(Count(number.to_string())),
+    visit_str(Str: &str) => |text| {
+        (text.is_empty() || text.parse::<u32>().is_ok()).then(|| Count(text.to_owned()))
     }
-}
+);
 
 /// Prepends a position, `.Key` or `[index]`, to an error's text, so that nested positions form a
 /// path: `[0].Service.Ports[1].Port: â€¦`. `serde_json` keeps line and column at the text's end.
@@ -401,29 +370,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PortNumber(pub(super) u16);
 
-impl<'de> Deserialize<'de> for PortNumber {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Number;
-
-        impl Visitor<'_> for Number {
-            type Value = PortNumber;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a port from 0 to 65535")
-            }
-
-            fn visit_u64<E: Error>(self, number: u64) -> Result<PortNumber, E> {
-                let unexpected = Unexpected::Unsigned(number);
-                let number = u16::try_from(number);
-                number
-                    .map(PortNumber)
-                    .map_err(|_| E::invalid_value(unexpected, &self))
-            }
-        }
-
-        deserializer.deserialize_any(Number)
-    }
-}
+scalar!(PortNumber, "a port from 0 to 65535", visit_u64(Unsigned: u64) => |number| {
+    u16::try_from(number).ok().map(PortNumber)
+});
 
 /// `tcp`, the default, or `udp`, in any case.
 #[derive(Debug, Clone, Copy)]
@@ -435,29 +384,7 @@ impl Default for PortType {
     }
 }
 
-impl<'de> Deserialize<'de> for PortType {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Word;
-
-        impl Visitor<'_> for Word {
-            type Value = PortType;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("\"tcp\" or \"udp\"")
-            }
-
-            fn visit_str<E: Error>(self, word: &str) -> Result<PortType, E> {
-                if word.is_empty() {
-                    return Ok(PortType::default());
-                }
-                let unexpected = Unexpected::Str(word);
-                let protocol = Protocol::parse(word);
-                protocol
-                    .map(PortType)
-                    .ok_or_else(|| E::invalid_value(unexpected, &self))
-            }
-        }
-
-        deserializer.deserialize_any(Word)
-    }
-}
+scalar!(PortType, "\"tcp\" or \"udp\"", visit_str(Str: &str) => |word| match word {
+    "" => Some(PortType::default()),
+    word => Protocol::parse(word).map(PortType),
+});

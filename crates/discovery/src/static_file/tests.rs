@@ -134,8 +134,13 @@ fn files_are_understood_as_people_write_them() {
     );
     let StaticServices { instances, remarks } = content("null");
     assert_eq!(instances, []);
-    let path = "static.json".into();
-    assert_eq!(remarks, [StaticRemark::Null { path }]);
+    let path = "static.json";
+    assert_eq!(
+        remarks,
+        [format!(
+            "static file {path:?} is null instead of a list, so it has no services"
+        )]
+    );
 }
 
 #[test]
@@ -628,7 +633,7 @@ async fn a_file_that_is_missing_at_the_start_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_error_is_reported_once_while_it_lasts() {
+async fn each_error_is_a_problem_while_it_lasts() {
     let directory = tempfile::tempdir().unwrap();
     let (events_tx, _events_rx) = mpsc::channel(8);
     let config = config(directory.path().join("static.json"));
@@ -638,8 +643,6 @@ async fn each_error_is_reported_once_while_it_lasts() {
         reporter: StatusReporter::new(SourceName::Static, watch::Sender::default()),
         events_tx,
         announced: BTreeMap::new(),
-        remarks: Vec::new(),
-        logged_error: None,
     };
     assert!(matches!(
         read(&watcher.config).await,
@@ -658,12 +661,16 @@ async fn each_error_is_reported_once_while_it_lasts() {
     ));
     std::fs::write(&path, "[7]").unwrap();
     let error = read(&watcher.config).await.unwrap_err();
-    watcher.log_error(&error);
-    assert_eq!(watcher.logged_error, Some(error.to_string()));
+    let problem = error.problem(&path);
+    assert_eq!(
+        (error.state(), &problem.what),
+        ("invalid", &error.to_string())
+    );
+    watcher.reporter.lost(error.state(), problem, 0, None);
     std::fs::write(&path, "[]").unwrap();
     let instances = read(&watcher.config).await.unwrap();
     watcher.announce(instances).await.unwrap();
-    assert_eq!(watcher.logged_error, None);
+    assert_eq!(watcher.reporter.outage.problems(), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Checks built from the evaluated text of their arguments. Pure.
 
-use discovery::Instance;
+use discovery::{Instance, Remark};
 use net::{
     connector::Address,
     http_client::{
@@ -9,7 +9,7 @@ use net::{
     shell_words,
 };
 
-use super::{Check, GrpcTarget, Notice, port};
+use super::{Check, GrpcTarget, HEADER, port};
 
 /// A URL, which must be one that can be requested.
 pub(super) fn http_get(url: String, headers: HeaderMap) -> Result<Check, String> {
@@ -33,7 +33,7 @@ const FRAMING: [&str; 4] = [
 const HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
-pub(super) fn headers(instance: &Instance, notices: &mut Vec<Notice>) -> HeaderMap {
+pub(super) fn headers(instance: &Instance, notices: &mut Vec<Remark>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in &instance.check.headers.0 {
         let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
@@ -48,8 +48,8 @@ pub(super) fn headers(instance: &Instance, notices: &mut Vec<Notice>) -> HeaderM
             (Err(_), _) => "this is not the name of a header field",
             (_, Err(_)) => "its value has characters that are not allowed in header fields",
         };
-        let name = name.clone();
-        notices.push(Notice::Header { name, reason });
+        let text = format!("header {name:?} of the health check is ignored: {reason}");
+        notices.push(Remark::new(text).remove(&format!("{HEADER}{name}")));
     }
     headers
 }

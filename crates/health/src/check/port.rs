@@ -4,8 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use catalog::{Port, Protocol, Service};
 
+use super::ARGS;
 use crate::arguments::PortCall;
-use discovery::{Instance, binding::Binding};
+use discovery::{Instance, Remark, binding::Binding};
 use net::connector::Address;
 
 /// Maximum number of ServicePorts in one remedy.
@@ -31,7 +32,7 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
 
 /// The first TCP port with a ServicePort; without one, the first TCP port. Ports of a container are
 /// taken in order of the container port, since engines list them in any order.
-fn default_port(instance: &Instance) -> Option<&Port> {
+pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
     let order = |port: &&Port| {
@@ -106,23 +107,29 @@ fn bracketed(address: IpAddr) -> String {
 }
 
 /// Notice for a template call that found no port, with a suggested call.
-pub(super) fn missing_port(call: PortCall, instance: &Instance) -> String {
+pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
     let PortCall { protocol, number } = call;
-    let mut remedy: Vec<String> = service_ports(instance, number, protocol)
-        .into_iter()
-        .map(|port| {
-            PortCall {
-                protocol,
-                number: port.into(),
-            }
-            .to_string()
-        })
-        .collect();
+    let ports = service_ports(instance, number, protocol);
+    let calls = ports.iter().map(|port| PortCall {
+        protocol,
+        number: (*port).into(),
+    });
+    let mut remedy: Vec<String> = calls.map(|call| call.to_string()).collect();
     if remedy.is_empty() {
         remedy.push(first_service_port(call, instance));
     }
     let remedy = remedy.join(" or ");
-    format!("{call} is -1 because the instance has no ServicePort {number}; write {remedy}")
+    let remark = Remark::new(format!(
+        "{call} is -1 because the instance has no ServicePort {number}; write {remedy}"
+    ));
+    let (Some(meant), Some(args)) = (ports.first(), &instance.check.args) else {
+        return remark;
+    };
+    let [wrong, right] =
+        [number, (*meant).into()].map(|port| format!("{} {port} ", protocol.as_str()));
+    // A blank follows the number in every call.
+    let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
+    remark.set(ARGS, args.replace(&wrong, &right))
 }
 
 /// A call that works once a port has the ServicePort in it.

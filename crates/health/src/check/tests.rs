@@ -15,14 +15,17 @@ const POLICY: CheckPolicy = CheckPolicy {
     fall: 1,
 };
 
-fn planned(instance: &Instance) -> (Check, Vec<Notice>) {
+fn planned(instance: &Instance) -> (Check, Vec<Remark>) {
     let defaults = CheckDefaults {
         advertise_ip: "10.20.0.11".parse().unwrap(),
         default_endpoint: "/version".to_owned(),
         policy: POLICY,
     };
     let plan = plan(instance, &defaults);
-    (plan.check, plan.notices)
+    (
+        plan.check,
+        plan.notices.into_iter().chain(plan.default).collect(),
+    )
 }
 
 fn spec(kind: Option<&str>, args: Option<&str>) -> (Check, String) {
@@ -39,6 +42,7 @@ fn spec(kind: Option<&str>, args: Option<&str>) -> (Check, String) {
         bindings: Vec::new(),
         is_leaving: false,
         crash: None,
+        guidance: discovery::Guidance::default(),
     });
     let notices: Vec<String> = notices.iter().map(ToString::to_string).collect();
     (check, notices.join("; "))
@@ -224,15 +228,16 @@ fn the_default_asks_the_first_tcp_port_where_it_is_bound() {
             bindings: Vec::new(),
             is_leaving: false,
             crash: None,
+            guidance: discovery::Guidance::default(),
         };
-        let default = Notice::Default {
-            kind: match check {
-                Check::AlwaysSuccessful => CheckKind::AlwaysSuccessful,
-                _ => CheckKind::HttpGet,
-            },
-            check: check.clone(),
+        let kind = match check {
+            Check::AlwaysSuccessful => "AlwaysSuccessful",
+            _ => "HttpGet",
         };
-        assert_eq!(planned(&instance), (check, vec![default]));
+        let default = format!("no health check given, using the default: {kind} {check}");
+        let (planned, notices) = planned(&instance);
+        let notices: Vec<String> = notices.iter().map(Remark::to_string).collect();
+        assert_eq!((planned, notices), (check, vec![default]));
     }
     // As in Go, a kind that is set but empty is none.
     assert_eq!(
@@ -256,6 +261,7 @@ fn the_default_endpoint_may_be_empty_or_a_template() {
         bindings: Vec::new(),
         is_leaving: false,
         crash: None,
+        guidance: discovery::Guidance::default(),
     };
     for (endpoint, url) in [
         ("", "http://10.0.0.1:32768/"),
@@ -284,6 +290,7 @@ fn instance(kind: &str, args: &str) -> Instance {
         bindings: Vec::new(),
         is_leaving: false,
         crash: None,
+        guidance: discovery::Guidance::default(),
     }
 }
 
@@ -374,7 +381,7 @@ fn what_a_check_does_not_use_is_told() {
     });
     instance.check.interval = Some("5s".to_owned());
     instance.check.fall = Some("3".to_owned());
-    let notices: Vec<String> = planned(&instance).1.iter().map(Notice::to_string).collect();
+    let notices: Vec<String> = planned(&instance).1.iter().map(Remark::to_string).collect();
     assert_eq!(
         notices,
         [
@@ -411,7 +418,7 @@ fn a_bad_setting_is_told_and_the_others_are_used() {
     let plan = plan(&instance, &defaults);
     assert_eq!(plan.policy, CheckPolicy { rise: 2, ..POLICY });
     assert!(
-        matches!(&plan.notices[..], [Notice::Setting(_)]),
+        matches!(&plan.notices[..], [notice] if notice.text.contains("(HealthCheckInterval)")),
         "{:?}",
         plan.notices
     );
@@ -455,6 +462,7 @@ fn header_fields_are_sent_by_http_checks_and_their_values_stay_secret() {
             bindings: Vec::new(),
             is_leaving: false,
             crash: None,
+            guidance: discovery::Guidance::default(),
         });
         let notices: Vec<_> = notices.iter().map(ToString::to_string).collect();
         (check, notices)

@@ -193,6 +193,7 @@ fn instance(id: &str, kind: &str, args: &str) -> Instance {
         bindings: Vec::new(),
         is_leaving: false,
         crash: None,
+        guidance: Guidance::default(),
     }
 }
 

@@ -265,21 +265,9 @@ impl CoreTask {
         self.stats.publish(&self.node, members);
     }
 
-    /// Publishes the members that only TCP reaches. Logs the first one only, since a closed port most often
-    /// affects several.
+    /// Publishes the members that only TCP reaches.
     fn report_udp_closed(&mut self) {
         let closed = self.node.udp_closed();
-        match (self.stats.udp_closed().first(), closed.first()) {
-            (None, Some(first)) => tracing::warn!(
-                peer = first.name,
-                address = %first.addr,
-                "UDP does not work between this host and a peer, only TCP: gossip with it is \
-                 slower; open the firewall for UDP port {}, `sidecar doctor` names the direction",
-                first.addr.port()
-            ),
-            (Some(_), None) => tracing::info!("UDP works between this host and all peers again"),
-            _ => {}
-        }
         self.stats.publish_udp_closed(closed);
     }
 

@@ -70,7 +70,9 @@ impl ErrorLog {
             PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
-            _ => tracing::warn!(%peer, kind, %reason, "dropped input of a peer"),
+            _ => {
+                tracing::warn!(%peer, kind, %reason, remedy = "set SIDECAR_GOSSIP_ALLOW to the networks of your hosts", "dropped input of a peer");
+            }
         }
     }
 }

@@ -157,7 +157,7 @@ impl Port {
         if let Some(endpoint) = own.difference(&owner.own).next() {
             tracing::warn!(
                 service = route.service, port = self.address.port(), %endpoint,
-                "an instance announces the proxy's own address; ignoring it"
+                remedy = "announce the real port of the instance", "an instance announces the proxy's own address; ignoring it"
             );
         }
         if owner.service != route.service {
@@ -250,6 +250,7 @@ impl Port {
             mode,
             listen: lock(&self.listen).clone(),
             redirected: self.is_redirected(),
+            is_foreign: self.protocol.speaks_first.load(Relaxed),
             // Acquire, so that the other counts of closed connections are visible.
             connections_open: counts.open.load(Acquire),
             connections_total: counts.total.load(Relaxed),
@@ -344,7 +345,7 @@ async fn handle_accept_error(error: &io::Error, port: &Port, shared: &Shared) {
     }
     shared.accept_failures.fetch_add(1, Relaxed);
     if lock(&shared.accept_failure).begins(Instant::now()) {
-        tracing::warn!(address = %port.address, %error, "cannot accept connections; trying again");
+        tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
     }
     // The listener stays ready: without a pause the loop would spin.
     shared.wait_for_descriptor().await;

@@ -68,7 +68,7 @@ use self::{
 pub use self::{
     relay::Relay,
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
-    status::{EndpointStatus, ListenError, ListenState, PlaneStatus, PortStatus},
+    status::{EndpointStatus, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus},
 };
 use crate::{
     is_listener, lock,
@@ -212,7 +212,7 @@ impl Shared {
         let open = |path: &PathBuf| {
             AccessLog::open(path)
                 .inspect_err(|error| {
-                    tracing::warn!(path = %path.display(), %error, "cannot open the access log");
+                    tracing::warn!(path = %path.display(), %error, remedy = "set a writable SIDECAR_PROXY_ACCESS_LOG", "cannot open the access log");
                 })
                 .ok()
         };
@@ -295,7 +295,6 @@ struct RunningListener {
 
 impl Plane for BuiltinPlane {
     const NAME: &'static str = "proxy";
-    const TITLE: &'static str = "the built-in proxy";
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         let rerouted = self.reconcile(&view.routes).await;
@@ -498,7 +497,6 @@ impl BuiltinPlane {
         }
         let new = PlaneStatus {
             process: Some(std::process::id()),
-            trouble: None,
             ports,
             udp,
             routes: self.routes.number,

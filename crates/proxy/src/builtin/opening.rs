@@ -121,7 +121,7 @@ fn open<S: PortSocket>(port: &Port, shared: &Shared) -> Result<Opened<S>, Listen
     }
 }
 
-/// Retries to open a port until that succeeds. Logs each new cause once.
+/// Retries to open a port until that succeeds.
 async fn open_with_retry<S: PortSocket>(port: &Port, shared: &Shared) -> Opened<S> {
     let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
@@ -138,25 +138,11 @@ async fn open_with_retry<S: PortSocket>(port: &Port, shared: &Shared) -> Opened<
 }
 
 impl Port {
-    /// Publishes and logs whether the port is open, if that is news.
+    /// Publishes whether the port is open, if that has changed.
     fn report(&self, error: Option<ListenError>, shared: &Shared) {
         let state = error.map_or(ListenState::Listening, ListenState::Failed);
-        let before = std::mem::replace(&mut *lock(&self.listen), state.clone());
-        if before == state {
-            return;
+        if std::mem::replace(&mut *lock(&self.listen), state.clone()) != state {
+            shared.news.notify_one();
         }
-        let service = self.service();
-        match &state {
-            ListenState::Failed(error) => {
-                tracing::warn!(service, port = self.address.port(), "{error}; trying again");
-            }
-            ListenState::Listening if matches!(before, ListenState::Failed(_)) => {
-                tracing::info!(service, address = %self.address, "the port is free now: listening");
-            }
-            ListenState::Listening | ListenState::Starting => {
-                tracing::debug!(service, address = %self.address, "listening");
-            }
-        }
-        shared.news.notify_one();
     }
 }

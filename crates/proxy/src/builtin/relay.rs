@@ -28,7 +28,6 @@ impl<P> Relay<P> {
 
 impl<P: Plane> Plane for Relay<P> {
     const NAME: &'static str = P::NAME;
-    const TITLE: &'static str = P::TITLE;
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         if std::mem::replace(&mut self.routes, view.routes.number) == self.routes {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use catalog::{Protocol, ProxyMode};
 use futures_util::future::BoxFuture;
+use problem::Problem;
 use routes::{PortMap, Routes};
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +20,6 @@ use crate::{
 pub struct PlaneStatus {
     /// Process ID of the data plane; `None` while it is unknown.
     pub process: Option<u32>,
-    /// Reason why no process accepts routes; `None` if one does.
-    pub trouble: Option<String>,
     /// Ports by ServicePort.
     #[serde(skip)]
     pub ports: PortMap<PortStatus>,
@@ -58,7 +57,7 @@ impl PlaneStatus {
         }
         Report {
             served: Some(served),
-            trouble: self.trouble.clone(),
+            trouble: None,
             detail: self.clone(),
         }
     }
@@ -73,6 +72,13 @@ impl PlaneStatus {
 }
 
 impl Detail for PlaneStatus {
+    fn problems(&self) -> Vec<Problem> {
+        let ports = self.ports.iter().chain(self.udp.iter());
+        ports
+            .filter_map(|(number, port)| Some(port.problem()?.about(number)))
+            .collect()
+    }
+
     fn count<'a>(&'a self, _: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
         for (number, status) in &self.ports {
             // The open connections of another data plane at the same port are unknown.
@@ -112,6 +118,8 @@ pub struct PortStatus {
     pub listen: ListenState,
     /// Whether the port is open under another number, to which packets are redirected.
     pub redirected: bool,
+    /// Whether an instance has spoken first, which no HTTP server does.
+    pub is_foreign: bool,
     /// Connections open now.
     pub connections_open: u64,
     /// Connections accepted.
@@ -132,6 +140,20 @@ pub struct PortStatus {
     pub own_answers: BTreeMap<u16, u64>,
     /// Endpoints, ordered by address.
     pub endpoints: Vec<EndpointStatus>,
+}
+
+impl PortStatus {
+    fn problem(&self) -> Option<Problem> {
+        let service = &self.service;
+        if let ListenState::Failed(error) = &self.listen {
+            return Some(error.problem(service));
+        }
+        (self.is_foreign && self.mode != ProxyMode::Tcp).then(|| {
+            Problem::warning("services", format!("{service}: the service does not speak HTTP"))
+                .because("its connections are relayed as in mode tcp, but other data planes would not serve it")
+                .fix("set the label ProxyMode=tcp")
+        })
+    }
 }
 
 /// Status of one endpoint of a ServicePort.
@@ -174,34 +196,24 @@ pub enum ListenState {
 }
 
 /// Reason why a ServicePort cannot be opened. A retry succeeds once the cause is gone.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ListenError {
     /// The address and port are taken.
-    #[error(
-        "cannot listen on {address}: another program listens there, or on this port of all \
-         addresses; stop it, or give the service another ServicePort"
-    )]
     InUse {
         /// Requested address.
         address: SocketAddr,
     },
     /// The process lacks the permission.
-    #[error(
-        "cannot listen on {address}: not permitted; ports below 1024 need root or the capability \
-         NET_BIND_SERVICE"
-    )]
     NotPermitted {
         /// Requested address.
         address: SocketAddr,
     },
     /// No interface of this host has the address.
-    #[error("cannot listen on {address}: no interface of this host has the address {}", address.ip())]
     NoSuchAddress {
         /// Requested address.
         address: SocketAddr,
     },
     /// Any other error.
-    #[error("cannot listen on {address}: {reason}")]
     Other {
         /// Requested address.
         address: SocketAddr,
@@ -210,15 +222,56 @@ pub enum ListenError {
     },
 }
 
+/// Cause for a port that another process has.
+pub const PORT_IN_USE: &str = "another program listens there, or on this port of all addresses";
+/// Cause for a port that a container or program of this host needs.
+const USED_HERE: &str = "a container of this host publishes this port, and answers there itself";
+
+impl std::fmt::Display for ListenError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.unnamed_problem().fmt(f)
+    }
+}
+
 impl ListenError {
-    /// A container or program of this host needs the port.
+    fn problem(&self, service: &str) -> Problem {
+        let mut problem = self.unnamed_problem();
+        problem.what = format!("{service}: {}", problem.what);
+        problem
+    }
+
+    fn unnamed_problem(&self) -> Problem {
+        let (address, cause, remedy) = match self {
+            Self::InUse { address } => (
+                address,
+                PORT_IN_USE,
+                "give the service another ServicePort, or stop that program",
+            ),
+            Self::NotPermitted { address } => (
+                address,
+                "not permitted",
+                "ports below 1024 need root or the capability NET_BIND_SERVICE",
+            ),
+            Self::NoSuchAddress { address } => (
+                address,
+                "no interface of this host has the address",
+                "add it again",
+            ),
+            Self::Other { address, reason } if reason == USED_HERE => (
+                address,
+                USED_HERE,
+                "to balance its requests, give the agent the capability NET_ADMIN, or publish another port",
+            ),
+            Self::Other { address, reason } => (address, &**reason, ""),
+        };
+        Problem::failed("services", format!("cannot listen on {address}"))
+            .because(cause)
+            .fix(remedy)
+    }
+
     pub(super) fn used_here(address: SocketAddr) -> Self {
-        Self::Other {
-            address,
-            reason: "a container of this host publishes this port, and answers there itself; to balance its \
-                     requests, give the agent the capability NET_ADMIN, or publish another port"
-                .to_owned(),
-        }
+        let reason = USED_HERE.to_owned();
+        Self::Other { address, reason }
     }
 
     pub(super) fn new(address: SocketAddr, error: &std::io::Error) -> Self {

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
+use problem::{Problem, Reporter};
 use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
-use tracing::warn;
 
 use net::resolver::Resolver;
 
@@ -35,8 +35,7 @@ pub(super) struct HostResolver {
 struct CachedHost {
     /// Address from the last successful lookup.
     address: Option<IpAddr>,
-    /// Error of the last lookup; `None` if it succeeded.
-    trouble: Option<String>,
+    reporter: Reporter,
     is_answered: bool,
     /// Time of the last lookup.
     asked: Option<Instant>,
@@ -104,24 +103,13 @@ impl HostResolver {
             return;
         };
         known.is_answered = true;
-        match answer {
-            Ok(address) => (known.address, known.trouble) = (Some(address), None),
-            Err(error) => {
-                if known.trouble.as_ref() != Some(&error) {
-                    warn!(
-                        host = name,
-                        error,
-                        "cannot resolve the name of a host; using {}",
-                        if known.address.is_some() {
-                            "its last address"
-                        } else {
-                            "the addresses of its ports"
-                        }
-                    );
-                }
-                known.trouble = Some(error);
-            }
-        }
+        known.address = answer.as_ref().ok().copied().or(known.address);
+        known.reporter.set(answer.err().map(|error| {
+            Problem::warning("envoy", format!("cannot resolve the name of a host, {name}"))
+                .about(&name)
+                .because(error)
+                .fix("add it to DNS or /etc/hosts; until then Envoy uses its last address, or those of its ports")
+        }));
     }
 
     /// Returns the known addresses by host name.

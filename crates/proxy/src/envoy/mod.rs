@@ -31,9 +31,9 @@ use std::{
 
 use futures_util::future::OptionFuture;
 use net::resolver::Resolver;
+use problem::{Problem, Reporter};
 use routes::View;
 use tokio::time::Instant;
-use tracing::warn;
 
 use self::{
     hostnames::{HostResolver, LOOKUP_TTL},
@@ -79,7 +79,9 @@ pub struct EnvoyPlane {
     /// Number of the last routes, and the time at which resources were published for them.
     published: Option<(u64, Instant)>,
     /// Time by which an Envoy should have connected.
-    expected: Option<Instant>,
+    expected: Instant,
+    /// Problems that leave the routes as they are.
+    reporter: Reporter,
 }
 
 impl EnvoyPlane {
@@ -92,7 +94,8 @@ impl EnvoyPlane {
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_needed: settings.is_needed,
             published: None,
-            expected: settings.is_needed.then(|| Instant::now() + EXPECTED_WITHIN),
+            expected: Instant::now() + EXPECTED_WITHIN,
+            reporter: Reporter::default(),
         }
     }
 
@@ -103,6 +106,20 @@ impl EnvoyPlane {
         };
         let changed = file.read_if_changed().await;
         changed.is_some_and(|settings| self.composer.update_service_settings(&Arc::new(settings)))
+    }
+
+    /// Beside another data plane, a closed port is a warning, and no Envoy is expected.
+    fn connection_problem(&self) -> Option<Problem> {
+        if !self.is_needed {
+            return self.server.problem.clone().map(Problem::demoted);
+        }
+        let (address, is_absent) = (self.server.address, self.server.board.served().is_absent);
+        (is_absent && self.expected <= Instant::now()).then(|| {
+            Problem::failed("envoy", format!("no Envoy has connected to {address}"))
+                .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
+                .fix("start one")
+                .run("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
+        })
     }
 
     fn publish(&mut self, routes: u64) {
@@ -117,7 +134,6 @@ impl EnvoyPlane {
 
 impl Plane for EnvoyPlane {
     const NAME: &'static str = "envoy";
-    const TITLE: &'static str = "Envoy";
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         if self.published.is_none() {
@@ -137,14 +153,7 @@ impl Plane for EnvoyPlane {
 
     async fn check(&mut self) -> NextCheck {
         self.server.listen().await;
-        let is_overdue = self.expected.take_if(|time| *time <= Instant::now());
-        if is_overdue.is_some() && self.server.board.served().is_absent {
-            warn!(
-                "no Envoy has connected to {}, so services are not reachable from this \
-                 host; start one: sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json",
-                self.server.address
-            );
-        }
+        self.reporter.set(self.connection_problem());
         let (routes, time) = self.published?;
         if self.read_settings().await || time.elapsed() >= LOOKUP_TTL {
             self.publish(routes);
@@ -161,7 +170,7 @@ impl Plane for EnvoyPlane {
         let board = &self.server.board;
         Report {
             served: self.is_needed.then(|| board.served()),
-            trouble: board.trouble().filter(|_| self.is_needed),
+            trouble: self.server.problem.clone().filter(|_| self.is_needed),
             detail: board.clone(),
         }
     }

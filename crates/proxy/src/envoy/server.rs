@@ -16,6 +16,8 @@ use envoy_types::pb::{
     google::{protobuf::Any, rpc},
 };
 use futures_util::future::OptionFuture;
+use net::port_trouble::AgentPort;
+use problem::Problem;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -27,7 +29,7 @@ use tonic::{
     codegen::tokio_stream::wrappers::ReceiverStream,
     transport::{Server, server::TcpIncoming},
 };
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{
     resources::{Kind, Resource, Resources},
@@ -57,6 +59,8 @@ pub(super) type Published = watch::Receiver<Option<Arc<Resources>>>;
 pub(super) struct XdsServer {
     pub(super) address: SocketAddr,
     pub(super) board: Arc<Board>,
+    /// Reason why the port is not open.
+    pub(super) problem: Option<Problem>,
     node: String,
     resources_tx: watch::Sender<Option<Arc<Resources>>>,
     task: Option<AbortOnDropHandle<Result<(), tonic::transport::Error>>>,
@@ -70,10 +74,11 @@ impl XdsServer {
             node,
             resources_tx: watch::Sender::new(None),
             task: None,
+            problem: None,
         }
     }
 
-    /// Opens the port unless it is open. Logs the first of consecutive failures.
+    /// Opens the port unless it is open.
     pub(super) async fn listen(&mut self) {
         if self.task.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
@@ -81,16 +86,12 @@ impl XdsServer {
         let listener = match TcpListener::bind(self.address).await {
             Ok(listener) => listener,
             Err(error) => {
-                if self.board.trouble().is_none() {
-                    warn!(
-                        address = %self.address, %error,
-                        "xDS for Envoy cannot listen; retrying, everything else works (set another port in \
-                         ENVOY_GRPC_PORT, or disable xDS with ENVOY_USE_GRPC_API=false)"
-                    );
-                }
+                let explain = || AgentPort::Xds.problem(self.address, &error);
+                self.problem.get_or_insert_with(explain);
                 return self.board.listens(Err(error.to_string()));
             }
         };
+        self.problem = None;
         self.board.listens(Ok(self.address));
         let service = AggregatedDiscoveryServiceServer::new(XdsService {
             node: self.node.clone(),
@@ -246,17 +247,6 @@ impl XdsStream {
             self.board.count(kind, |status| &mut status.acks);
         } else if outcome.nacked {
             self.board.count(kind, |status| &mut status.nacks);
-        }
-        if let Some(rejection) = outcome.rejected
-            && self.board.should_log(&rejection)
-        {
-            warn!(
-                kind = kind.word(),
-                resource = &*rejection.name,
-                reason = rejection.words,
-                "Envoy rejected a resource; the agent does not send it again until it changes, \
-                 other resources are not affected"
-            );
         }
     }
 }

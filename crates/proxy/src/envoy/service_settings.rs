@@ -3,11 +3,12 @@
 
 use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, time::Duration};
 
+use problem::{Problem, Reporter};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Unexpected},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use gotemplate::values::parse_duration;
 use net::{file_stamp::FileStamp, invisible, user_file};
@@ -115,11 +116,16 @@ pub(super) struct SettingsFile {
     path: PathBuf,
     /// Stamp at the last read, if there was one.
     stamp: Option<Option<FileStamp>>,
+    reporter: Reporter,
 }
 
 impl SettingsFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, stamp: None }
+        Self {
+            path,
+            stamp: None,
+            reporter: Reporter::default(),
+        }
     }
 
     /// Returns the settings of a changed, valid file. A removed file means no settings.
@@ -131,18 +137,22 @@ impl SettingsFile {
         }
         let settings = match user_file::read_async(&self.path, FILE_BYTES_MAX).await {
             Ok(content) => SettingsByService::parse(&content),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Some(SettingsByService::default());
-            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(SettingsByService::default()),
             Err(error) => Err(error.to_string()),
         };
         let file = self.path.display();
-        match &settings {
-            Ok(_) => info!(%file, "service settings for Envoy loaded"),
-            Err(error) => {
-                warn!(%file, error, "invalid service settings for Envoy; keeping the previous ones");
-            }
+        if settings.is_ok() && stamp.is_some() {
+            info!(%file, "service settings for Envoy loaded");
         }
+        self.reporter.set(settings.as_ref().err().map(|error| {
+            Problem::warning(
+                "envoy",
+                format!("invalid service settings for Envoy in {file}"),
+            )
+            .about(&file)
+            .because(error)
+            .fix("correct the file; the previous settings stay until then")
+        }));
         settings.ok()
     }
 }

@@ -3,11 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Mutex, MutexGuard},
 };
 
 use catalog::Protocol::Tcp;
-use serde::Serialize;
+use problem::Problem;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::plane::{Detail, Served};
@@ -17,8 +19,6 @@ use super::{
     subscription::{Protocol, Rejection, Subscription},
 };
 
-/// Maximum number of rejections that are remembered as logged.
-const LOGGED_REJECTIONS_MAX: usize = 4096;
 /// Maximum number of rejected resources in the status.
 const REJECTED_MAX: usize = 1024;
 
@@ -26,7 +26,8 @@ const REJECTED_MAX: usize = 1024;
 type Counts = BTreeMap<&'static str, u64>;
 
 /// Status of the xDS server in `/api/v2/local`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct EnvoyStatus {
     /// Address of the server; `None` while it cannot listen.
     pub listening: Option<SocketAddr>,
@@ -35,6 +36,7 @@ pub struct EnvoyStatus {
     /// Whether routing has begun. The server sends no responses before.
     pub routing: bool,
     /// Number of resources, by type.
+    #[serde(skip_deserializing)]
     pub resources: BTreeMap<&'static str, usize>,
     /// Open streams, one for each Envoy.
     pub streams: Vec<StreamStatus>,
@@ -43,23 +45,29 @@ pub struct EnvoyStatus {
     /// Resources that at least one Envoy rejects, at most 1,024 of them.
     pub rejected: Vec<RejectedStatus>,
     /// Number of sent responses, by resource type.
+    #[serde(skip_deserializing)]
     pub responses: Counts,
     /// Number of accepted responses, by resource type.
+    #[serde(skip_deserializing)]
     pub acks: Counts,
     /// Number of rejected responses, by resource type.
+    #[serde(skip_deserializing)]
     pub nacks: Counts,
 }
 
 /// An open stream.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct StreamStatus {
     /// Node ID of the Envoy; empty until it has sent one.
     pub node: String,
     /// `sotw` or `delta`.
+    #[serde(skip_deserializing)]
     pub protocol: &'static str,
     /// Whether the Envoy has received all current resources.
     pub settled: bool,
     /// Number of resources that the Envoy has accepted, by type.
+    #[serde(skip_deserializing)]
     pub held: BTreeMap<&'static str, usize>,
     /// Number of the resources at which it settled.
     #[serde(skip)]
@@ -69,10 +77,10 @@ pub struct StreamStatus {
 }
 
 /// A rejected resource.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RejectedStatus {
     /// `cluster`, `endpoints` or `listener`.
-    pub kind: &'static str,
+    pub kind: String,
     /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
     pub name: String,
     /// Reason, as an error message from Envoy.
@@ -98,12 +106,19 @@ struct BoardContent {
     /// Routes that all connected Envoys had last.
     served: Served,
     next: u64,
-    told: BTreeMap<(Kind, Arc<str>), (String, String)>,
 }
 
 impl Detail for Board {
-    fn document(&self) -> Option<serde_json::Value> {
-        serde_json::to_value(self.status()).ok()
+    fn problems(&self) -> Vec<Problem> {
+        let rejected = self.status().rejected.into_iter();
+        let problems = rejected.map(|resource| {
+            let what = format!("Envoy rejected a resource: {} {}", resource.kind, resource.name);
+            Problem::failed("envoy", what)
+                .about(resource.name)
+                .because(resource.words)
+                .fix("correct the labels or settings of that service; other resources are not affected")
+        });
+        problems.collect()
     }
 }
 
@@ -129,10 +144,6 @@ impl Board {
         served.clone()
     }
 
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.lock().status.trouble.clone()
-    }
-
     /// Returns the current status.
     pub fn status(&self) -> EnvoyStatus {
         let content = self.lock();
@@ -142,7 +153,7 @@ impl Board {
                 let entry = rejected
                     .entry((it.kind, it.name.clone()))
                     .or_insert_with(|| RejectedStatus {
-                        kind: it.kind.word(),
+                        kind: it.kind.word().to_owned(),
                         name: it.name.to_string(),
                         words: it.words.clone(),
                         nodes: BTreeSet::new(),
@@ -222,18 +233,6 @@ impl Board {
             stream.settled_at = settled_at;
         }
         self.progress.notify_one();
-    }
-
-    /// Whether a rejection should be logged. The same message about the same resource is logged once,
-    /// however many Envoys report it and however often they connect.
-    pub(super) fn should_log(&self, rejection: &Rejection) -> bool {
-        let mut content = self.lock();
-        if content.told.len() >= LOGGED_REJECTIONS_MAX {
-            content.told.clear();
-        }
-        let said = (rejection.version.clone(), rejection.words.clone());
-        let key = (rejection.kind, rejection.name.clone());
-        content.told.insert(key, said.clone()) != Some(said)
     }
 }
 

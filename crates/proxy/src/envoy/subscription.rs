@@ -90,8 +90,6 @@ pub struct Outcome {
     pub acked: bool,
     /// Whether the request rejects the outstanding response.
     pub nacked: bool,
-    /// Resource that this request identifies as rejected.
-    pub rejected: Option<Rejection>,
 }
 
 /// State of one stream.
@@ -188,7 +186,7 @@ impl Subscription {
                 }
                 Some(words) => {
                     outcome.nacked = true;
-                    outcome.rejected = it.refused(changes, words, now);
+                    it.refused(changes, words, now);
                 }
             }
         }

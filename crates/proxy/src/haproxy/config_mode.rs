@@ -8,16 +8,17 @@ use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
 use net::{file_stamp::FileStamp, user_file};
+use problem::{Problem, Reporter};
 use routes::View;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tokio::{task::block_in_place, time::Instant};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::{
     HaproxyConfig,
     config_file::ConfigFile,
     error::HaproxyError,
-    instances::{OmissionReason, OmittedInstance, TemplateCatalog},
+    instances::{OmissionReason, TemplateCatalog},
     plane::{Haproxy, Scope},
     process::Process,
     runtime::{Capacity, ProcessLimits},
@@ -40,7 +41,7 @@ pub(super) struct ClassicMode {
     is_current: bool,
     /// Stamp of the template file at the last check.
     template: Option<FileStamp>,
-    omitted: Vec<OmittedInstance>,
+    omissions: Reporter,
     has_keepalive_times: bool,
     /// Previous processes that finish their connections. PID 1 of a container has to reap them.
     former: Vec<Pid>,
@@ -76,7 +77,7 @@ impl ClassicMode {
         // A reload for each step of returning near instances would cost more than it spares them.
         let routes = without_itself(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::of(&view.catalog, &routes);
-        self.log_omissions(&catalog);
+        self.report_omissions(&catalog);
         self.load(haproxy, &catalog).await?;
         self.is_current = true;
         let missing = catalog.omitted.into_iter().filter(|omitted| {
@@ -152,19 +153,17 @@ impl ClassicMode {
         Ok(())
     }
 
-    fn log_omissions(&mut self, catalog: &TemplateCatalog) {
-        for omitted in &catalog.omitted {
-            if !self.omitted.contains(omitted) {
-                warn!(
-                    service = omitted.service,
-                    instance = omitted.id,
-                    host = omitted.hostname,
-                    reason = %omitted.reason,
-                    "instance is left out of HAProxy's configuration"
-                );
-            }
-        }
-        self.omitted.clone_from(&catalog.omitted);
+    fn report_omissions(&mut self, catalog: &TemplateCatalog) {
+        self.omissions.set(catalog.omitted.iter().map(|omitted| {
+            let (service, id, host) = (&omitted.service, &omitted.id, &omitted.hostname);
+            let what = format!(
+                "instance is left out of HAProxy's configuration: {service} {id} at {host}"
+            );
+            let problem = Problem::warning("route", what)
+                .about(id)
+                .because(&omitted.reason);
+            problem.fix("set the same labels on all instances")
+        }));
     }
 }
 

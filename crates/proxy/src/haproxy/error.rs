@@ -2,6 +2,8 @@
 
 use std::{io, net::IpAddr, path::PathBuf};
 
+use net::bind_address;
+use problem::Problem;
 use tokio::time::Instant;
 
 use super::runtime::SocketError;
@@ -41,16 +43,13 @@ pub(super) enum HaproxyError {
     #[error("cannot open a port on {0}: {1}")]
     Address(IpAddr, io::Error),
     /// The program is missing.
-    #[error("{0} cannot be started: {1} (apt-get install haproxy, or SIDECAR_HAPROXY_BINARY)")]
+    #[error("{0} cannot be started: {1}")]
     Program(String, io::Error),
     /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps running.
     #[error("a command for HAProxy has failed: {0}")]
     Command(String),
     /// HAProxy cannot be controlled over its socket.
-    #[error(
-        "runtime mode needs HAProxy 2.6 or later, and {0} is version {1}: install a later one, or set \
-         SIDECAR_HAPROXY_MODE=classic"
-    )]
+    #[error("runtime mode needs HAProxy 2.6 or later, and {0} is version {1}")]
     Version(String, String),
     /// The master kept its worker, because the new one failed for this reason.
     #[error("HAProxy refused a reload and serves as before: {0}")]
@@ -87,6 +86,30 @@ pub(super) enum HaproxyError {
 }
 
 impl HaproxyError {
+    pub(super) fn problem(&self) -> Problem {
+        let problem = Problem::failed(
+            "haproxy",
+            "HAProxy does not serve all services as configured",
+        );
+        let problem = problem.because(self);
+        match self {
+            Self::Program(name, _) => missing_program(problem, name),
+            Self::Version(..) => problem.fix("install a later one, or use the other mode").run("SIDECAR_HAPROXY_MODE=classic"),
+            Self::Address(ip, _) => problem.fix("add the address").run(bind_address::missing(*ip).command),
+            Self::Locked(_) | Self::Foreign(..) | Self::Files(..) | Self::Unsaved(_) => {
+                problem.fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses")
+            }
+            Self::Ports(_) => problem.fix("stop that program, or use other ServicePorts"),
+            Self::Pools(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
+            Self::Pausing => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
+            Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.fix(
+                "correct the template, command or limit that the cause names; a running HAProxy keeps its limit \
+                 of open files",
+            ),
+            _ => problem.fix("none is needed if it passes: the agent tries again, and replaces a HAProxy that hangs"),
+        }
+    }
+
     /// Failed step, for the failure counters.
     pub(super) fn step(&self) -> &'static str {
         match self {
@@ -99,6 +122,18 @@ impl HaproxyError {
             Self::Pools(_) => "pools",
             _ => "start",
         }
+    }
+}
+
+/// Adds the remedy for a HAProxy that cannot be started under this name.
+pub fn missing_program(problem: Problem, name: &str) -> Problem {
+    match name {
+        "haproxy" => problem
+            .fix("install it, or set SIDECAR_HAPROXY_BINARY")
+            .run("sudo apt-get install haproxy"),
+        _ => problem
+            .fix("correct the path, or use the system's HAProxy")
+            .run("SIDECAR_HAPROXY_BINARY=haproxy"),
     }
 }
 

@@ -35,6 +35,7 @@ use std::{
 #[cfg(target_os = "linux")]
 pub use self::retire::retire;
 pub use self::{
+    error::missing_program,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
     status::{HaproxyStatus, State},

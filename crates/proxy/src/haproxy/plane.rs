@@ -115,14 +115,14 @@ impl HaproxyPlane {
         if let Err(error) = &outcome {
             *status.failures.entry(error.step()).or_default() += 1;
         }
-        status.trouble = outcome.err().map(|error| error.to_string());
+        status.problem = outcome.err().map(|error| error.problem());
+        status.trouble = status.problem.as_ref().map(|problem| problem.cause.clone());
         None
     }
 }
 
 impl Plane for HaproxyPlane {
     const NAME: &'static str = "haproxy";
-    const TITLE: &'static str = "HAProxy";
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         let is_same = |old: Arc<View>| match self.mode {
@@ -150,7 +150,7 @@ impl Plane for HaproxyPlane {
     fn report(&self) -> Report {
         Report {
             served: Some(self.haproxy.served.clone()),
-            trouble: self.haproxy.status.trouble.clone(),
+            trouble: self.haproxy.status.problem.clone(),
             detail: Arc::new(self.haproxy.status.clone()),
         }
     }

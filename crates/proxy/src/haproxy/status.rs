@@ -4,20 +4,26 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use routes::Routes;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::traffic::Counters;
 use crate::{plane::Detail, traffic::Traffic};
 
 /// Status of HAProxy in `/api/v2/local`.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct HaproxyStatus {
     /// `classic` or `runtime`.
+    #[serde(skip_deserializing)]
     pub mode: &'static str,
     /// Whether HAProxy runs the newest configuration.
     pub state: State,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
+    /// The same with its remedy.
+    #[serde(skip)]
+    pub problem: Option<problem::Problem>,
     /// Source of the traffic counters.
     #[serde(skip)]
     pub counters: Arc<Counters>,
@@ -33,6 +39,7 @@ pub struct HaproxyStatus {
     /// runtime mode.
     pub repairs: u64,
     /// Number of failures by step.
+    #[serde(skip_deserializing)]
     pub failures: BTreeMap<&'static str, u64>,
 }
 
@@ -49,10 +56,6 @@ impl HaproxyStatus {
 }
 
 impl Detail for HaproxyStatus {
-    fn document(&self) -> Option<serde_json::Value> {
-        serde_json::to_value(self).ok()
-    }
-
     fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
         Box::pin(async {
             if let Err(error) = self.counters.read(routes, traffic).await {
@@ -63,8 +66,8 @@ impl Detail for HaproxyStatus {
 }
 
 /// Whether HAProxy runs the newest configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", rename = "HaproxyState")]
 pub enum State {
     /// There are no routes yet. A running HAProxy stays unchanged.
     #[default]

@@ -10,6 +10,7 @@ use std::{
 
 use aya::maps::MapData;
 use catalog::Protocol;
+use problem::Problem;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tracing::{info, warn};
 
@@ -45,6 +46,7 @@ pub struct KernelPlane {
     attach_due: Instant,
     count_due: Instant,
     status: KernelStatus,
+    problem: Option<Problem>,
 }
 
 impl KernelPlane {
@@ -60,6 +62,7 @@ impl KernelPlane {
             attach_due: Instant::now(),
             count_due: Instant::now(),
             status: KernelStatus::default(),
+            problem: None,
         }
     }
 
@@ -75,13 +78,7 @@ impl KernelPlane {
         }
         info!("the kernel connects the programs of this host directly to instances");
         self.status.mechanism = Mechanism::Sockets;
-        if !self.status.cannot_close && !closing::is_supported() {
-            self.status.cannot_close = true;
-            warn!(
-                remedy = "use a kernel with this option, or SIDECAR_PROXY=builtin",
-                "this kernel lacks CONFIG_INET_DIAG_DESTROY: connections to dead endpoints stay open"
-            );
-        }
+        self.status.cannot_close = !closing::is_supported();
         self.update(view);
         if let Some(balancer) = &self.balancer {
             balancer.attachment.remove_others();
@@ -97,13 +94,11 @@ impl KernelPlane {
             // Earlier programs would keep their last endpoints.
             detach(self.settings.gossip_port);
         }
-        let trouble = Some(error.to_string());
+        self.problem = Some(error.problem());
         self.status = KernelStatus {
             mechanism: Mechanism::None,
             state: KernelState::Unusable,
-            last_error: trouble.clone(),
-            trouble,
-            remedy: Some(error.remedy()),
+            last_error: Some(error.to_string()),
             services: 0,
             dead_endpoints: 0,
             left_to_builtin: Arc::default(),
@@ -125,19 +120,14 @@ impl KernelPlane {
             status.last_apply = began.elapsed();
             status.apply_total += status.last_apply;
         }
-        (status.state, status.trouble, status.remedy) = match outcome {
-            Ok(()) => (KernelState::Applied, None, None),
-            Err(error) => {
-                let error = KernelError::Full(error);
-                status.failures += 1;
-                status.last_error = Some(error.to_string());
-                (
-                    KernelState::Failed,
-                    status.last_error.clone(),
-                    Some(error.remedy()),
-                )
-            }
-        };
+        self.problem = outcome
+            .err()
+            .map(|error| KernelError::Full(error).problem());
+        status.state = KernelState::Applied;
+        if let Some(problem) = &self.problem {
+            status.failures += 1;
+            (status.state, status.last_error) = (KernelState::Failed, Some(problem.cause.clone()));
+        }
         status.services = balancer.tables.len();
         status.left_to_builtin = Arc::new(balancer.ineligible());
 
@@ -157,7 +147,6 @@ impl KernelPlane {
 
 impl Plane for KernelPlane {
     const NAME: &'static str = "kernel";
-    const TITLE: &'static str = "the kernel";
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         match self.view.replace(view.clone()) {
@@ -208,11 +197,16 @@ impl Plane for KernelPlane {
             routes: self.view.as_ref().map_or(0, |view| view.routes.number),
             ..Served::default()
         };
-        let trouble = self.status.trouble.as_ref().zip(self.status.remedy);
+        let problem = self.problem.as_ref();
+        let status = KernelStatus {
+            trouble: problem.map(|problem| problem.cause.clone()),
+            remedy: problem.map(Problem::advice),
+            ..self.status.clone()
+        };
         Report {
             served: Some(served),
-            trouble: trouble.map(|(cause, remedy)| format!("{cause}; the built-in proxy serves all services that the kernel lacks; {remedy}")),
-            detail: Arc::new(self.status.clone()),
+            trouble: problem.cloned(),
+            detail: Arc::new(status),
         }
     }
 

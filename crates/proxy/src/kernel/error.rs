@@ -9,6 +9,7 @@ use aya::{
     programs::{ProgramError, links::LinkError},
     util::KernelVersion,
 };
+use problem::Problem;
 use rustix::{
     io::Errno,
     process::{Resource, getrlimit},
@@ -62,8 +63,17 @@ pub enum KernelError {
 }
 
 impl KernelError {
-    /// Returns the remedy.
-    pub fn remedy(&self) -> &'static str {
+    /// Returns the problem, with its remedy.
+    pub fn problem(&self) -> Problem {
+        let problem = Problem::failed("kernel", "the built-in proxy serves in place of the kernel");
+        problem.because(self).fix(self.remedy()).run(match self {
+            Self::NoControlGroups => "sudo mount -t cgroup2 none /sys/fs/cgroup/unified",
+            Self::NoBpfFileSystem(_) => "sudo mount -t bpf bpf /sys/fs/bpf",
+            _ => "",
+        })
+    }
+
+    pub(super) fn remedy(&self) -> &'static str {
         match self {
             // The bind address is a loopback address if the agent lacks the privilege to add the configured one.
             Self::Bind(_) => {
@@ -74,7 +84,7 @@ impl KernelError {
                 "run the agent in the host's network (docker run --network host), or set SIDECAR_CGROUP to the control \
                  group of its clients"
             }
-            Self::NoControlGroups => "mount -t cgroup2 none /sys/fs/cgroup/unified",
+            Self::NoControlGroups => "mount them",
             Self::NotControlGroup(_) => {
                 "set SIDECAR_CGROUP to a directory of the cgroup2 file system, or to nothing"
             }
@@ -82,7 +92,7 @@ impl KernelError {
                 "mount those of the host: docker run -v /sys/fs/cgroup:/cgroup:ro -e SIDECAR_CGROUP=/cgroup"
             }
             Self::NoBpfFileSystem(_) => {
-                "mount -t bpf bpf /sys/fs/bpf; for a container, docker run -v /sys/fs/bpf:/sys/fs/bpf"
+                "for a container, docker run -v /sys/fs/bpf:/sys/fs/bpf; on a host, mount it"
             }
             Self::ReadOnly => {
                 "for a systemd service, install packaging/kernel.conf in /etc/systemd/system/sidecar.service.d; for a \

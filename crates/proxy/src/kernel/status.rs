@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use problem::Problem;
 use routes::Routes;
-use serde::{Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::{
     plane::Detail,
@@ -12,9 +14,11 @@ use crate::{
 };
 
 /// Status of the kernel data plane in `/api/v2/local`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct KernelStatus {
     /// Part of the kernel that carries the connections.
+    #[serde(skip_deserializing)]
     pub mechanism: Mechanism,
     /// Always empty. The key is part of the API.
     pub table: String,
@@ -23,7 +27,7 @@ pub struct KernelStatus {
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
     /// Remedy for the current problem, if one is known.
-    pub remedy: Option<&'static str>,
+    pub remedy: Option<String>,
     /// Whether connections to dead endpoints stay open, because the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
     pub cannot_close: bool,
     /// Most recent problem; `None` if there was none.
@@ -37,10 +41,20 @@ pub struct KernelStatus {
     /// Number of times that the programs were found detached.
     pub repairs: u64,
     /// Duration of the last change, from the route to the kernel's acknowledgement, in microseconds.
-    #[serde(rename = "last_apply_us", serialize_with = "micros")]
+    #[serde(
+        rename = "last_apply_us",
+        serialize_with = "micros",
+        skip_deserializing
+    )]
+    #[schemars(with = "u64")]
     pub last_apply: Duration,
     /// Total duration of all changes, in microseconds.
-    #[serde(rename = "apply_us_total", serialize_with = "micros")]
+    #[serde(
+        rename = "apply_us_total",
+        serialize_with = "micros",
+        skip_deserializing
+    )]
+    #[schemars(with = "u64")]
     pub apply_total: Duration,
     /// Number of dead endpoints: their connections are closed.
     pub dead_endpoints: usize,
@@ -53,8 +67,13 @@ pub struct KernelStatus {
 }
 
 impl Detail for KernelStatus {
-    fn document(&self) -> Option<serde_json::Value> {
-        serde_json::to_value(self).ok()
+    fn problems(&self) -> Vec<Problem> {
+        Vec::from_iter(self.cannot_close.then(|| {
+            Problem::warning("kernel", "connections to dead instances stay open")
+                .because("this kernel lacks CONFIG_INET_DIAG_DESTROY")
+                .fix("use a kernel with this option, or another data plane")
+                .run("SIDECAR_PROXY=builtin")
+        }))
     }
 
     /// The kernel reports neither latencies nor open connections.
@@ -77,7 +96,7 @@ impl Detail for KernelStatus {
 }
 
 /// Part of the kernel that carries the connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Mechanism {
     /// No programs are attached.
@@ -92,7 +111,8 @@ fn micros<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S:
 }
 
 /// A ServicePort that the kernel serves.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct KernelPort {
     /// The service that owns the port.
     pub service: String,
@@ -103,7 +123,7 @@ pub struct KernelPort {
 }
 
 /// An endpoint of a ServicePort. Its counter starts when it enters the route.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KernelEndpoint {
     /// Address of the endpoint.
     pub address: SocketAddr,
@@ -118,7 +138,7 @@ pub struct KernelEndpoint {
 }
 
 /// Whether the kernel's maps match the routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KernelState {
     /// There are no routes yet. Existing maps stay unchanged.

@@ -14,10 +14,10 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use net::backoff::Backoff;
+use problem::Reporter;
 use routes::View;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
 
 pub use self::report::{Detail, Report, Reports, Served};
 
@@ -27,10 +27,8 @@ pub type NextCheck = Option<Instant>;
 
 /// A data plane. The loop calls one method at a time, lets it complete, and then publishes the report.
 pub trait Plane: Send + 'static {
-    /// Key of its report.
+    /// Key of its report, and part of its problems.
     const NAME: &'static str;
-    /// Subject of log lines about it.
-    const TITLE: &'static str;
 
     /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an earlier agent stay in
     /// force until the first call.
@@ -92,6 +90,8 @@ pub struct Planes {
     pub leaving: CancellationToken,
     /// Ends the loops.
     pub shutdown: CancellationToken,
+    /// Whether the problems of the data planes go to the register of this process. A worker leaves that to its agent.
+    pub reports_problems: bool,
 }
 
 impl Planes {
@@ -105,18 +105,19 @@ impl Planes {
             vacated,
             leaving: CancellationToken::new(),
             shutdown,
+            reports_problems: true,
         }
     }
 
     /// Publishes the first report of `plane`, and returns the task that drives it until the shutdown.
     pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
-        self.publish(&plane);
+        self.reports.publish(P::NAME, plane.report());
         self.clone().run(plane)
     }
 
     async fn run(mut self, mut plane: impl Plane) {
         let mut schedule = plane.schedule();
-        let mut due = Instant::now();
+        let (mut due, mut reporter) = (Instant::now(), Reporter::default());
         self.views_rx.mark_changed();
         loop {
             let next_view = async {
@@ -132,7 +133,7 @@ impl Planes {
                 requested = plane.event() => requested,
                 () = tokio::time::sleep_until(due) => None,
             };
-            if !self.publish(&plane) {
+            if !self.publish(&plane, &mut reporter) {
                 schedule.retries.reset();
                 due = due.min(Instant::now() + schedule.interval);
             }
@@ -140,7 +141,7 @@ impl Planes {
             // Outside of the selection, so that constant changes cannot delay a check.
             if due <= Instant::now() {
                 let requested = plane.check().await;
-                due = if self.publish(&plane) {
+                due = if self.publish(&plane, &mut reporter) {
                     schedule.retries.delay()
                 } else {
                     schedule.retries.reset();
@@ -153,17 +154,20 @@ impl Planes {
         plane.end(self.leaving.is_cancelled()).await;
     }
 
-    /// Publishes the report, and logs the beginning and the end of a problem. Returns whether there is one.
-    fn publish<P: Plane>(&self, plane: &P) -> bool {
-        let (report, title) = (plane.report(), P::TITLE);
-        let trouble = report.trouble.clone();
-        let before = self.reports.get(P::NAME).and_then(|report| report.trouble);
-        match &trouble {
-            _ if trouble == before => {}
-            Some(trouble) => warn!(trouble, "{title} does not serve all services as configured"),
-            None => info!("{title} serves all services again"),
+    /// Publishes the report and its problems. Returns whether a step has failed.
+    fn publish<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
+        let report = plane.report();
+        let has_failed = report.trouble.is_some();
+        if self.reports_problems {
+            reporter.set(
+                report
+                    .trouble
+                    .iter()
+                    .cloned()
+                    .chain(report.detail.problems()),
+            );
         }
         self.reports.publish(P::NAME, report);
-        trouble.is_some()
+        has_failed
     }
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use problem::Problem;
 use routes::{PortKey, Routes};
 use tokio::sync::watch;
 
@@ -18,8 +19,8 @@ use crate::traffic::Traffic;
 pub struct Report {
     /// Routes in force; `None` if no client of this host depends on this data plane.
     pub served: Option<Served>,
-    /// Current problem. The loop logs it and retries.
-    pub trouble: Option<String>,
+    /// Problem of the last step, which the loop retries.
+    pub trouble: Option<Problem>,
     /// Status that only this kind of data plane has.
     pub detail: Arc<dyn Detail>,
 }
@@ -50,9 +51,9 @@ pub struct Served {
 
 /// Status of one kind of data plane: for display only.
 pub trait Detail: Any + Debug + Send + Sync {
-    /// Returns its entry in `/api/v2/local`, if it has one.
-    fn document(&self) -> Option<serde_json::Value> {
-        None
+    /// Returns its problems that no retry of the loop ends.
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
     }
 
     /// Adds its counters to the traffic, within 2 s. Runs outside of the loop, and only while the counters have a reader.

@@ -38,7 +38,6 @@ impl Recorder {
 
 impl Plane for Recorder {
     const NAME: &'static str = "recorder";
-    const TITLE: &'static str = "the recorder";
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         self.record(&format!("apply {}", view.routes.number));
@@ -57,7 +56,10 @@ impl Plane for Recorder {
 
     fn report(&self) -> Report {
         Report {
-            trouble: self.fails.load(Relaxed).then(|| "broken".to_owned()),
+            trouble: self
+                .fails
+                .load(Relaxed)
+                .then(|| problem::Problem::failed("recorder", "broken")),
             ..report(None)
         }
     }

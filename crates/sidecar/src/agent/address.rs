@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
+use problem::{Problem, Reporter};
 use tokio::{sync::watch, time::Instant};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Agent;
 use crate::config::{Config, Seed};
@@ -150,7 +150,7 @@ fn inner_addresses() -> BTreeSet<IpAddr> {
 ///
 /// # Errors
 /// No network interface has a suitable address.
-pub(crate) fn advertise_address(config: &Config) -> anyhow::Result<IpAddr> {
+pub(crate) fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
     Ok(advertised(config)?.ip)
 }
 
@@ -165,15 +165,13 @@ pub(crate) fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     found
 }
 
-fn advertised(config: &Config) -> anyhow::Result<Advertised> {
+fn advertised(config: &Config) -> Result<Advertised, Problem> {
     let selector = AddressSelector::new(config, Resolver::default());
     let seeds = config.seeds.iter().filter_map(|it| it.host.parse().ok());
     let chosen = selector
         .configured
         .or_else(|| selector.best_address(seeds, None));
-    chosen.context(
-        "no network interface has an address that other hosts can reach; set SIDECAR_ADVERTISE_IP",
-    )
+    chosen.ok_or_else(no_address)
 }
 
 /// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4 only, so an
@@ -205,7 +203,11 @@ impl Agent {
         &self,
         mut selector: AddressSelector,
         gossip: memberlist::Handle,
+        advertised: &Advertised,
     ) {
+        // The agent serves its own host at 127.0.0.1 until there is an address.
+        let mut reporter = Reporter::default();
+        reporter.set((advertised.rule == Rule::Nothing).then(|| no_address().demoted()));
         let bound = gossip.local_addr();
         selector.is_v4_only = bound.is_ipv4();
         let (advertise_tx, status_tx) =
@@ -237,6 +239,7 @@ impl Agent {
                     from = %current, to = %chosen.ip, chosen_by = %chosen.rule,
                     "this host's address has changed; announcing the new one"
                 );
+                reporter.set(None);
                 publish_address(&status_tx, &chosen, bound.port());
                 gossip.set_advertise(chosen.ip).await;
                 advertise_tx.send_replace(chosen.ip);
@@ -246,12 +249,11 @@ impl Agent {
     }
 }
 
-/// Warns if no interface has a usable address, since other hosts cannot join then.
-pub(super) fn warn_if_no_address(advertised: &Advertised) {
-    if advertised.rule == Rule::Nothing {
-        warn!(
-            "no network interface has an address that other hosts can reach; using 127.0.0.1 until \
-             one has, or set SIDECAR_ADVERTISE_IP"
-        );
-    }
+/// Returns the problem of a host that other hosts cannot join.
+fn no_address() -> Problem {
+    Problem::failed(
+        "address",
+        "no network interface has an address that other hosts can reach",
+    )
+    .fix("connect this host to a network, or set SIDECAR_ADVERTISE_IP")
 }

@@ -14,10 +14,11 @@ use tokio::{
     sync::{broadcast, watch},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use ::api::{
     api_tokens::{self, TokenSource, Tokens},
+    explain::Engine,
     http::{self, Access, Api, EventLog, Hosts, Tls},
     local_status::LocalStatus,
     metrics::{Metrics, statsd},
@@ -26,7 +27,8 @@ use catalog::Change;
 use cluster::readiness;
 use history::collect::ClusterHistory;
 use keys::store::KeyStore;
-use net::port_trouble;
+use net::port_trouble::AgentPort;
+use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
 
@@ -40,7 +42,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct ApiInputs {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     pub(super) gossip: memberlist::Handle,
-    pub(super) plane: http::DataPlaneInfo,
+    pub(super) plane: ::api::schema::Plane,
     pub(super) reports: Reports,
     pub(super) dns: Option<Arc<dns::Board>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
@@ -107,6 +109,7 @@ impl Agent {
     pub(super) fn start_api(&self, inputs: ApiInputs) {
         let config = &self.config;
         let status = LocalStatus {
+            problems: problem::current,
             sources_rx: self.statuses.sources_tx.subscribe(),
             checks_rx: self.statuses.checks_tx.subscribe(),
             listeners_rx: self.statuses.listeners_tx.subscribe(),
@@ -123,6 +126,10 @@ impl Agent {
         );
         let gossip = inputs.gossip;
         let (journal, hosts) = inputs.journal;
+        let has_engine = match &config.discovery {
+            config::Discovery::Automatic => true,
+            config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
+        };
         let api = Api {
             views_rx: inputs.views_rx,
             local: status,
@@ -141,6 +148,11 @@ impl Agent {
             journal,
             hosts,
             proxy: inputs.plane,
+            engine: has_engine.then(|| Engine {
+                endpoint: config.docker.clone(),
+                naming: config.docker_naming.clone(),
+                resolver: self.resolver.clone(),
+            }),
             page: Arc::new(http::Page::load(config.api.page.as_deref())),
             profiler: config.api.profiler.then(http::Profiler::default),
             settings: config::print::document(config).into(),
@@ -185,7 +197,8 @@ impl Agent {
         let page_url = page_url(address, self.advertised(), api.tls.is_some());
         let shutdown = self.shutdown.clone();
         self.tasks.spawn(async move {
-            let Some(listener) = bind_api(address, &api_logged, &shutdown).await else {
+            let bound = shutdown.run_until_cancelled(bind_api(address, &api_logged));
+            let Some(listener) = bound.await else {
                 return;
             };
             let beacon = api_beacon::publish(address);
@@ -215,29 +228,20 @@ fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }
 
-/// Binds the API port, and retries while another process uses it. Logs the first failure and then cancels `api_logged`.
-async fn bind_api(
-    address: SocketAddr,
-    api_logged: &CancellationToken,
-    shutdown: &CancellationToken,
-) -> Option<TcpListener> {
+/// Binds the API port, and retries while another process uses it. Reports the first failure and then cancels `api_logged`.
+async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpListener {
+    let mut reporter = Reporter::default();
     loop {
         match TcpListener::bind(address).await {
-            Ok(listener) => return Some(listener),
+            Ok(listener) => return listener,
             Err(error) if !api_logged.is_cancelled() => {
-                // Finding the owner of the port scans all processes, which blocks.
-                let explain = move || port_trouble::API.trouble(address, &error);
-                if let Ok(trouble) = tokio::task::spawn_blocking(explain).await {
-                    warn!("the API cannot listen; retrying, everything else works: {trouble}");
-                }
+                let explain = move || AgentPort::Api.problem(address, &error);
+                reporter.set(tokio::task::spawn_blocking(explain).await);
                 api_logged.cancel();
             }
             Err(_) => {}
         }
-        tokio::select! {
-            () = shutdown.cancelled() => return None,
-            () = tokio::time::sleep(BIND_RETRY_INTERVAL) => {}
-        }
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
 

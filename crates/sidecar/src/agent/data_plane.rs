@@ -1,13 +1,10 @@
 //! Start-up of the configured data plane.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use api::http::DataPlaneInfo;
-use net::{
-    bind_address::{self, BindAddress},
-    connector::Dialer,
-    http_client::HttpClient,
-};
+use api::schema;
+use net::{bind_address, connector::Dialer, http_client::HttpClient};
+use problem::{Problem, Reporter};
 use proxy::{
     builtin::{self, Relay},
     envoy::{self, EnvoyPlane},
@@ -18,39 +15,26 @@ use proxy::{
 use routes::{View, routing_begins};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Agent, route_acks::wait_for_first_routes};
 #[cfg(target_os = "linux")]
 use {crate::proxy_worker as worker, proxy::kernel};
 
-/// Adds the bind address of services to this host if possible, and returns the address that `plane` serves.
-pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> IpAddr {
-    log_bind_outcome(bind_address::ensure(wanted), plane)
-}
+/// Interval of the checks whether the host still has the bind address.
+const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Logs whether the bind address could be set up, and returns the address in use.
-fn log_bind_outcome(outcome: BindAddress, plane: &str) -> IpAddr {
-    let ip = outcome.ip();
-    match outcome {
-        BindAddress::Present(_) if ip.is_unspecified() => {
-            info!("services are reachable at all addresses of this host through {plane}");
-        }
-        BindAddress::Present(_) => info!("services are reachable at {ip} through {plane}"),
-        BindAddress::Added(_) => {
-            info!("services are reachable at {ip}, which was added to lo through {plane}");
-        }
-        BindAddress::Fallback {
-            wanted,
-            reason,
-            remedy,
-            ..
-        } => warn!(
-            %wanted, serving_on = %ip, reason, remedy,
-            "no interface has the bind address and it cannot be added"
-        ),
-    }
-    ip
+/// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
+/// if that is another one.
+pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+    let place = match bind_address::ensure(wanted) {
+        Err(problem) => return (bind_address::loopback(wanted), Some(problem)),
+        Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
+        Ok(true) => format!("{wanted}, which was added to lo"),
+        Ok(false) => wanted.to_string(),
+    };
+    info!("services are reachable at {place} through {plane}");
+    (wanted, None)
 }
 
 impl Agent {
@@ -58,7 +42,7 @@ impl Agent {
     pub(super) fn start_proxy(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) -> (Planes, DataPlaneInfo) {
+    ) -> (Planes, schema::Plane) {
         let planes = Planes {
             vacated: CancellationToken::new(),
             leaving: self.leaving.clone(),
@@ -71,8 +55,8 @@ impl Agent {
         }
         self.start_xds(&planes, bind_ip.filter(|_| kind.name == EnvoyPlane::NAME));
         self.start_succession(planes.clone(), bind_ip);
-        let plane = kind.name;
-        (planes, DataPlaneInfo { plane, bind_ip })
+        let plane = kind.name.to_owned();
+        (planes, schema::Plane { plane, bind_ip })
     }
 
     /// Starts the data planes of this kind, and returns the address that they serve.
@@ -116,7 +100,12 @@ impl Agent {
         if config.use_grpc_api {
             self.tasks.spawn(planes.drive(EnvoyPlane::new(settings)));
         } else if bind.is_some() {
-            warn!("xDS for Envoy is disabled: ENVOY_USE_GRPC_API is false");
+            let problem = Problem::failed("envoy", "xDS for Envoy is disabled");
+            self.report(
+                problem
+                    .because("ENVOY_USE_GRPC_API is false")
+                    .run("ENVOY_USE_GRPC_API=true"),
+            );
         }
     }
 
@@ -191,15 +180,34 @@ impl Agent {
     fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
-        if !is_seed || bind_address::is_present(wanted) {
-            let bind = bind_ip(wanted, plane);
-            self.publish_bind(bind);
-            return bind;
-        }
-        let reason = "it is in SIDECAR_SEEDS, so it belongs to another host".to_owned();
-        let remedy = "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
-        let refused = BindAddress::not_added(wanted, reason, remedy.to_owned());
-        log_bind_outcome(refused, plane)
+        let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
+            let problem = bind_address::not_added(
+                wanted,
+                "it is that of a seed, so it belongs to another host",
+            );
+            let remedy =
+                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
+            (
+                bind_address::loopback(wanted),
+                Some(problem.fix(remedy).run("")),
+            )
+        } else {
+            bind_ip(wanted, plane)
+        };
+        self.publish_bind(bind);
+        self.spawn(async move {
+            let mut reporter = Reporter::default();
+            loop {
+                let is_removed = !bind_address::is_present(bind);
+                let removed = is_removed.then(|| {
+                    bind_address::missing(bind)
+                        .because("it was removed, so services are unreachable")
+                });
+                reporter.set(problem.clone().or(removed));
+                tokio::time::sleep(BIND_CHECK_INTERVAL).await;
+            }
+        });
+        bind
     }
 
     /// Publishes the address of the services and what the proxy can do there, on which the routes depend.
@@ -215,7 +223,7 @@ impl Agent {
     }
 
     /// Ports of the agent itself, which are reserved and cannot be service ports.
-    fn agent_ports(&self) -> Vec<u16> {
+    pub(super) fn agent_ports(&self) -> Vec<u16> {
         let config = &self.config;
         let own = [
             Some(config.http_bind),

@@ -7,7 +7,7 @@ use cluster::{
     delegate::CatalogDelegate,
     join::Joiner,
     known_members::KnownMembers,
-    metadata, paths,
+    metadata, paths, problems,
     query::{QueryResponder, Topic},
     reach::{self, ReachProber},
     readiness::JOIN_WITHIN,
@@ -15,7 +15,9 @@ use cluster::{
     suspend::SuspendDetector,
 };
 use memberlist::StartError;
-use net::{advertise::Advertised, port_trouble, state_file::StateDirectory, task::blocking};
+use net::{
+    advertise::Advertised, port_trouble::AgentPort, state_file::StateDirectory, task::blocking,
+};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 
@@ -63,7 +65,7 @@ impl Agent {
         let started = memberlist::start(config, Arc::new(state)).await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
-                anyhow::anyhow!("{}", port_trouble::GOSSIP.trouble(*addr, source))
+                anyhow::Error::from(AgentPort::Gossip.problem(*addr, source))
             }
             StartError::Config(_) => error.into(),
         })?;
@@ -75,8 +77,10 @@ impl Agent {
         self.tasks
             .spawn(members.keep(directory, handle.clone(), self.shutdown.clone()));
         let status_tx = &self.statuses.cluster_tx;
+        let own = self.config.node_name.clone();
+        self.spawn(problems::report(own, status_tx.subscribe()));
         address::publish_address(status_tx, advertised, handle.local_addr().port());
-        self.start_address_monitor(selector, handle.clone());
+        self.start_address_monitor(selector, handle.clone(), advertised);
         let tester = reach::answerer(handle.clone(), views_rx.clone());
         responder.start(Topic::Reach, tester);
         let asker = ReachProber {
@@ -197,9 +201,7 @@ impl Agent {
             let _ = commands_tx.send(Command::Joined).await;
         };
         let joiner = Joiner::new(
-            &self.config.seeds,
-            &self.config.cluster_name,
-            self.config.http_bind.port(),
+            self.config.join_settings(),
             gossip,
             self.advertise_tx.subscribe(),
             self.resolver.clone(),

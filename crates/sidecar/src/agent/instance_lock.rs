@@ -12,17 +12,18 @@ use std::{
     },
 };
 
-use ::net::port_trouble::{self, BindProblem};
+use ::net::port_trouble::AgentPort;
+use problem::Problem;
 
 /// Locks the port until the returned socket is dropped; `None` if the system refuses abstract sockets. The socket
 /// carries no data.
-pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, BindProblem> {
+pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> {
     let name = format!("sidecar-agent-{}", gossip.port());
     let socket = net::SocketAddr::from_abstract_name(name)
         .and_then(|address| UnixDatagram::bind_addr(&address));
     match socket {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            Err(port_trouble::GOSSIP.trouble(gossip, &error))
+            Err(AgentPort::Gossip.problem(gossip, &error))
         }
         socket => Ok(socket.ok()),
     }

@@ -9,7 +9,7 @@ use health::{Checks, HealthConfig, LocalUpdate};
 use net::{connector::Dialer, http_client::HttpClient};
 use routes::View;
 use tokio::sync::{broadcast, mpsc, watch};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Agent;
 use crate::config::{Config, Discovery};
@@ -31,31 +31,12 @@ impl Agent {
                 sources.clone()
             }
             Discovery::Automatic => {
-                let (present, trouble) = discovery::present(
+                discovery::present(
                     &self.config.docker,
                     &self.config.static_file,
                     &self.resolver,
                 )
-                .await;
-                let docker = &self.config.docker;
-                if let Some(error) = trouble {
-                    warn!(
-                        endpoint = %docker,
-                        "docker engine unreachable: {error}; {}; the agent uses it as soon as it \
-                         answers",
-                        error.hint()
-                    );
-                } else if present.is_empty() {
-                    info!(
-                        %docker,
-                        file = %self.config.static_file.display(),
-                        "there is no Docker engine and no static file, so this host announces no \
-                         services yet: start Docker, write the file, or set the sources in \
-                         SIDECAR_DISCOVERY (docker, static); the agent uses both as soon as they \
-                         appear"
-                    );
-                }
-                present
+                .await
             }
         }
     }
@@ -68,6 +49,10 @@ impl Agent {
         let settings = discovery::Settings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
+            docker_rules: discovery::docker::LabelRules {
+                agent_ports: self.agent_ports(),
+                check_remarks: health::remarks,
+            },
             docker_hold: self.config.docker_hold,
             kubernetes: self.config.kubernetes.clone(),
             static_file: self.config.static_file.clone(),

@@ -12,7 +12,7 @@ use catalog::{Service, Snapshot};
 use routes::View;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Agent;
 use crate::config::{Config, Setting};
@@ -31,7 +31,7 @@ const SHARED_SETTINGS: [&str; 6] = [
     "SIDECAR_GOSSIP_DELEGATE_VERSIONS",
 ];
 
-/// Logs the version, the changed settings and their warnings, before any socket is opened.
+/// Logs the version and the changed settings, before any socket is opened.
 pub(super) fn log_settings(config: &Config) {
     info!(
         host = config.node_name,
@@ -42,9 +42,6 @@ pub(super) fn log_settings(config: &Config) {
     let chosen = config.chosen();
     if !chosen.is_empty() {
         info!("non-default settings: {chosen}; `sidecar config` shows all settings");
-    }
-    for warning in &config.warnings {
-        warn!("{warning}");
     }
 }
 

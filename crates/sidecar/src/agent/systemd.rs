@@ -38,7 +38,7 @@ pub(super) async fn run(
         () = shutdown.cancelled() => {}
         // The notifications end early only after an error.
         ended = notifications => if let Err(error) = ended {
-            warn!(%error, "cannot notify the service manager, which may stop the agent");
+            warn!(%error, remedy = "mount NOTIFY_SOCKET, or set Type=exec", "cannot notify the service manager, which may stop the agent");
         },
     }
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use clap::Args;
+use hyper::header::HeaderValue;
 
 use super::Failure;
 use net::{
@@ -19,6 +20,8 @@ use net::{
 
 /// Default port of the API.
 const PORT: u16 = 7777;
+/// Variable with the path of a token file.
+const TOKEN_FILE: &str = "SIDECAR_API_TOKEN_FILE";
 /// Maximum length of a token, in bytes.
 const TOKEN_BYTES_MAX: usize = 4096;
 
@@ -40,7 +43,7 @@ pub(super) struct Connection {
 }
 
 /// API endpoint of an agent, with the credentials for it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
     /// `http` or `https`.
     pub(super) scheme: &'static str,
@@ -50,8 +53,8 @@ pub(super) struct Place {
     pub(super) chosen_by: Option<&'static str>,
     /// Other agents of this host; empty if the address was given.
     pub(super) others: Vec<SocketAddr>,
-    /// Bearer token, sent with every request.
-    pub(super) token: Option<String>,
+    /// Bearer token, sent with every request. It is marked as sensitive, which hides it from `Debug`.
+    pub(super) token: Option<HeaderValue>,
     /// Accepted server certificates.
     pub(super) trust: Trust,
 }
@@ -65,18 +68,6 @@ pub(super) enum Trust {
     Authorities(PathBuf),
     /// The certificate in this file, which the agent of this host uses.
     Certificate(PathBuf),
-}
-
-/// Hides the token.
-impl fmt::Debug for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Place")
-            .field("url", &self.url(""))
-            .field("chosen_by", &self.chosen_by)
-            .field("token", &self.token.as_ref().map(|_| "(hidden)"))
-            .field("trust", &self.trust)
-            .finish()
-    }
 }
 
 impl fmt::Display for Place {
@@ -116,13 +107,9 @@ impl Place {
 
     /// Returns the endpoint on another host with the same port, scheme and credentials.
     pub(super) fn on(&self, host: &str) -> Self {
-        Self {
-            address: Address {
-                host: host.to_owned(),
-                port: self.address.port,
-            },
-            ..self.clone()
-        }
+        let mut place = self.clone();
+        host.clone_into(&mut place.address.host);
+        place
     }
 }
 
@@ -135,11 +122,8 @@ impl Connection {
         agents: &[SocketAddr],
     ) -> Result<Place, Failure> {
         let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        let given = match (&self.addr, variable("SIDECAR_ADDR")) {
-            (Some(text), _) => Some(("--addr", text)),
-            (None, Some(text)) => Some(("SIDECAR_ADDR", text)),
-            (None, None) => None,
-        };
+        let flag = self.addr.as_ref().map(|text| ("--addr", text));
+        let given = flag.or_else(|| Some(("SIDECAR_ADDR", variable("SIDECAR_ADDR")?)));
         let own_certificate = variable("SIDECAR_API_TLS_CERT").filter(|_| given.is_none());
         let (is_tls, address, others) = match given {
             Some((name, text)) => {
@@ -161,12 +145,21 @@ impl Connection {
                 "--ca requires TLS: add --tls, or https:// to the address",
             ));
         }
+        let token = match (&self.token_file, given, variable("SIDECAR_API_TOKEN")) {
+            (Some(path), ..) => Some(read_token("--token-file", path)),
+            // The agent of this host requires none from local programs, and its file may be unreadable for this user.
+            (None, None, _) => None,
+            (None, _, Some(token)) => Some(usable_token("SIDECAR_API_TOKEN", token)),
+            (None, _, None) => {
+                variable(TOKEN_FILE).map(|path| read_token(TOKEN_FILE, path.as_ref()))
+            }
+        };
         Ok(Place {
             scheme: if is_tls { "https" } else { "http" },
             address,
             chosen_by: given.map(|(name, _)| name),
             others,
-            token: self.token(environment, given.is_none())?,
+            token: token.transpose()?,
             trust: match (&self.ca, own_certificate) {
                 (Some(path), _) => Trust::Authorities(path.clone()),
                 (None, Some(path)) => Trust::Certificate(path.into()),
@@ -174,54 +167,29 @@ impl Connection {
             },
         })
     }
-
-    /// Returns the token. The agent of this host requires none from local programs, and its token file may be
-    /// unreadable for this user.
-    fn token(
-        &self,
-        environment: &BTreeMap<String, String>,
-        is_own: bool,
-    ) -> Result<Option<String>, Failure> {
-        let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        if let Some(path) = &self.token_file {
-            return read_token("--token-file", path).map(Some);
-        }
-        if is_own {
-            return Ok(None);
-        }
-        if let Some(token) = variable("SIDECAR_API_TOKEN") {
-            return usable_token("SIDECAR_API_TOKEN", token).map(Some);
-        }
-        variable("SIDECAR_API_TOKEN_FILE")
-            .map(|path| read_token("SIDECAR_API_TOKEN_FILE", Path::new(path)))
-            .transpose()
-    }
 }
 
 /// Reads the first token of a file, which may hold more tokens, and comments.
-fn read_token(name: &str, path: &Path) -> Result<String, Failure> {
+fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Failure> {
+    let name = format!("{name}: {}", path.display());
     let text = user_file::read(path, secret_file::FILE_BYTES_MAX);
-    let text =
-        text.map_err(|error| Failure::usage(format!("{name}: {}: {error}", path.display())))?;
+    let text = text.map_err(|error| Failure::usage(format!("{name}: {error}")))?;
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-    usable_token(
-        &format!("{name}: {}", path.display()),
-        first.unwrap_or_default(),
-    )
+    usable_token(&name, first.unwrap_or_default())
 }
 
 /// Trims and validates a token. Errors do not repeat any part of it.
-fn usable_token(name: &str, text: &str) -> Result<String, Failure> {
+fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Failure> {
     let token = invisible::trim(text);
-    let expected = if token.is_empty() {
-        "it is empty"
-    } else if token.len() > TOKEN_BYTES_MAX {
-        "it is longer than 4096 bytes"
-    } else if !token.chars().all(|char| char.is_ascii_graphic()) {
-        "it contains blanks or characters other than printable ASCII"
-    } else {
-        return Ok(token.to_owned());
+    let expected = match HeaderValue::from_str(&format!("Bearer {token}")) {
+        _ if token.is_empty() => "it is empty",
+        _ if token.len() > TOKEN_BYTES_MAX => "it is longer than 4096 bytes",
+        Ok(mut header) if token.chars().all(|char| char.is_ascii_graphic()) => {
+            header.set_sensitive(true);
+            return Ok(header);
+        }
+        _ => "it contains blanks or characters other than printable ASCII",
     };
     Err(Failure::usage(format!(
         "{name} is not a valid token: {expected}"
@@ -284,7 +252,7 @@ fn own(
 }
 
 /// Returns the address at which this host connects to a bound address.
-fn reachable(bound: SocketAddr) -> SocketAddr {
+pub(super) fn reachable(bound: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match bound.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -402,7 +370,9 @@ mod tests {
         let token = |connection: &Connection, variables: &BTreeMap<_, _>| {
             let place = connection.place(variables, &[]).unwrap();
             assert!(!format!("{place:?}{place}").contains("of-the"), "{place:?}");
-            place.token
+            place
+                .token
+                .map(|token| token.to_str().unwrap().replace("Bearer ", ""))
         };
         // The agent of this host needs none.
         assert_eq!(token(&Connection::default(), &both), None);

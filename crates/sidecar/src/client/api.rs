@@ -10,10 +10,11 @@ use serde::de::DeserializeOwned;
 use super::{
     Exit, Failure,
     address::{Connection, Place, Trust},
-    documents::{Failures, Instance, InstanceDetail},
+    events::Subscription,
     text::printable,
 };
 use crate::{api_beacon, config::environment};
+use api::schema::{Failures, Instance, InstanceDetail};
 use net::{
     connector::{Deadline, DialError, Dialer},
     http_client::{Answer, HttpClient, HttpError},
@@ -122,130 +123,115 @@ impl Agent {
         path: &str,
         patience: Duration,
     ) -> Result<Document, Failure> {
-        let headers = HeaderMap::new();
-        let limit = ANSWER_WITHIN + patience;
-        let answer = self.ask(path, false, headers, limit).await?;
-        let document = self.document(path, answer).await?;
-        document.map_err(|words| Failure::no(format!("{}: {words}", self.place)))
+        self.document(path, false, patience).await
     }
 
-    /// Sends a command, with a timeout that is `patience` longer than that of a query. The inner error is the agent's
-    /// message if the target does not exist (404).
+    /// Sends a command, with a timeout that is `patience` longer than that of a query.
     pub(super) async fn command(
         &self,
         path: &str,
         patience: Duration,
-    ) -> Result<Result<Document, String>, Failure> {
-        let limit = ANSWER_WITHIN + patience;
-        let answer = self.ask(path, true, HeaderMap::new(), limit).await?;
-        self.document(path, answer).await
+    ) -> Result<Document, Failure> {
+        self.document(path, true, patience).await
     }
 
-    /// Subscribes to the events after the one with this ID, or to new ones. The response body is endless.
-    pub(super) async fn events(&self, path: &str, after: Option<&str>) -> Result<Answer, Failure> {
-        let mut headers = HeaderMap::new();
-        if let Some(value) = after.and_then(|id| HeaderValue::from_str(id).ok()) {
-            headers.insert(HeaderName::from_static("last-event-id"), value);
+    /// Subscribes to the changes after the one with this ID, or to new ones.
+    pub(super) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Failure> {
+        let path = "/api/v2/events?topics=changes";
+        let after = after.and_then(|id| HeaderValue::from_str(id).ok());
+        let answer = self.request(path, false, after, Duration::ZERO).await?;
+        if answer.status != 200 {
+            return Err(self.unexpected(path, "it did not return an event stream"));
         }
-        let answer = self.ask(path, false, headers, ANSWER_WITHIN).await?;
-        if answer.status == 200 {
-            return Ok(answer);
-        }
-        match self.document(path, answer).await? {
-            Ok(_) => Err(self.unexpected(path, "it did not return an event stream")),
-            Err(words) => Err(self.unexpected(path, &words)),
-        }
-    }
-
-    async fn ask(
-        &self,
-        path: &str,
-        command: bool,
-        mut headers: HeaderMap,
-        limit: Duration,
-    ) -> Result<Answer, Failure> {
-        if let Some(token) = &self.place.token {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| Failure::usage("the token cannot be sent in a header"))?;
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
-        }
-        let deadline = Deadline::after(limit);
-        let answer = self
-            .client
-            .open_directly(&self.place.url(path), command, headers, deadline)
-            .await;
-        answer.map_err(|error| self.unreachable(&error))
+        Ok(Subscription::new(answer))
     }
 
     async fn document(
         &self,
         path: &str,
-        answer: Answer,
-    ) -> Result<Result<Document, String>, Failure> {
+        is_command: bool,
+        patience: Duration,
+    ) -> Result<Document, Failure> {
+        let answer = self.request(path, is_command, None, patience).await?;
+        let text = self
+            .body(answer, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
+            .await?;
+        let url = self.place.url(path);
+        Ok(Document { text, url })
+    }
+
+    /// Returns the head of a successful response, or else the agent's reason.
+    async fn request(
+        &self,
+        path: &str,
+        is_command: bool,
+        last_event: Option<HeaderValue>,
+        patience: Duration,
+    ) -> Result<Answer, Failure> {
+        let place = &self.place;
+        let mut headers = HeaderMap::new();
+        headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
+        headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
+        let (url, deadline) = (place.url(path), Deadline::after(ANSWER_WITHIN + patience));
+        let answer = self
+            .client
+            .open_directly(&url, is_command, headers, deadline);
+        let answer = answer.await.map_err(|error| self.unreachable(&error))?;
         let status = answer.status;
-        let (bytes_max, deadline) = match status {
-            200..=299 => (DOCUMENT_BYTES_MAX, Deadline::after(DOCUMENT_WITHIN)),
-            _ => (REFUSAL_BYTES_MAX, Deadline::after(ANSWER_WITHIN)),
-        };
-        let body = answer.document(bytes_max, deadline).await;
-        let body = body.map_err(|error| self.unreachable(&error))?;
-        let text = String::from_utf8_lossy(&body).into_owned();
-        match status {
-            200..=299 => Ok(Ok(Document {
-                text,
-                url: self.place.url(path),
-            })),
-            // The target does not exist, or does not permit the command now.
-            404 | 409 => match message(&text) {
-                Some(words) => Ok(Err(words)),
-                None => Err(self.unexpected(path, "no such path; is it an agent of this version?")),
-            },
-            401 | 403 | 421 => {
-                let words = message(&text).unwrap_or_else(|| format!("status {status}"));
-                let text = format!("the agent at {} rejects the request: {words}", self.place);
-                Err(Failure::new(Exit::Refused, text))
-            }
-            status => {
-                let words = message(&text).unwrap_or_else(|| "no reason given".to_owned());
-                Err(self.unexpected(path, &format!("status {status}: {words}")))
-            }
+        if (200..300).contains(&status) {
+            return Ok(answer);
         }
+        let refusal = self.body(answer, REFUSAL_BYTES_MAX, ANSWER_WITHIN).await?;
+        Err(match (status, message(&refusal)) {
+            // The target does not exist, or does not permit the command now.
+            (404 | 409, Some(words)) if is_command => Failure::no(words),
+            (404 | 409, Some(words)) => Failure::no(format!("{place}: {words}")),
+            (404 | 409, None) => {
+                self.unexpected(path, "no such path; is it an agent of this version?")
+            }
+            (401 | 403 | 421, words) => {
+                let words = words.unwrap_or_else(|| format!("status {status}"));
+                let text = format!("the agent at {place} rejects the request: {words}");
+                Failure::new(Exit::Refused, text)
+            }
+            (_, words) => {
+                let words = words.as_deref().unwrap_or("no reason given");
+                self.unexpected(path, &format!("status {status}: {words}"))
+            }
+        })
+    }
+
+    async fn body(&self, answer: Answer, limit: usize, time: Duration) -> Result<String, Failure> {
+        let body = answer.document(limit, Deadline::after(time)).await;
+        let body = body.map_err(|error| self.unreachable(&error))?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
     fn unexpected(&self, path: &str, words: &str) -> Failure {
-        let path = path.split('?').next().unwrap_or(path);
+        let (place, path) = (&self.place, path.split('?').next().unwrap_or(path));
         Failure::no(format!(
-            "the agent at {} cannot answer {path}: {words}",
-            self.place
+            "the agent at {place} cannot answer {path}: {words}"
         ))
     }
 
     /// Returns an error with the address, the cause and a remedy.
     fn unreachable(&self, error: &HttpError) -> Failure {
+        let refused = match self.place.chosen_by {
+            None => "is it running? start it, or select another with --addr HOST[:PORT]",
+            Some(_) => "is it running there, and its API reachable (SIDECAR_HTTP_BIND)?",
+        };
         let (cause, remedy) = match error {
-            HttpError::Dial {
-                cause: DialError::Connect { cause, .. },
-                ..
-            } if cause.kind() == io::ErrorKind::ConnectionRefused => (
-                "connection refused".to_owned(),
-                match self.place.chosen_by {
-                    None => "is it running? start it, or select another with --addr HOST[:PORT]",
-                    Some(_) => "is it running there, and its API reachable (SIDECAR_HTTP_BIND)?",
+            HttpError::Dial { cause, .. } => match cause {
+                DialError::Connect { cause, .. } => match cause.kind() {
+                    io::ErrorKind::ConnectionRefused => ("connection refused".to_owned(), refused),
+                    _ => (cause.to_string(), "is the address right?"),
                 },
-            ),
-            HttpError::Dial { cause, .. } => (
-                match cause {
-                    DialError::Connect { cause, .. } => cause.to_string(),
-                    other => other.to_string(),
-                },
-                match cause {
-                    DialError::Tls { .. } | DialError::TlsSetup { .. } => {
-                        "does it use TLS there? --ca FILE sets its certificate authority"
-                    }
-                    _ => "is the address right?",
-                },
-            ),
+                DialError::Tls { .. } | DialError::TlsSetup { .. } => (
+                    cause.to_string(),
+                    "does it use TLS there? --ca FILE sets its certificate authority",
+                ),
+                _ => (cause.to_string(), "is the address right?"),
+            },
             HttpError::Late { late, .. } => (
                 late.to_string(),
                 "does a firewall drop packets, or is the host overloaded?",
@@ -259,20 +245,25 @@ impl Agent {
             ),
             other => (other.to_string(), "is the address right?"),
         };
-        let others = self.place.others.iter().map(ToString::to_string);
-        let remedy = match others.collect::<Vec<_>>().as_slice() {
-            [] => remedy.to_owned(),
-            others => format!(
-                "select an agent of this host with --addr: {}",
-                others.join(", ")
-            ),
+        let place = &self.place;
+        let others = Vec::from_iter(place.others.iter().map(ToString::to_string));
+        let remedy = match others.join(", ").as_str() {
+            "" => remedy.to_owned(),
+            others => format!("select an agent of this host with --addr: {others}"),
         };
-        let text = format!(
-            "cannot reach the agent at {}: {cause}; {remedy}",
-            self.place
-        );
+        let text = format!("cannot reach the agent at {place}: {cause}; {remedy}");
         Failure::new(Exit::Unreachable, text)
     }
+}
+
+/// Returns a path with the parameters that have a value.
+pub(super) fn with_query<const N: usize>(path: &str, query: [(&str, Option<String>); N]) -> String {
+    let mut url = path.to_owned();
+    for (name, value) in query {
+        let separator = if url == path { '?' } else { '&' };
+        url.extend(value.map(|value| format!("{separator}{name}={}", percent_encoded(&value))));
+    }
+    url
 }
 
 /// Extracts the message of an error document as one printable line.
@@ -296,13 +287,13 @@ mod tests {
     #[tokio::test]
     async fn queries_and_commands_send_the_token() {
         let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
-        agent.place.token = Some("s3cret".to_owned());
+        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
         agent.get("/api/v2/hosts").await.unwrap();
         let head = heads_rx.recv().await.unwrap();
         assert!(head.starts_with("GET /api/v2/hosts HTTP/1.1\r\n"), "{head}");
         assert!(head.contains("authorization: Bearer s3cret\r\n"), "{head}");
         let path = "/api/v2/instances/x/drain";
-        agent.command(path, Duration::ZERO).await.unwrap().unwrap();
+        agent.command(path, Duration::ZERO).await.unwrap();
         let head = heads_rx.recv().await.unwrap();
         assert!(
             head.starts_with("POST /api/v2/instances/x/drain HTTP/1.1\r\n"),
@@ -357,7 +348,7 @@ mod tests {
             "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n",
         ))
         .await;
-        agent.place.token = Some("s3cret".to_owned());
+        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
         let failure = agent.command("/x", Duration::ZERO).await.unwrap_err();
         assert!(failure.to_string().contains("it redirects to"), "{failure}");
         heads_rx.recv().await.unwrap();

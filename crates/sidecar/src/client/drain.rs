@@ -7,12 +7,12 @@ use clap::Args;
 use super::{
     Exit, Failure,
     address::Connection,
-    api::Agent,
-    documents::{Applied, Commanded, Hosts, Instance, Instances, Overview},
+    api::{Agent, with_query},
     output::{Colour, Output},
-    selection::{PREFIX_CHARS_MIN, by_id, by_name},
     text::printable,
 };
+use api::schema::{Commanded, Hosts, Instance, Instances, Overview};
+use api::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use gotemplate::values::{parse_duration, print_duration};
 
 use net::percent_encoded;
@@ -39,7 +39,7 @@ pub struct Options {
     /// Wait until every host has confirmed that it applied the command, at most this long.
     #[arg(
         long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
-        default_missing_value = "30s", value_parser = wait
+        default_missing_value = "30s", value_parser = |text: &str| duration_up_to(WAIT_MAX, text)
     )]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -55,137 +55,84 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a duration such as 30s, 10m or 1h30m".to_owned())
 }
 
-fn wait(text: &str) -> Result<Duration, String> {
-    duration(text).and_then(|it| {
-        let longest = print_duration(WAIT_MAX);
-        (it <= WAIT_MAX)
-            .then_some(it)
-            .ok_or_else(|| format!("expected at most {longest}"))
-    })
+pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, String> {
+    let allowed = Some(duration(text)?).filter(|duration| *duration <= longest);
+    allowed.ok_or_else(|| format!("expected at most {}", print_duration(longest)))
 }
 
 pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Failure> {
-    let action = Action {
-        word: "drain",
-        timeout: options.timeout,
-        options: &options.common,
-    };
-    action
-        .run(&Agent::of(&options.common.connection)?, output)
-        .await
+    options.common.run("drain", options.timeout, output).await
 }
 
 pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let action = Action {
-        word: "undrain",
-        timeout: None,
-        options,
-    };
-    action.run(&Agent::of(&options.connection)?, output).await
+    options.run("undrain", None, output).await
 }
 
-/// One drain or undrain command.
-#[derive(Debug)]
-struct Action<'a> {
-    word: &'static str,
-    timeout: Option<Duration>,
-    options: &'a Options,
-}
-
-impl Action<'_> {
-    async fn run(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Failure> {
+impl Options {
+    async fn run(
+        &self,
+        action: &str,
+        timeout: Option<Duration>,
+        output: &mut Output,
+    ) -> Result<Exit, Failure> {
+        let agent = Agent::of(&self.connection)?;
         let overview: Overview = agent.read("/api/v2/overview").await?;
         let known: Instances = agent.read("/api/v2/instances").await?;
-        let id = match select(&self.options.subject, &overview.hostname, &known.instances) {
-            Ok(instance) => instance.id.clone(),
-            Err(Unselected::Elsewhere(instance)) => {
-                return Err(self.elsewhere(agent, instance, &overview.hostname).await);
-            }
-            Err(Unselected::Unclear(text)) => return Err(Failure::usage(text)),
-            Err(Unselected::Unknown(text)) => return Err(Failure::no(text)),
-        };
-        let patience = self.options.wait.unwrap_or_default();
-        let answer = agent.command(&self.path(&id), patience).await?;
-        let answer = answer.map_err(Failure::no)?;
+        let instance = select(&self.subject, &overview.hostname, &known.instances)?;
+        let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
+        if instance.hostname != overview.hostname {
+            let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
+            command.extend(timeout.map(|timeout| format!(" --timeout {timeout}")));
+            command.extend(wait.map(|wait| format!(" --wait={wait}")));
+            return Err(elsewhere(&agent, instance, &overview.hostname, &command).await);
+        }
+        let id = percent_encoded(&instance.id);
+        let path = format!("/api/v2/instances/{id}/{action}");
+        let path = with_query(&path, [("timeout", timeout), ("wait", wait)]);
+        let answer = agent.command(&path, self.wait.unwrap_or_default()).await?;
         let commanded: Commanded = answer.read()?;
-        if self.options.json {
+        if self.json {
             output.json(&answer.text)?;
         } else {
-            output.lines(&self.told(&commanded, output))?;
+            output.lines(&self.lines(&commanded, output))?;
         }
-        Ok(match commanded.applied {
-            Some(applied) if !is_complete(&applied) => Exit::Unconfirmed,
+        let is_confirmed = match commanded.applied {
+            Some(applied) => applied.unconfirmed.is_empty() && applied.not_asked.is_empty(),
             // Without a report of the agent, no host counts as confirmed.
-            None if self.options.wait.is_some() => Exit::Unconfirmed,
-            _ => Exit::Ok,
+            None => self.wait.is_none(),
+        };
+        Ok(if is_confirmed {
+            Exit::Ok
+        } else {
+            Exit::Unconfirmed
         })
     }
 
-    fn path(&self, id: &str) -> String {
-        let query = [("timeout", self.timeout), ("wait", self.options.wait)];
-        let query = query.into_iter().filter_map(|(name, value)| {
-            let value = print_duration(value?);
-            Some(format!("{name}={value}"))
-        });
-        let path = format!("/api/v2/instances/{}/{}", percent_encoded(id), self.word);
-        match query.collect::<Vec<_>>().as_slice() {
-            [] => path,
-            query => format!("{path}?{}", query.join("&")),
-        }
-    }
-
     /// Returns the lines with the outcome and the hosts that have confirmed it.
-    fn told(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
-        let until = match &commanded.until {
-            Some(until) => format!(" until {until}"),
-            None => String::new(),
-        };
-        let mut lines = vec![printable(&format!(
-            "{} of {} on {} is {}{until}",
-            commanded.id, commanded.name, commanded.hostname, commanded.status
-        ))];
-        let Some(applied) = &commanded.applied else {
-            return lines;
-        };
-        let wait = print_duration(self.options.wait.unwrap_or_default());
-        if !applied.confirmed.is_empty() {
-            let text = format!("confirmed by {}", printable_list(&applied.confirmed));
-            lines.push(output.paint(Colour::Green, &text));
-        }
-        if !applied.unconfirmed.is_empty() {
-            let text = format!(
-                "not confirmed within {wait} by {}",
-                printable_list(&applied.unconfirmed)
-            );
-            lines.push(output.paint(Colour::Red, &text));
-        }
-        if !applied.not_asked.is_empty() {
-            let text = format!("cannot confirm: {}", printable_list(&applied.not_asked));
-            lines.push(output.paint(Colour::Yellow, &text));
+    fn lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
+        let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
+        let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
+        outcome.extend(commanded.until.iter().map(|time| format!(" until {time}")));
+        let mut lines = vec![printable(&outcome)];
+        if let Some(applied) = &commanded.applied {
+            let wait = print_duration(self.wait.unwrap_or_default());
+            let late = format!("not confirmed within {wait} by");
+            lines.extend(output.hosts(Colour::Green, "confirmed by", &applied.confirmed));
+            lines.extend(output.hosts(Colour::Red, &late, &applied.unconfirmed));
+            lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &applied.not_asked));
         }
         lines
     }
+}
 
-    /// Returns an error with the command for the right host, since only the instance's own host accepts commands for
-    /// it.
-    async fn elsewhere(&self, agent: &Agent, instance: &Instance, asked: &str) -> Failure {
-        let (id, host) = (&instance.id, &instance.hostname);
-        let what = format!("{id} of {} runs on {host}, not on {asked}", instance.name);
-        let mut command = format!("sidecar {} {}", self.word, shell_word(id));
-        if let Some(timeout) = self.timeout {
-            command.push_str(&format!(" --timeout {}", print_duration(timeout)));
-        }
-        if let Some(wait) = self.options.wait {
-            command.push_str(&format!(" --wait={}", print_duration(wait)));
-        }
-        match address_of(agent, host).await {
-            Some(address) => Failure::no(format!(
-                "{what}; run `{command} --addr {} --token-file FILE`, or `{command}` there",
-                agent.place.on(&address)
-            )),
-            None => Failure::no(format!("{what}; run `{command}` there")),
-        }
-    }
+/// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
+async fn elsewhere(agent: &Agent, instance: &Instance, asked: &str, command: &str) -> Failure {
+    let (id, host) = (&instance.id, &instance.hostname);
+    let what = format!("{id} of {} runs on {host}, not on {asked}", instance.name);
+    let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
+    let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
+    let from_here = from_here.unwrap_or_default();
+    Failure::no(format!("{what}; run {from_here}`{command}` there"))
 }
 
 /// Returns the IP address of a host, as the agent knows it.
@@ -195,69 +142,31 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
     found.ip().map(|it| it.to_string())
 }
 
-fn printable_list(hosts: &[String]) -> String {
-    let hosts: Vec<String> = hosts.iter().map(|host| printable(host)).collect();
-    hosts.join(", ")
-}
-
-fn is_complete(applied: &Applied) -> bool {
-    applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
-}
-
-/// Reason why no instance is selected.
-#[derive(Debug, PartialEq, Eq)]
-enum Unselected<'a> {
-    /// The instance runs on another host.
-    Elsewhere(&'a Instance),
-    /// Several instances match.
-    Unclear(String),
-    /// No instance matches.
-    Unknown(String),
-}
-
-/// Selects the only instance of `host` that an ID, the start of an ID, or a service name matches.
-fn select<'a>(
-    word: &str,
-    host: &str,
-    instances: &'a [Instance],
-) -> Result<&'a Instance, Unselected<'a>> {
-    let exact: Vec<_> = instances.iter().filter(|it| it.id == word).collect();
-    let named: Vec<_> = by_name(word, instances)
-        .into_iter()
-        .filter(|it| !it.is_gone())
-        .collect();
-    let found = if !exact.is_empty() {
-        exact
-    } else if !named.is_empty() {
-        named
-    } else {
-        by_id(word, instances)
-    };
-    let here: Vec<&Instance> = found
-        .iter()
-        .filter(|it| it.hostname == host)
-        .copied()
-        .collect();
-    let candidates = if here.is_empty() { &found } else { &here };
-    match candidates.as_slice() {
+/// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
+fn select<'a>(word: &str, host: &str, known: &'a [Instance]) -> Result<&'a Instance, Failure> {
+    let mut found = by_name(word, known);
+    found.retain(|instance| !instance.is_gone());
+    if found.is_empty() || known.iter().any(|instance| instance.id == word) {
+        found = by_id(word, known);
+    }
+    if found.iter().any(|instance| instance.hostname == host) {
+        found.retain(|instance| instance.hostname == host);
+    }
+    match found.as_slice() {
         [] => {
             let mut text = format!("no instance has the ID or the name {word:?}");
             if word.chars().count() < PREFIX_CHARS_MIN {
                 text.push_str("; the beginning of an ID needs at least 4 characters");
             }
-            Err(Unselected::Unknown(text))
+            Err(Failure::no(text))
         }
-        [one] if one.hostname == host => Ok(one),
-        [one] => Err(Unselected::Elsewhere(one)),
+        [one] => Ok(one),
         several => {
             let list = several.iter().take(8);
-            let list = list.map(|it| format!("{} ({} on {})", it.id, it.name, it.hostname));
-            let list: Vec<String> = list.collect();
-            Err(Unselected::Unclear(format!(
-                "{word:?} matches {} instances; specify one by its ID: {}",
-                several.len(),
-                list.join(", ")
-            )))
+            let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
+            let (count, list) = (several.len(), Vec::from_iter(list).join(", "));
+            let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
+            Err(Failure::usage(text))
         }
     }
 }
@@ -295,20 +204,22 @@ mod tests {
         )
     }
 
-    fn options(subject: &str, wait: Option<Duration>) -> Options {
-        Options {
-            subject: subject.to_owned(),
-            wait,
-            ..Options::default()
-        }
-    }
-
-    fn action(options: &Options) -> Action<'_> {
-        Action {
-            word: "drain",
+    async fn drained(
+        agent: &Agent,
+        subject: &str,
+        wait: Option<Duration>,
+        output: &mut Output,
+    ) -> Result<Exit, Failure> {
+        let options = DrainOptions {
             timeout: Some(Duration::from_secs(600)),
-            options,
-        }
+            common: Options {
+                subject: subject.to_owned(),
+                wait,
+                connection: scripted::connection(agent),
+                ..Options::default()
+            },
+        };
+        drain(&options, output).await
     }
 
     const WAIT: Option<Duration> = Some(Duration::from_secs(30));
@@ -334,7 +245,7 @@ mod tests {
         ] {
             let (agent, mut heads_rx) = scripted::agent(script(&answer(applied))).await;
             let mut output = Output::kept();
-            let found = action(&options("web", wait)).run(&agent, &mut output).await;
+            let found = drained(&agent, "web", wait, &mut output).await;
             assert_eq!(found, Ok(exit), "{applied}");
             let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00Z\n";
             assert_eq!(output.text(), format!("{first}{lines}"));
@@ -353,8 +264,7 @@ mod tests {
     async fn an_instance_on_another_host_fails_with_the_right_command() {
         let (agent, _heads_rx) = scripted::agent(script("{}")).await;
         let mut output = Output::kept();
-        let failure = action(&options("cart", WAIT))
-            .run(&agent, &mut output)
+        let failure = drained(&agent, "cart", WAIT, &mut output)
             .await
             .unwrap_err();
         let port = agent.place.address.port;
@@ -377,18 +287,15 @@ mod tests {
         }
         // The prefix matches two instances, one of them on this host.
         assert_eq!(select("aaaa").unwrap().id, "aaaa1111");
-        assert!(matches!(select("aaaa2"), Err(Unselected::Elsewhere(it)) if it.id == "aaaa2222"));
+        assert_eq!(select("aaaa2").unwrap().hostname, "web-02");
         for word in ["db", "bbbb"] {
-            let Err(Unselected::Unclear(text)) = select(word) else {
-                panic!("{word} is clear");
-            };
+            let failure = select(word).unwrap_err();
+            assert_eq!(failure.exit, Exit::Usage);
+            let text = failure.to_string();
             assert!(text.contains("bbbb1111 (db on web-01), bbbb2222"), "{text}");
         }
         for word in ["aaa", "nothing", "old"] {
-            assert!(
-                matches!(select(word), Err(Unselected::Unknown(_))),
-                "{word}"
-            );
+            assert_eq!(select(word).unwrap_err().exit, Exit::No, "{word}");
         }
     }
 
@@ -398,6 +305,11 @@ mod tests {
         for text in ["", "0", "-1s", "ten"] {
             assert!(duration(text).is_err(), "{text}");
         }
-        assert!(wait("11m").unwrap_err().contains("5m0s"));
+        assert_eq!(duration_up_to(WAIT_MAX, "5m"), Ok(WAIT_MAX));
+        assert!(
+            duration_up_to(WAIT_MAX, "11m")
+                .unwrap_err()
+                .contains("5m0s")
+        );
     }
 }

@@ -1,8 +1,14 @@
-//! Incremental parser for server-sent events, as far as the API uses them. Pure.
+//! Subscription to server-sent events, and their incremental parser, as far as the API uses them.
 //!
 //! Specification: "event stream interpretation" in the HTML standard. Not supported: the field `retry`, and a byte
 //! order mark, which agents do not send.
 
+use std::time::Duration;
+
+use net::http_client::Answer;
+
+/// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event is an error before
 /// it has ended.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -10,7 +16,7 @@ const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// One event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Event {
-    /// ID of the event, or of the last one with an ID; empty if there was none.
+    /// ID of the event; empty if it has none.
     pub(super) id: String,
     /// Event type (field `event`).
     pub(super) name: String,
@@ -18,51 +24,69 @@ pub(super) struct Event {
     pub(super) data: String,
 }
 
+/// An open event stream.
+pub(super) struct Subscription {
+    answer: Answer,
+    events: Events,
+}
+
+impl Subscription {
+    pub(super) fn new(answer: Answer) -> Self {
+        let events = Events::default();
+        Self { answer, events }
+    }
+
+    /// Returns the events that the next bytes complete, or the reason why the stream has ended. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Vec<Event>, String> {
+        match tokio::time::timeout(SILENCE_MAX, self.answer.next()).await {
+            Ok(Ok(Some(piece))) => self.events.take(&piece).map_err(|error| error.to_string()),
+            Ok(Ok(None)) => Err("the agent closed it".to_owned()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("no data for {} s", SILENCE_MAX.as_secs())),
+        }
+    }
+}
+
 /// Parser state of a stream.
 #[derive(Debug, Default)]
-pub(super) struct Events {
+struct Events {
     line: Vec<u8>,
     pending: Event,
-    last_id: String,
 }
 
 /// An event exceeds the maximum length.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
-pub(super) struct TooLong;
+struct TooLong;
 
 impl Events {
     /// Parses the next bytes and returns the events that they complete.
-    pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Vec<Event>, TooLong> {
+    fn take(&mut self, bytes: &[u8]) -> Result<Vec<Event>, TooLong> {
         let mut events = Vec::new();
-        let mut rest = bytes;
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            self.line.extend_from_slice(&rest[..end]);
-            rest = &rest[end + 1..];
-            let line = std::mem::take(&mut self.line);
-            let line = line.strip_suffix(b"\r").unwrap_or(&line);
-            self.line_ended(&String::from_utf8_lossy(line), &mut events);
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.line.extend_from_slice(piece);
+            if piece.ends_with(b"\n") {
+                let line = std::mem::take(&mut self.line);
+                let line = String::from_utf8_lossy(&line);
+                events.extend(self.line_ended(line.lines().next().unwrap_or_default()));
+            }
         }
-        self.line.extend_from_slice(rest);
         if self.line.len() + self.pending.data.len() > EVENT_BYTES_MAX {
             return Err(TooLong);
         }
         Ok(events)
     }
 
-    fn line_ended(&mut self, line: &str, events: &mut Vec<Event>) {
+    /// Returns the event that an empty line completes.
+    fn line_ended(&mut self, line: &str) -> Option<Event> {
         if line.is_empty() {
             let event = std::mem::take(&mut self.pending);
-            if !event.data.is_empty() || !event.name.is_empty() {
-                let id = self.last_id.clone();
-                events.push(Event { id, ..event });
-            }
-            return;
+            return (!event.data.is_empty() || !event.name.is_empty()).then_some(event);
         }
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
-            "id" if !value.contains('\0') => value.clone_into(&mut self.last_id),
+            "id" if !value.contains('\0') => value.clone_into(&mut self.pending.id),
             "event" => value.clone_into(&mut self.pending.name),
             "data" => {
                 if !self.pending.data.is_empty() {
@@ -73,6 +97,7 @@ impl Events {
             // A comment, which serves as a heartbeat, or a field of a newer version.
             _ => {}
         }
+        None
     }
 }
 
@@ -96,8 +121,8 @@ mod tests {
         let wanted = [
             event("1f-0", "hello", "{\"a\":\n1}"),
             event("1f-1", "change", "{}"),
-            event("1f-1", "", "x"),
-            event("1f-1", "reset", ""),
+            event("", "", "x"),
+            event("", "reset", ""),
         ];
         for size in 1..STREAM.len() {
             let mut events = Events::default();

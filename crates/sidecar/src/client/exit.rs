@@ -1,6 +1,6 @@
 //! Outcome of a command: exit codes for scripts, and one error line for users.
 
-use std::{fmt, process::ExitCode};
+use super::text::printable_message;
 
 /// Exit codes of the operator's commands. They are part of the interface; `docs/command-line.md` and
 /// `--help` show them.
@@ -27,7 +27,7 @@ pub enum Exit {
 
 /// Exit codes, for `--help`.
 pub const EXIT_CODES_HELP: &str = "\
-Exit codes of members, services, watch, drain, undrain, wait, history, join-token, explain, doctor and services-file:
+Exit codes of the commands from members to services-file (others: 0 or 1):
   0  success; the answer is yes
   1  the answer is no, or something failed
   2  the command line is invalid
@@ -37,27 +37,20 @@ Exit codes of members, services, watch, drain, undrain, wait, history, join-toke
   6  wait: an instance is not healthy, or has not gone
   7  wait: not confirmed by every host";
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
-        Self::from(exit as u8)
-    }
-}
-
 /// Error of a command: one line for users, and the exit code.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct Failure {
     /// Exit code; [`Exit::Ok`] only if the reader of the output has closed it.
     pub exit: Exit,
-    /// One line with the cause and the remedy; `None` to print nothing.
-    pub text: Option<String>,
+    /// One printable line with the cause and the remedy.
+    text: String,
 }
 
 impl Failure {
     pub(super) fn new(exit: Exit, text: impl Into<String>) -> Self {
-        Self {
-            exit,
-            text: Some(text.into()),
-        }
+        let text = printable_message(&text.into());
+        Self { exit, text }
     }
 
     pub(super) fn no(text: impl Into<String>) -> Self {
@@ -66,20 +59,6 @@ impl Failure {
 
     pub(super) fn usage(text: impl Into<String>) -> Self {
         Self::new(Exit::Usage, text)
-    }
-
-    /// The reader has closed the output early, as `head` does. This is no error.
-    pub(super) fn closed() -> Self {
-        Self {
-            exit: Exit::Ok,
-            text: None,
-        }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.text.as_deref().unwrap_or_default())
     }
 }
 

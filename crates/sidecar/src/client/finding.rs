@@ -4,10 +4,12 @@ use problem::{Finding, Mark};
 
 use super::{
     output::{Colour, Output},
-    text::printable,
+    text::{printable, printable_message},
+    wrap::COMMAND,
 };
 
-/// Formats a step as one line: `✗ port  result: cause → remedy`.
+/// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → remedy`. On a terminal, the remedy and
+/// its command each start a line.
 pub(super) fn line(finding: &Finding, output: &Output) -> String {
     let (sign, colour) = match finding.state {
         Mark::Ok => ("✓", Colour::Green),
@@ -15,14 +17,26 @@ pub(super) fn line(finding: &Finding, output: &Output) -> String {
         Mark::Failed => ("✗", Colour::Red),
     };
     let sign = output.paint(colour, sign);
-    let mut line = format!("{:<8} {}", finding.step, finding.what);
+    let step = printable(&finding.step);
+    let mut fault = printable_message(&finding.what);
     if let Some(cause) = &finding.cause {
-        line.push_str(&format!(": {cause}"));
+        fault.push_str(&format!(": {}", printable_message(cause)));
     }
-    if let Some(fix) = &finding.fix {
-        line.push_str(&format!(" → {fix}"));
+    let fix = finding.fix.as_deref().map(printable_message);
+    if output.width == usize::MAX {
+        let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
+        return format!("{sign} {step:<8} {fault}{fix}");
     }
-    format!("{sign} {}", printable(&line))
+    let command = finding.command.as_deref().map(printable_message);
+    let remedy = match (fix, command) {
+        (Some(fix), Some(command)) => match fix.strip_suffix(&command).unwrap_or(&fix) {
+            "" => format!("\n→ try:\n{COMMAND}{command}"),
+            action => format!("\n→ {action}\n{COMMAND}{command}"),
+        },
+        (Some(fix), None) => format!("\n→ {fix}"),
+        (None, _) => String::new(),
+    };
+    format!("{sign} {step:<8}  {fault}{remedy}")
 }
 
 #[cfg(test)]
@@ -41,5 +55,29 @@ mod tests {
         );
         let finding = Finding::ok("a", "b");
         assert_eq!(line(&finding, &Output::kept()), "✓ a        b");
+    }
+
+    #[test]
+    fn command_has_its_own_lines_on_a_terminal() {
+        let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
+        let problem = problem.run("docker run -l 'Name=a b' -p 8080:80 registry/web");
+        let mut output = Output::kept();
+        output.width = 40;
+        let findings = [problem.clone().fix("publish it").into(), problem.into()];
+        let items = findings.map(|finding| line(&finding, &output));
+        output.lines(&items).unwrap();
+        expect_test::expect![[r#"
+            ✗ services  port 80 is closed: it is in
+                        use
+                        → publish it:
+                        docker run -l 'Name=a b' \
+                        -p 8080:80 registry/web
+            ✗ services  port 80 is closed: it is in
+                        use
+                        → try:
+                        docker run -l 'Name=a b' \
+                        -p 8080:80 registry/web
+        "#]]
+        .assert_eq(&output.text());
     }
 }

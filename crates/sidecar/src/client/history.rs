@@ -2,20 +2,24 @@
 
 use std::time::Duration;
 
+use api::schema::History;
+use catalog::Status;
 use clap::Args;
 use gotemplate::values::print_duration;
-use serde::Deserialize;
+use history::{
+    HostState, Incident,
+    merge::{ClusterEvent, Reached},
+};
 
 use super::{
     Exit, Failure,
     address::Connection,
-    api::Agent,
+    api::{Agent, with_query},
     drain::duration,
     output::{Output, tell},
     table::Table,
     text::{millis, to_millis},
 };
-use net::percent_encoded;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -33,53 +37,16 @@ pub struct Options {
     json: bool,
 }
 
-/// `/api/v2/history`.
-#[derive(Debug, Deserialize)]
-struct History {
-    unanswered: Vec<String>,
-    events: Vec<Event>,
-}
-
-/// An event of an instance or of a host.
-#[derive(Debug, Deserialize)]
-struct Event {
-    at: String,
-    host: String,
-    /// New state of the host.
-    state: Option<String>,
-    #[serde(default)]
-    service: String,
-    #[serde(default)]
-    id: String,
-    #[serde(default)]
-    version: String,
-    #[serde(default)]
-    previous: String,
-    #[serde(default)]
-    status: String,
-    reason: Option<String>,
-    reached: Option<Reached>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Reached {
-    hosts: usize,
-    last: String,
-    delay_us: f64,
-}
-
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let mut path = format!("/api/v2/history?since={}", print_duration(options.since));
-    if let Some(service) = &options.service {
-        path.push_str(&format!("&service={}", percent_encoded(service)));
-    }
-    let document = agent.get(&path).await?;
+    let since = Some(print_duration(options.since));
+    let query = [("since", since), ("service", options.service.clone())];
+    let document = agent.get(&with_query("/api/v2/history", query)).await?;
     let history: History = document.read()?;
     if options.json {
         output.json(&document.text)?;
     } else {
-        output.lines(&table(&history.events).lines())?;
+        output.table(&table(&history.events))?;
     }
     if !history.unanswered.is_empty() {
         let hosts = history.unanswered.join(", ");
@@ -91,46 +58,54 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(if is_empty { Exit::No } else { Exit::Ok })
 }
 
-fn table(events: &[Event]) -> Table {
+fn table(events: &[ClusterEvent]) -> Table {
     let mut table = Table::new([
         "TIME", "HOST", "SERVICE", "ID", "VERSION", "EVENT", "KNOWN", "REASON",
     ]);
-    for event in events {
-        let known = match &event.reached {
+    for ClusterEvent { event, reached } in events {
+        let known = match reached {
             Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
             Some(reached) => {
-                let after = millis(reached.delay_us / 1000.0);
+                let after = millis(reached.delay_us as f64 / 1000.0);
                 format!("to {} hosts after {after}", reached.hosts)
             }
             None => String::new(),
         };
-        table.row([
-            to_millis(&event.at),
-            event.host.clone(),
-            event.service.clone(),
-            event.id.clone(),
-            event.version.clone(),
-            event.what(),
-            known,
-            event.reason.clone().unwrap_or_default(),
-        ]);
+        let (service, id, version, reason) = match event.incident.clone() {
+            Incident::Instance {
+                service,
+                id,
+                version,
+                reason,
+                ..
+            } => (service, id, version, reason.unwrap_or_default()),
+            Incident::Host { .. } => Default::default(),
+        };
+        let (at, host) = (to_millis(&event.at.to_string()), event.host.clone());
+        let what = what(&event.incident);
+        table.row([at, host, service, id, version, what, known, reason]);
     }
     table
 }
 
-impl Event {
-    /// What has happened, in a few words.
-    fn what(&self) -> String {
-        match (self.state.as_deref(), &*self.previous, &*self.status) {
-            (Some("alive"), ..) => "host joined".to_owned(),
-            (Some("dead"), ..) => "host died".to_owned(),
-            (Some(state), ..) => format!("host {state}"),
-            (None, "Unknown", "Unknown") => "started".to_owned(),
-            (None, _, "Tombstone") => "removed".to_owned(),
-            (None, previous, status) if previous == status => "changed".to_owned(),
-            (None, previous, status) => format!("{previous} → {status}"),
-        }
-    }
+/// What has happened, in a few words.
+fn what(incident: &Incident) -> String {
+    let words = match *incident {
+        Incident::Host { state } => match state {
+            HostState::Alive => "host joined",
+            HostState::Dead => "host died",
+            HostState::Left => "host left",
+        },
+        Incident::Instance {
+            previous, status, ..
+        } => match (previous, status) {
+            (Status::Unknown, Status::Unknown) => "started",
+            (_, Status::Tombstone) => "removed",
+            _ if previous == status => "changed",
+            _ => return format!("{previous} → {status}"),
+        },
+    };
+    words.to_owned()
 }
 
 #[cfg(test)]
@@ -148,11 +123,11 @@ mod tests {
              "version":"1.4","previous":"Alive","status":"Unhealthy","reason":"status 503: busy\u001b[2J",
              "reached":{"hosts":3,"last":"web-03","delay_us":12345}},
             {"at":"2026-02-03T12:00:02Z","host":"web-02","kind":"host","state":"dead","reached":null}]"#;
-        let events: Vec<Event> = serde_json::from_str(events).unwrap();
+        let events: Vec<ClusterEvent> = serde_json::from_str(events).unwrap();
         expect![[r#"
             TIME                      HOST    SERVICE  ID        VERSION  EVENT              KNOWN                   REASON
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
-            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events).lines().join("\n"));
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events).lines(usize::MAX).join("\n"));
     }
 }

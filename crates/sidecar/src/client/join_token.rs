@@ -1,9 +1,9 @@
 //! `sidecar join-token`: prints the line with which hosts join a private cluster, and changes its keys.
 //!
 //! The secret is read from the state directory, and never from the API. The agent changes the keys of the cluster; this
-//! command only asks for it.
+//! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `key_proof`.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
 use clap::Args;
 use keys::{
@@ -13,26 +13,30 @@ use keys::{
     store::{self, Proof},
     token::{JoinToken, SEED_PORT, VARIABLE},
 };
-use serde::Deserialize;
 
 use super::{
     Exit, Failure,
-    address::Connection,
+    address::{Connection, reachable},
     api::Agent,
-    documents::{Host, Hosts},
+    key_proof::{AgentProcess, is_accepted},
     output::{Output, tell},
     settings::Settings,
 };
 use crate::{
     agent::{advertise_address, other_addresses},
+    api_beacon,
     config::{AgentFlags, Config, HIDDEN, Seed, environment},
 };
+use api::schema::{ChangeReport, Host, HostProblem, Hosts};
 use net::percent_encoded;
+use problem::shell_word;
 
 /// Maximum number of hosts in a token: one that answers is enough.
 const SEEDS_MAX: usize = 3;
 /// Time for a change of the keys to reach all hosts.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Reason of a refusal.
+const OTHER_DIRECTORY: &str = "the running agent does not use the state directory of this shell";
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -63,24 +67,28 @@ pub(super) async fn run(
         let text = "join-token reads the key from the state directory of this host: run it on the host itself";
         return Err(Failure::usage(text));
     }
+    // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
+    let port = agent.place.address.port;
+    let is_bound = || api_beacon::published().iter().any(|api| api.port() == port);
     let running = match Running::of(&agent).await {
         Ok(running) => Some(running),
-        Err(failure) if failure.exit == Exit::Unreachable => None,
-        Err(failure) => return Err(failure),
+        Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
+        Err(failure) if is_bound() => {
+            let text = format!(
+                "an agent runs on this host, but {failure}; {}",
+                in_container(None, "")
+            );
+            return Err(Failure::new(Exit::Unreachable, text));
+        }
+        Err(_) => None,
     };
     if let Some(change) = options.change() {
-        if running.is_none() {
-            return Err(Failure::new(
-                Exit::Unreachable,
-                "no agent runs on this host: start it first, as it changes the keys of all hosts",
-            ));
-        }
-        let config = running.as_ref().map(Running::config).transpose()?;
-        let directory = config.and_then(|it| it.state_dir);
-        if !options
-            .request(&agent, change, directory.as_deref())
-            .await?
-        {
+        let text =
+            "no agent runs on this host: start it first, as it changes the keys of all hosts";
+        let running = running
+            .as_ref()
+            .ok_or_else(|| Failure::new(Exit::Unreachable, text))?;
+        if !options.request(&agent, change, running).await? {
             return Ok(Exit::No);
         }
         if options.open {
@@ -91,14 +99,14 @@ pub(super) async fn run(
             return Ok(Exit::Ok);
         }
     }
-    let config = match &running {
-        Some(running) => running.config()?,
-        None => flags.resolve().map_err(|errors| {
+    let token = match (running, flags.resolve()) {
+        (Some(running), own) => running.token(own.ok()).await?,
+        (None, Ok(config)) => token_without_agent(&config).await?,
+        (None, Err(errors)) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-            Failure::no(errors.join("; "))
-        })?,
+            return Err(Failure::no(errors.join("; ")));
+        }
     };
-    let token = token(&config, running.as_ref()).await?;
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     if token.is_open {
         tell(
@@ -112,20 +120,10 @@ pub(super) async fn run(
 /// The running agent of this host.
 struct Running {
     settings: Settings,
-    hosts: Hosts,
-}
-
-/// Result of a change of the keys.
-#[derive(Debug, Deserialize)]
-struct ChangeReport {
-    done: bool,
-    hosts: Vec<HostProblem>,
-}
-
-#[derive(Debug, Deserialize)]
-struct HostProblem {
-    name: String,
-    problem: String,
+    config: Config,
+    /// Its live members, itself first.
+    hosts: Vec<Host>,
+    process: Option<AgentProcess>,
 }
 
 impl Options {
@@ -143,12 +141,17 @@ impl Options {
         &self,
         agent: &Agent,
         change: &str,
-        directory: Option<&Path>,
+        running: &Running,
     ) -> Result<bool, Failure> {
-        let directory = directory.ok_or_else(no_directory)?;
+        let directory = state_directory(&running.config)?;
+        if running.shares(directory) == Some(false) {
+            let without = self.without.iter().map(|host| shell_word(host));
+            let without: String = without.map(|host| format!(" --without {host}")).collect();
+            return Err(running.refusal(OTHER_DIRECTORY, &format!(" --{change}{without}")));
+        }
         let proof = match Proof::create(directory) {
             // The agent was started without a join token, and says so itself.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             proof => Some(proof.map_err(|error| trouble(directory, &error))?),
         };
         let text = proof.as_ref().map_or("", |proof| &proof.text);
@@ -157,8 +160,7 @@ impl Options {
             let without: Vec<String> = self.without.iter().map(|it| percent_encoded(it)).collect();
             path.push_str(&format!("&without={}", without.join(",")));
         }
-        let answer = agent.command(&path, CHANGE_TIMEOUT).await?;
-        let report: ChangeReport = answer.map_err(Failure::no)?.read()?;
+        let report: ChangeReport = agent.command(&path, CHANGE_TIMEOUT).await?.read()?;
         for HostProblem { name, problem } in &report.hosts {
             tell(&format!("{name} {problem}"));
         }
@@ -178,174 +180,220 @@ impl Options {
 
 impl Running {
     async fn of(agent: &Agent) -> Result<Self, Failure> {
+        let settings: Settings = agent.read("/api/v2/settings").await?;
+        let unknown = "the running agent has settings that this version does not know";
+        let config = settings.config(&environment());
+        let config = config.map_err(|_| Failure::no(unknown))?;
+        let mut hosts = agent.read::<Hosts>("/api/v2/hosts").await?.hosts;
+        hosts.retain(|host| host.state == "alive");
+        hosts.sort_by_key(|host| !host.own);
+        // In another network, the port belongs to the forwarder of the container engine.
+        let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
         Ok(Self {
-            settings: agent.read("/api/v2/settings").await?,
-            hosts: agent.read("/api/v2/hosts").await?,
+            settings,
+            config,
+            hosts,
+            process,
         })
     }
 
-    fn config(&self) -> Result<Config, Failure> {
-        self.settings.config(&environment()).map_err(|_| {
-            Failure::no("the running agent has settings that this version does not know")
-        })
-    }
-
-    /// Whether the agent was started with a join token.
-    fn has_token(&self) -> bool {
-        self.settings.value(VARIABLE) == Some(HIDDEN)
-    }
-
-    /// Whether the agent's operator has given it a key.
-    fn has_hidden_key(&self) -> bool {
-        self.settings.value("SIDECAR_GOSSIP_KEY") == Some(HIDDEN)
-    }
-
-    fn live_hosts(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.hosts.iter().filter(|host| host.state == "alive")
-    }
-
-    /// Addresses of live agents, this one first.
-    fn seeds(&self) -> Vec<String> {
-        let mut agents: Vec<&Host> = self
-            .live_hosts()
-            .filter(|it| it.kind == "sidecar")
-            .collect();
-        agents.sort_by_key(|host| !host.own);
-        let addresses = agents.into_iter().filter_map(|it| it.address.as_deref());
-        addresses.map(without_port).take(SEEDS_MAX).collect()
-    }
-}
-
-/// Leaves out the default port of a seed.
-fn without_port(seed: &str) -> String {
-    match seed.strip_suffix(&format!(":{SEED_PORT}")) {
-        Some(host) => host.trim_matches(['[', ']']).to_owned(),
-        None => seed.to_owned(),
-    }
-}
-
-/// Returns the token of this host's cluster, with a new key if there is none yet.
-async fn token(config: &Config, running: Option<&Running>) -> Result<JoinToken, Failure> {
-    let document = match (&config.gossip_security.keys, running) {
-        (GossipKeys::File(path), _) => {
-            let keyring = key_file::load_file(path).await;
-            let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
-            with_key(keyring.primary().clone(), false)
-        }
-        (GossipKeys::Given(keyring), _) => with_key(keyring.primary().clone(), false),
-        (_, Some(running)) if running.has_hidden_key() => {
-            return Err(Failure::no(
-                "this host's key is in SIDECAR_GOSSIP_KEY: run the command with the same variable, or use a key file",
-            ));
-        }
-        (GossipKeys::Token(token), None) => {
-            let directory = config.state_dir.as_deref();
-            let stored = directory.map(read_keys).transpose()?.flatten();
-            token_of(&KeyDocument::resumed(stored.as_ref(), token))
-        }
-        _ => stored(config, running)?,
-    };
-    let seeds = match running {
-        Some(running) => running.seeds(),
-        None => {
-            let address = advertise_address(config).map_err(|error| {
-                Failure::no(format!("{error:#}; set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"))
-            })?;
-            if let Some(other) = other_addresses(config, address).first() {
-                tell(&format!(
-                    "hosts join at {address}; if they do not reach it, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
-                ));
+    /// Returns the token of the agent's cluster. `own` is the configuration of this process.
+    async fn token(&self, own: Option<Config>) -> Result<JoinToken, Failure> {
+        let is_set = |name| self.settings.value(name) == Some(HIDDEN);
+        // The agent hides its secrets, but this process may have the same variables.
+        let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
+        let (found, path) = match &self.config.gossip_security.keys {
+            keys @ GossipKeys::File(path) => (configured(keys, None).await, Some(&**path)),
+            _ if is_set("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
+            _ if is_set(VARIABLE) => {
+                let directory = self.config.state_dir.as_deref();
+                (
+                    stored(directory).map(|keys| keys.map(|keys| keys.document)),
+                    directory,
+                )
             }
-            let own = Seed {
-                host: address.to_string(),
-                port: config.gossip_bind.port(),
+            _ => return Ok(self.with_key(&self.first_keys()?)),
+        };
+        let own = configured(&own, None).await.ok().flatten();
+        let is_shared = path.and_then(|path| self.shares(path));
+        let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
+        let candidates = [(found.clone().ok().flatten(), is_shared), (own, None)];
+        for (keys, is_shared) in candidates {
+            let Some(keys) = keys else { continue };
+            reason = match self.accepts(&keys).await {
+                Some(true) => return Ok(self.with_key(&keys)),
+                // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the agent's own file.
+                None if is_shared == Some(true) => return Ok(self.with_key(&keys)),
+                None => {
+                    "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
+                }
+                Some(false) => {
+                    "the running agent has another key than the one that this shell finds"
+                }
             };
-            let others = config.seeds.iter().filter(|seed| **seed != own);
-            let seeds = [&own].into_iter().chain(others).take(SEEDS_MAX);
-            seeds.map(|seed| without_port(&seed.to_string())).collect()
         }
+        Err(match found {
+            Err(unreadable) if is_shared != Some(false) => unreadable,
+            _ => self.refusal(reason, ""),
+        })
+    }
+
+    /// Tests a key at the bound gossip address, or at the announced one if only that answers.
+    async fn accepts(&self, keys: &KeyDocument) -> Option<bool> {
+        let own = self.hosts.first();
+        let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
+        let bound = reachable(self.config.gossip_bind);
+        // A list of allowed networks seldom has the loopback address.
+        let mut addresses = [Some(bound), announced];
+        if !self.config.gossip_security.allow_from.is_empty() {
+            addresses.reverse();
+        }
+        for address in addresses.into_iter().flatten() {
+            if let verdict @ Some(_) = is_accepted(keys.primary(), &self.config, address).await {
+                return verdict;
+            }
+        }
+        None
+    }
+
+    /// Returns the keys with which an agent that gossips in plain text is to be restarted.
+    fn first_keys(&self) -> Result<KeyDocument, Failure> {
+        let directory = state_directory(&self.config)?;
+        if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
+            return Err(self.refusal(OTHER_DIRECTORY, ""));
+        }
+        let lost = self.hosts.iter().filter(|host| host.kind != "sidecar");
+        let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
+        if !lost.is_empty() {
+            let lost = lost.join(", ");
+            tell(&format!(
+                "these hosts cannot read encrypted gossip and would be lost: {lost}"
+            ));
+        } else if self.hosts.len() <= 1 {
+            tell("the running agent has no key yet: restart it with this line");
+        }
+        stored_or_new(directory, self.hosts.len() > 1)
+    }
+
+    fn with_key(&self, keys: &KeyDocument) -> JoinToken {
+        let agents = self.hosts.iter().filter(|host| host.kind == "sidecar");
+        let seeds = agents.filter_map(|host| host.address.clone());
+        token(keys, &self.config, seeds)
+    }
+
+    fn shares(&self, path: &Path) -> Option<bool> {
+        self.process?.shares(path)
+    }
+
+    fn refusal(&self, reason: &str, flags: &str) -> Failure {
+        Failure::no(format!("{reason}; {}", in_container(self.process, flags)))
+    }
+}
+
+/// Returns the remedy for a command that does not have the agent's files and variables.
+fn in_container(process: Option<AgentProcess>, flags: &str) -> String {
+    let exec = process.and_then(AgentProcess::exec);
+    let exec = exec.as_deref().unwrap_or("docker exec sidecar");
+    format!(
+        "run the command with the agent's variables, or in its container: `{exec} sidecar join-token{flags}`"
+    )
+}
+
+/// Returns the token of a host whose agent does not run, with a new key if there is none yet.
+async fn token_without_agent(config: &Config) -> Result<JoinToken, Failure> {
+    let keys = &config.gossip_security.keys;
+    let keys = match configured(keys, config.state_dir.as_deref()).await? {
+        Some(keys) => keys,
+        None => stored_or_new(state_directory(config)?, false)?,
     };
-    Ok(JoinToken {
-        cluster_name: config.cluster_name.clone(),
-        seeds,
-        ..document
-    })
+    let address = advertise_address(config).map_err(|error| {
+        Failure::no(format!(
+            "{error:#}; set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
+        ))
+    })?;
+    if let Some(other) = other_addresses(config, address).first() {
+        tell(&format!(
+            "hosts join at {address}; if they do not reach it, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
+        ));
+    }
+    let own = Seed {
+        host: address.to_string(),
+        port: config.gossip_bind.port(),
+    };
+    let others = config.seeds.iter().filter(|seed| **seed != own);
+    let seeds = [&own].into_iter().chain(others).map(Seed::to_string);
+    Ok(token(&keys, config, seeds))
 }
 
-fn token_of(document: &KeyDocument) -> JoinToken {
-    let is_open = document.protection != Protection::Private;
-    with_key(document.primary().clone(), is_open)
-}
-
-fn with_key(key: memberlist::Key, is_open: bool) -> JoinToken {
+fn token(keys: &KeyDocument, config: &Config, seeds: impl Iterator<Item = String>) -> JoinToken {
+    let without_default_port = |seed: String| match seed.strip_suffix(&format!(":{SEED_PORT}")) {
+        Some(host) => host.trim_matches(['[', ']']).to_owned(),
+        None => seed,
+    };
     JoinToken {
+        key: keys.primary().clone(),
+        is_open: keys.protection != Protection::Private,
+        cluster_name: config.cluster_name.clone(),
+        seeds: seeds.take(SEEDS_MAX).map(without_default_port).collect(),
+    }
+}
+
+/// Returns the keys with which an agent with this setting and state directory would start.
+async fn configured(
+    keys: &GossipKeys,
+    directory: Option<&Path>,
+) -> Result<Option<KeyDocument>, Failure> {
+    if let GossipKeys::Token(token) = keys {
+        return Ok(Some(KeyDocument::resumed(
+            stored(directory)?.as_ref(),
+            token,
+        )));
+    }
+    let keyring = key_file::load(keys).await;
+    let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
+    Ok(keyring.map(|keyring| document(keyring.primary().clone(), false)))
+}
+
+fn document(key: memberlist::Key, is_open: bool) -> KeyDocument {
+    KeyDocument::of(&JoinToken {
         key,
         is_open,
         cluster_name: String::new(),
         seeds: Vec::new(),
-    }
+    })
 }
 
-fn read_keys(directory: &Path) -> Result<Option<StoredKeys>, Failure> {
-    store::read(directory).map_err(|error| trouble(directory, &error))
+fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
+    let read = |directory| store::read(directory).map_err(|error| trouble(directory, &error));
+    directory.map_or(Ok(None), read)
 }
 
-/// Returns the key in the state directory. Creates one for a cluster that has none.
-fn stored(config: &Config, running: Option<&Running>) -> Result<JoinToken, Failure> {
-    let directory = config.state_dir.as_deref().ok_or_else(no_directory)?;
-    let document = read_keys(directory)?.map(|stored| stored.document);
-    let has_token = running.is_some_and(Running::has_token);
-    // Without a token, a running agent gossips in plain text with the hosts that it knows.
-    let others = running.filter(|_| !has_token);
-    let is_open = others.is_some_and(|it| it.live_hosts().count() > 1);
-    if let Some(running) = others.filter(|_| is_open) {
-        list_lost_hosts(running);
-    }
+/// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
+fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure> {
+    let keys = stored(Some(directory))?.map(|stored| stored.document);
     // Private keys beside hosts in plain text are left from an earlier time: an agent that started with them would lose
     // contact, and other hosts may have newer ones.
-    let is_usable = |it: &KeyDocument| has_token || !is_open || it.protection == Protection::Open;
-    if let Some(document) = document.filter(is_usable) {
-        return Ok(token_of(&document));
-    }
-    if has_token {
-        return Err(Failure::no(format!(
-            "the agent cannot store its key in {}: use the SIDECAR_JOIN with which it was started",
-            directory.display()
-        )));
+    if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
+        return Ok(keys);
     }
     let key = new_key().map_err(|error| Failure::no(error.to_string()))?;
-    let token = with_key(key, is_open);
-    let begun = store::begin(directory, KeyDocument::of(&token));
-    begun.map_err(|error| trouble(directory, &error))?;
-    Ok(token)
+    let keys = document(key, is_open);
+    store::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
+    Ok(keys)
 }
 
-fn no_directory() -> Failure {
-    Failure::no("SIDECAR_STATE_DIR is empty: the key of the cluster has no place on this host")
+fn state_directory(config: &Config) -> Result<&Path, Failure> {
+    let text = "SIDECAR_STATE_DIR is empty: the key of the cluster has no place on this host";
+    config.state_dir.as_deref().ok_or_else(|| Failure::no(text))
 }
 
-fn trouble(directory: &Path, error: &std::io::Error) -> Failure {
+fn trouble(directory: &Path, error: &io::Error) -> Failure {
     let remedy = match error.kind() {
-        std::io::ErrorKind::PermissionDenied => "; run the command as root",
+        io::ErrorKind::PermissionDenied => "; run the command as root",
         _ => "",
     };
     let file = directory.join(store::FILE);
     Failure::no(format!("cannot use {}: {error}{remedy}", file.display()))
-}
-
-/// Lists the hosts that cannot be part of a private cluster.
-fn list_lost_hosts(running: &Running) {
-    let others = running.live_hosts().filter(|it| it.kind != "sidecar");
-    let others: BTreeSet<String> = others
-        .map(|it| format!("{} ({})", it.name, it.kind))
-        .collect();
-    if !others.is_empty() {
-        let others: Vec<String> = others.into_iter().collect();
-        tell(&format!(
-            "these hosts cannot read encrypted gossip and would be lost: {}",
-            others.join(", ")
-        ));
-    }
 }
 
 #[cfg(test)]
@@ -377,8 +425,20 @@ mod tests {
             Config::resolve(&Flags::new(), &BTreeMap::from_iter(variables), "h1").unwrap()
         }
 
-        async fn token(&self, running: Option<&Running>) -> JoinToken {
-            token(&self.config(&[]), running).await.unwrap()
+        async fn token(&self) -> JoinToken {
+            token_without_agent(&self.config(&[])).await.unwrap()
+        }
+
+        /// The token beside an agent in plain text that knows three hosts.
+        async fn token_in_plain_text(&self) -> JoinToken {
+            let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
+            let running = Running {
+                settings: serde_json::from_value(json!({ "settings": [] })).unwrap(),
+                config: self.config(&[]),
+                hosts: serde_json::from_value(json!([host("h1"), host("h2"), host("h3")])).unwrap(),
+                process: None,
+            };
+            running.token(None).await.unwrap()
         }
 
         /// Keys that the agent has stored.
@@ -397,39 +457,29 @@ mod tests {
         }
     }
 
-    /// An agent in plain text that knows three hosts.
-    fn in_plain_text() -> Running {
-        let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
-        let hosts = json!({ "hosts": [host("h1"), host("h2"), host("h3")] });
-        Running {
-            settings: serde_json::from_value(json!({ "settings": [] })).unwrap(),
-            hosts: serde_json::from_value(hosts).unwrap(),
-        }
-    }
-
     #[tokio::test]
     async fn printing_the_line_changes_no_keys() {
         let host = OwnHost::new();
-        let open = host.token(Some(&in_plain_text())).await;
+        let open = host.token_in_plain_text().await;
         assert!(open.is_open);
         host.start(&open);
         let before = host.keys();
-        let stopped = host.token(None).await;
+        let stopped = host.token().await;
         assert!(stopped.is_open && stopped.key == open.key);
         assert_eq!(host.keys(), before);
         let private = KeyDocument::of(&open).protected(Protection::Private);
         host.store(private);
         let before = host.keys();
-        assert!(!host.token(None).await.is_open);
+        assert!(!host.token().await.is_open);
         assert_eq!(host.keys(), before);
     }
 
     #[tokio::test]
     async fn keys_of_an_earlier_private_cluster_are_not_used_in_a_conversion() {
         let host = OwnHost::new();
-        let earlier = host.token(None).await;
+        let earlier = host.token().await;
         assert!(!earlier.is_open);
-        let now = host.token(Some(&in_plain_text())).await;
+        let now = host.token_in_plain_text().await;
         assert!(now.is_open && now.key != earlier.key);
         // Another host has stored the earlier keys.
         let other = OwnHost::new();
@@ -440,13 +490,13 @@ mod tests {
     #[tokio::test]
     async fn stored_keys_take_precedence_over_an_older_line() {
         let host = OwnHost::new();
-        let older = host.token(None).await;
+        let older = host.token().await;
         let document = KeyDocument::of(&older);
         let document = document.with_next(new_key().unwrap()).unwrap();
         let document = document.with_next_in_use();
         host.store(document.clone());
         let config = host.config(&[(VARIABLE, &older.encode())]);
-        let printed = token(&config, None).await.unwrap();
+        let printed = token_without_agent(&config).await.unwrap();
         assert_eq!(printed.key, *document.primary());
     }
 
@@ -454,7 +504,7 @@ mod tests {
     async fn a_token_has_all_seeds_with_their_ports() {
         let host = OwnHost::new();
         let config = host.config(&[("SIDECAR_SEEDS", "10.77.0.10,10.77.0.1,10.77.0.2:7950")]);
-        let printed = token(&config, None).await.unwrap();
+        let printed = token_without_agent(&config).await.unwrap();
         assert_eq!(printed.seeds, ["10.77.0.1", "10.77.0.10", "10.77.0.2:7950"]);
         let line = printed.encode();
         let reader = host.config(&[(VARIABLE, &line), ("SIDECAR_BIND_PORT", "7950")]);

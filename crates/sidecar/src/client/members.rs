@@ -3,14 +3,9 @@
 use clap::Args;
 
 use super::{
-    Exit, Failure,
-    address::Connection,
-    api::Agent,
-    documents::{Counts, Host, Hosts, Overview},
-    output::Output,
-    table::Table,
-    text::age,
+    Exit, Failure, address::Connection, api::Agent, output::Output, table::Table, text::age,
 };
+use api::schema::{Counts, Host, Hosts, Overview};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -24,19 +19,15 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    show(&agent, options.json, output).await
-}
-
-async fn show(agent: &Agent, json: bool, output: &mut Output) -> Result<Exit, Failure> {
     let document = agent.get("/api/v2/hosts").await?;
     let hosts: Hosts = document.read()?;
-    if json {
+    if options.json {
         output.json(&document.text)?;
         return Ok(Exit::Ok);
     }
     // Ages are relative to the agent's clock, which wrote the times.
     let overview: Overview = agent.read("/api/v2/overview").await?;
-    output.lines(&table(&hosts, &overview.now).lines())?;
+    output.table(&table(&hosts, &overview.now))?;
     Ok(Exit::Ok)
 }
 
@@ -44,9 +35,9 @@ fn table(hosts: &Hosts, now: &str) -> Table {
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     // Most clusters have neither.
     let place = |host: &Host| {
-        let names = [host.region.as_str(), host.zone.as_str()];
-        let names: Vec<&str> = names.into_iter().filter(|it| !it.is_empty()).collect();
-        names.join("/")
+        format!("{}/{}", host.region, host.zone)
+            .trim_matches('/')
+            .to_owned()
     };
     let has_places = hosts.hosts.iter().any(|it| !place(it).is_empty());
     headings.extend(has_places.then_some("PLACE"));
@@ -57,15 +48,13 @@ fn table(hosts: &Hosts, now: &str) -> Table {
             (Some(time), false) => age(time, now),
             (None, false) => "never".to_owned(),
         };
-        let mut cells = vec![
-            host.name.clone(),
-            host.state.clone(),
-            host.kind.clone(),
-            host.address.clone().unwrap_or_default(),
-            heard,
-        ];
-        cells.extend(has_places.then(|| place(host)));
-        table.row(cells.into_iter().chain(host.instances.cells()));
+        let address = host.address.clone().unwrap_or_default();
+        let cells = [&host.name, &host.state, &host.kind, &address, &heard];
+        let cells = cells
+            .into_iter()
+            .cloned()
+            .chain(has_places.then(|| place(host)));
+        table.row(cells.chain(host.instances.cells()));
     }
     table
 }
@@ -95,8 +84,12 @@ mod tests {
                 .at("/api/v2/hosts", 200, HOSTS)
                 .at("/api/v2/overview", 200, OVERVIEW);
         let (agent, _heads_rx) = scripted::agent(script).await;
+        let mut options = Options {
+            connection: scripted::connection(&agent),
+            json: false,
+        };
         let mut output = Output::kept();
-        assert_eq!(show(&agent, false, &mut output).await, Ok(Exit::Ok));
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD   ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE
             web-01         alive    sidecar     10.0.0.1  itself  2      1          0        0         3
@@ -104,7 +97,8 @@ mod tests {
             evil\u{1b}[2J  suspect  foreign     -         never   0      0          0        0         0
         "#]].assert_eq(&output.text());
         let mut output = Output::kept();
-        assert_eq!(show(&agent, true, &mut output).await, Ok(Exit::Ok));
+        options.json = true;
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         assert_eq!(output.text().trim_end(), HOSTS);
     }
 }

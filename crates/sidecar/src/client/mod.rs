@@ -1,13 +1,12 @@
 //! The operator's commands: they read the API of a running agent and print tables for people or JSON for programs.
 //!
-//! One file per command. Each fetches documents (`api`, `documents`), formats them in a pure function and writes the
+//! One file per command. Each fetches documents (`api`), formats them in a pure function and writes the
 //! text once. Text from the network passes `text::printable`, so no control character reaches a terminal.
 
 mod address;
 mod api;
 mod completions;
 mod doctor;
-mod documents;
 mod drain;
 mod events;
 mod exit;
@@ -15,12 +14,12 @@ mod explain;
 mod finding;
 mod history;
 mod join_token;
-mod kernel;
+mod key_proof;
 mod members;
 mod output;
+mod preview;
 #[cfg(test)]
 mod scripted;
-mod selection;
 mod services;
 mod services_file;
 mod settings;
@@ -28,60 +27,44 @@ mod table;
 mod text;
 mod wait;
 mod watch;
+mod wrap;
 
 use clap::Subcommand;
 
-use crate::config::{AgentFlags, Config};
-use output::Output;
+use crate::config::AgentFlags;
 
 pub use exit::{EXIT_CODES_HELP, Exit, Failure};
+pub use output::Output;
+pub use preview::preview_lines;
 pub use settings::Comparison;
 
 /// Commands for operators.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show the hosts of the cluster: state, last contact, instances.
+    /// Show the hosts of the cluster, their state and last contact.
     Members(members::Options),
-    /// Show services with their health, or the instances of one service.
+    /// Show services with their health, or the instances of one.
     Services(services::Options),
-    /// Show every change of an instance as it happens, until interrupted.
+    /// Show every change of an instance as it happens.
     Watch(watch::Options),
     /// Take an instance out of rotation without stopping it.
     Drain(drain::DrainOptions),
     /// Put a drained instance back into rotation.
     Undrain(drain::Options),
-    /// Wait until instances are healthy and every host routes to them, or until none does.
+    /// Wait until all hosts route to instances, or no longer do.
     Wait(wait::Options),
-    /// Show what happened to a service or to the cluster in the last 24 hours.
+    /// Show the last 24 hours of a service or of the cluster.
     History(history::Options),
-    /// Print the line with which hosts join a private cluster, or change its keys.
+    /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
     /// Explain why a service is or isn't routed.
     Explain(explain::Options),
-    /// Diagnose problems on this host, with or without a running agent.
+    /// Diagnose this host, with or without a running agent.
     Doctor(doctor::Options),
-    /// Print the services' well-known ports as lines for /etc/services, or write them to such a file.
+    /// Print or write the services' ports as lines of /etc/services.
     ServicesFile(services_file::Options),
     /// Print a shell completion script.
     Completions(completions::Options),
-}
-
-/// Runs a command to its end and returns the process's exit code. Errors are printed, one line each.
-pub fn run(command: &Command, agent: &AgentFlags, whole: fn() -> clap::Command) -> Exit {
-    let runtime = match runtime() {
-        Ok(runtime) => runtime,
-        Err(error) => return output::complain(&Failure::no(format!("no runtime: {error}"))),
-    };
-    let mut output = Output::stdout();
-    let outcome = runtime.block_on(dispatch(command, agent, whole, &mut output));
-    // An unresponsive name server must not delay the exit.
-    runtime.shutdown_background();
-    outcome.unwrap_or_else(|failure| output::complain(&failure))
-}
-
-/// Compares a configuration with that of this host's running agent; `None` if no agent responds.
-pub fn compare(config: &Config) -> Option<Comparison> {
-    runtime().ok()?.block_on(Comparison::of(config))
 }
 
 /// Runs an endless command until Ctrl-C.
@@ -97,13 +80,11 @@ async fn until_interrupted(
     }
 }
 
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-}
-
-async fn dispatch(
+/// Runs a command to its end. `whole` returns the command line of the program.
+///
+/// # Errors
+/// If the command fails.
+pub async fn run(
     command: &Command,
     agent: &AgentFlags,
     whole: fn() -> clap::Command,

@@ -1,130 +1,190 @@
-//! Output of commands: results on standard output, errors on standard error.
+//! Output of commands: results on standard output, messages on standard error.
+//!
+//! A pipe or a file gets one line per item. On a terminal, items are broken to its width.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal, Write as _},
+    os::fd::AsFd,
+    time::Duration,
+};
+
+use clap::builder::StyledStr;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
     Exit, Failure,
-    text::{printable, printable_json},
+    table::Table,
+    text::{printable, printable_json, printable_message},
+    wrap::wrapped,
 };
 
-/// Colours for terminals. They only repeat information that the text has, too.
+/// Width of a terminal that reports none, such as a serial line.
+const DEFAULT_WIDTH: usize = 80;
+/// Interval between checks whether the reader has closed the output.
+const CLOSED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Colours for terminals, by their ANSI codes. They only repeat information that the text has, too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Colour {
-    Red,
-    Green,
-    Yellow,
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
 }
 
-/// Standard output, or a buffer in tests.
+/// Standard output or standard error.
 #[derive(Debug)]
-pub(super) struct Output {
-    /// Buffer for tests; `None` for standard output.
-    kept: Option<Vec<u8>>,
-    colours: bool,
+pub struct Output {
+    sink: Sink,
+    /// Columns of the terminal; unlimited for a pipe or a file.
+    pub(super) width: usize,
+    /// Whether it shows colours.
+    pub colours: bool,
+}
+
+#[derive(Debug)]
+enum Sink {
+    Stdout,
+    Stderr,
+    #[cfg(test)]
+    Kept(String),
 }
 
 impl Output {
-    /// Returns the standard output, with colours if it is a terminal that supports them and `NO_COLOR` is not set
+    /// Returns the standard output.
+    pub fn stdout() -> Self {
+        Self::of(Sink::Stdout, &io::stdout())
+    }
+
+    /// Returns the standard error.
+    pub fn stderr() -> Self {
+        Self::of(Sink::Stderr, &io::stderr())
+    }
+
+    /// A terminal has the width in `COLUMNS` or else its own, and colours unless `NO_COLOR` is set
     /// (<https://no-color.org>).
-    pub(super) fn stdout() -> Self {
-        let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    fn of(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
+        let variable = |name| std::env::var(name).unwrap_or_default();
+        let reported = rustix::termios::tcgetwinsize(file).map(|size| size.ws_col);
+        let widths = [variable("COLUMNS").parse().ok(), reported.ok()];
+        let width = widths.into_iter().flatten().find(|width| *width > 0);
+        let width = match file.is_terminal() {
+            true => width.map_or(DEFAULT_WIDTH, usize::from),
+            false => usize::MAX,
+        };
+        let is_plain = !variable("NO_COLOR").is_empty() || variable("TERM") == "dumb";
         Self {
-            kept: None,
-            colours: io::stdout().is_terminal() && !set("NO_COLOR") && !is_dumb,
+            sink,
+            width,
+            colours: file.is_terminal() && !is_plain,
         }
     }
 
+    /// Returns a buffer that acts as a pipe.
     #[cfg(test)]
-    pub(super) fn kept() -> Self {
+    pub(crate) fn kept() -> Self {
         Self {
-            kept: Some(Vec::new()),
+            sink: Sink::Kept(String::new()),
+            width: usize::MAX,
             colours: false,
         }
     }
 
     #[cfg(test)]
     pub(super) fn text(&self) -> String {
-        String::from_utf8(self.kept.clone().unwrap_or_default()).unwrap()
+        match &self.sink {
+            Sink::Kept(text) => text.clone(),
+            sink => panic!("{sink:?} is not kept"),
+        }
     }
 
     /// Colours a text if colours are enabled. The text must be printable already.
     pub(super) fn paint(&self, colour: Colour, text: &str) -> String {
-        let code = match colour {
-            Colour::Red => 31,
-            Colour::Green => 32,
-            Colour::Yellow => 33,
-        };
-        if self.colours {
-            format!("\u{1b}[{code}m{text}\u{1b}[0m")
-        } else {
-            text.to_owned()
+        match self.colours {
+            true => format!("\u{1b}[{}m{text}\u{1b}[0m", colour as u8),
+            false => text.to_owned(),
         }
     }
 
-    /// Writes lines that are printable already.
-    pub(super) fn lines(&mut self, lines: &[String]) -> Result<(), Failure> {
-        let mut text = lines.join("\n");
-        if !lines.is_empty() {
-            text.push('\n');
+    /// Formats a list of hosts after a label; `None` if it is empty.
+    pub(super) fn hosts(&self, colour: Colour, label: &str, hosts: &[String]) -> Option<String> {
+        let hosts: Vec<String> = hosts.iter().map(|host| printable(host)).collect();
+        (!hosts.is_empty()).then(|| self.paint(colour, &format!("{label} {}", hosts.join(", "))))
+    }
+
+    /// Writes items that are printable already.
+    ///
+    /// # Errors
+    /// If the output is closed or cannot be written, as all methods that write.
+    pub fn lines<'a, T: AsRef<str> + ?Sized + 'a>(
+        &mut self,
+        items: impl IntoIterator<Item = &'a T>,
+    ) -> Result<(), Failure> {
+        let lines = |item: &T| wrapped(item.as_ref(), self.width) + "\n";
+        self.write(&String::from_iter(items.into_iter().map(lines)))
+    }
+
+    pub(super) fn table(&mut self, table: &Table) -> Result<(), Failure> {
+        self.lines(&table.lines(self.width))
+    }
+
+    /// Writes a help or an error of the command line parser.
+    pub fn styled(&mut self, text: &StyledStr) -> Result<(), Failure> {
+        match self.colours {
+            true => self.lines(text.ansi().to_string().lines()),
+            false => self.lines(text.to_string().lines()),
         }
-        self.write(&text)
     }
 
     /// Writes a JSON document, or one object of a stream, and ends its line.
-    pub(super) fn json(&mut self, document: &str) -> Result<(), Failure> {
+    pub fn json(&mut self, document: &str) -> Result<(), Failure> {
         self.write(&format!("{}\n", printable_json(document.trim_end())))
     }
 
-    /// Writes text that is printable already.
-    pub(super) fn write(&mut self, text: &str) -> Result<(), Failure> {
-        if let Some(kept) = &mut self.kept {
-            kept.extend_from_slice(text.as_bytes());
-            return Ok(());
-        }
-        let mut stdout = io::stdout().lock();
-        stdout
-            .write_all(text.as_bytes())
-            .and_then(|()| stdout.flush())
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::BrokenPipe => Failure::closed(),
-                _ => Failure::no(format!("cannot write the output: {error}")),
-            })
-    }
-
-    /// Returns whether the reader has closed the output. `poll` reports this for a pipe without a write.
-    pub(super) fn is_closed(&self) -> bool {
-        use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        if self.kept.is_some() {
-            return false;
-        }
-        let stdout = io::stdout();
-        let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
-        let at_once = Timespec::default();
-        poll(&mut polled, Some(&at_once)).is_ok() && polled[0].revents().contains(PollFlags::ERR)
+    /// Writes text that is printable already, without breaking its lines.
+    pub fn write(&mut self, text: &str) -> Result<(), Failure> {
+        let written = match &mut self.sink {
+            Sink::Stdout => io::stdout().write_all(text.as_bytes()),
+            Sink::Stderr => io::stderr().write_all(text.as_bytes()),
+            #[cfg(test)]
+            Sink::Kept(kept) => {
+                kept.push_str(text);
+                return Ok(());
+            }
+        };
+        let written = written.and_then(|()| io::stdout().flush());
+        written.map_err(|error| match error.kind() {
+            // The reader has closed the output early, as `head` does. This is no error.
+            io::ErrorKind::BrokenPipe => Failure::new(Exit::Ok, ""),
+            _ => Failure::no(format!("cannot write the output: {error}")),
+        })
     }
 }
 
-/// Prints a message on standard error, on one line. Write errors are ignored, as there is no other place to report
-/// them.
+/// Returns once the reader has closed the standard output. `poll` reports this for a pipe without a write.
+pub(super) async fn stdout_closed() {
+    let (stdout, at_once) = (io::stdout(), Timespec::default());
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    while poll(&mut polled, Some(&at_once)).is_err()
+        || !polled[0].revents().contains(PollFlags::ERR)
+    {
+        tokio::time::sleep(CLOSED_CHECK_INTERVAL).await;
+    }
+}
+
+/// Prints a message on standard error. Write errors are ignored, as there is no other place to report them.
 pub(super) fn tell(text: &str) {
-    let _ = writeln!(io::stderr(), "{}", printable(text));
+    let _ = Output::stderr().lines([&printable_message(text)]);
 }
 
-/// Prints the error of a command, and returns its exit code.
-pub(super) fn complain(failure: &Failure) -> Exit {
-    if let Some(text) = &failure.text {
-        let _ = writeln!(io::stderr(), "sidecar: {}", printable_line(text));
+/// Messages of a command that repeats its work. Each is printed once while it applies.
+#[derive(Debug, Default)]
+pub(super) struct Notices(pub(super) BTreeSet<String>);
+
+impl Notices {
+    /// Replaces the messages, and prints the new ones.
+    pub(super) fn set(&mut self, messages: impl IntoIterator<Item = String>) {
+        let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());
+        self.0.difference(&previous).for_each(|text| tell(text));
     }
-    failure.exit
-}
-
-/// Like [`printable`], but with room for a cause and a remedy.
-fn printable_line(text: &str) -> String {
-    let chars: Vec<char> = text.chars().collect();
-    let parts = chars.chunks(200);
-    parts
-        .take(10)
-        .map(|part| printable(&part.iter().collect::<String>()))
-        .collect()
 }

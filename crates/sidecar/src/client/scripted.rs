@@ -47,6 +47,13 @@ fn answer(status: u16, body: &str) -> String {
     format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
+/// Returns the options that select the agent.
+pub(super) fn connection(agent: &Agent) -> Connection {
+    let mut connection = Connection::default();
+    connection.addr = Some(agent.place.address.to_string());
+    connection
+}
+
 /// Starts the server. Returns a client for it, and the heads of the requests that it receives. For other paths it
 /// responds like an agent that does not know the instance.
 pub(super) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<String>) {

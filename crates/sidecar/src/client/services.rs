@@ -7,14 +7,13 @@ use clap::{Args, ValueEnum};
 use super::{
     Exit, Failure,
     address::Connection,
-    api::Agent,
-    documents::{Counts, Failures, Instance, Instances, Overview, Port, Services},
+    api::{Agent, with_query},
     output::Output,
-    selection::similar,
     table::Table,
     text::age,
 };
-use net::percent_encoded;
+use api::schema::{Counts, Failures, Instance, Instances, Overview, Port, Services};
+use api::selection::similar;
 use problem::shell_word;
 
 /// Command line options.
@@ -50,40 +49,26 @@ enum Status {
 }
 
 impl Status {
-    /// Returns the name of the status in the API.
-    fn word(self) -> &'static str {
-        match self {
-            Self::Alive => "Alive",
-            Self::Unhealthy => "Unhealthy",
-            Self::Unknown => "Unknown",
-            Self::Draining => "Draining",
-            Self::Tombstone => "Tombstone",
-        }
+    /// Returns the name of the status in the API, which is that of the variant.
+    fn word(self) -> String {
+        format!("{self:?}")
     }
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    let agent = Agent::of(&options.connection)?;
-    show(&agent, options, output).await
+    show(&Agent::of(&options.connection)?, options, output).await
 }
 
 async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    if options.name.is_none() && options.host.is_none() && options.status.is_none() {
-        return all(agent, options, output).await;
-    }
     let filters = [
-        ("service", options.name.as_deref()),
-        ("host", options.host.as_deref()),
+        ("service", options.name.clone()),
+        ("host", options.host.clone()),
         ("status", options.status.map(Status::word)),
     ];
-    let filters = filters
-        .into_iter()
-        .filter_map(|(key, value)| Some((key, value?)));
-    let query: Vec<String> = filters
-        .map(|(key, value)| format!("{key}={}", percent_encoded(value)))
-        .collect();
-    let path = format!("/api/v2/instances?{}", query.join("&"));
-    let document = agent.get(&path).await?;
+    if filters.iter().all(|(_, value)| value.is_none()) {
+        return all(agent, options, output).await;
+    }
+    let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
     let found: Instances = document.read()?;
     if found.instances.is_empty() {
         return Err(Failure::no(nothing(agent, options).await?));
@@ -94,16 +79,14 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
     }
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let with_removed = options.all || options.status == Some(Status::Tombstone);
-    let (removed, shown): (Vec<_>, Vec<_>) = found
-        .instances
-        .iter()
-        .partition(|it| !with_removed && it.status == Status::Tombstone.word());
+    let mut shown: Vec<&Instance> = found.instances.iter().collect();
+    shown.retain(|instance| with_removed || !instance.is_gone());
     if shown.is_empty() {
-        let text = format!("{} removed; --all shows them", removed.len());
+        let text = format!("{} removed; --all shows them", found.instances.len());
         output.lines(&[text])?;
     } else {
         let failures = agent.failures(&shown).await;
-        output.lines(&instances(&shown, &overview.now, &failures).lines())?;
+        output.table(&instances(&shown, &overview.now, &failures))?;
     }
     Ok(Exit::Ok)
 }
@@ -115,7 +98,7 @@ async fn all(agent: &Agent, options: &Options, output: &mut Output) -> Result<Ex
         output.json(&document.text)?;
     } else {
         let failures = down(agent, &services).await?;
-        output.lines(&summary(&services, options.all, &failures).lines())?;
+        output.table(&summary(&services, options.all, &failures))?;
     }
     Ok(Exit::Ok)
 }
@@ -143,29 +126,17 @@ async fn down(agent: &Agent, services: &Services) -> Result<BTreeMap<String, Str
 /// Returns the message for an empty result, with similar names that exist.
 async fn nothing(agent: &Agent, options: &Options) -> Result<String, Failure> {
     let known: Services = agent.read("/api/v2/services").await?;
+    let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
-    if let Some(name) = &options.name {
-        text.push_str(&format!(" of {name:?}"));
-    }
-    if let Some(host) = &options.host {
-        text.push_str(&format!(" on {host:?}"));
-    }
-    if let Some(status) = options.status {
-        text.push_str(&format!(" that are {}", status.word()));
-    }
-    let Some(name) = &options.name else {
-        return Ok(text);
-    };
+    text.extend(name.map(|name| format!(" of {name:?}")));
+    text.extend(host.map(|host| format!(" on {host:?}")));
+    text.extend(options.status.map(|status| format!(" that are {status:?}")));
     let names: Vec<&str> = known.services.iter().map(|it| it.name.as_str()).collect();
-    if names.contains(&name.as_str()) {
-        return Ok(text);
-    }
-    match similar(name, &names).as_slice() {
-        [] => {
-            let command = format!("sidecar explain {}", shell_word(name));
-            text.push_str(&format!("; run `{command}` for details"));
-        }
-        similar => text.push_str(&format!("; did you mean {}?", similar.join(" or "))),
+    if let Some(name) = name.filter(|name| !names.contains(name)) {
+        text.push_str(&match similar(name, &names).as_slice() {
+            [] => format!("; run `sidecar explain {}` for details", shell_word(name)),
+            similar => format!("; did you mean {}?", similar.join(" or ")),
+        });
     }
     Ok(text)
 }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use api::schema::{self, Setting};
 use serde::{Deserialize, Serialize};
 
 use super::{address::Connection, api::Agent, text::printable};
@@ -20,25 +21,7 @@ use keys::key_file::GossipKeys;
 
 /// Document with the agent's settings.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Settings {
-    pub(super) settings: Vec<Setting>,
-    #[serde(default)]
-    pub(super) warnings: Vec<String>,
-    /// Working directory of the agent, the base of relative paths.
-    #[serde(default)]
-    directory: Option<PathBuf>,
-    /// The agent's network namespace.
-    #[serde(default)]
-    network: Option<String>,
-}
-
-/// One setting, as `sidecar config` prints it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Setting {
-    pub(super) name: String,
-    pub(super) value: String,
-    pub(super) source: String,
-}
+pub(super) struct Settings(pub(super) schema::Settings);
 
 impl Settings {
     /// Fetches the settings; `None` for an older agent, which does not publish them.
@@ -48,7 +31,7 @@ impl Settings {
 
     /// Returns whether the agent runs in another network namespace than this process.
     pub(super) fn is_of_another_network(&self) -> bool {
-        match (&self.network, print::network_namespace()) {
+        match (&self.0.network, print::network_namespace()) {
             (Some(theirs), Some(ours)) => *theirs != ours,
             _ => false,
         }
@@ -70,16 +53,12 @@ impl Settings {
         let mut variables = environment.clone();
         variables.retain(|name, _| !is_setting(name));
         let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN);
-        for Setting {
-            name,
-            value,
-            source,
-        } in &self.settings
-        {
+        for setting in &self.0.settings {
+            let name = &setting.name;
             let is_hidden = SECRETS.contains(&name.as_str())
                 || (has_hidden_token && name == "SIDECAR_API_TOKEN_READS");
-            if source != "default" && !is_hidden {
-                variables.insert(name.clone(), value.clone());
+            if setting.source != "default" && !is_hidden {
+                variables.insert(name.clone(), setting.value.clone());
             }
         }
         // The default node name is the name of the agent's host.
@@ -89,20 +68,17 @@ impl Settings {
         if let GossipKeys::File(path) = &mut config.gossip_security.keys {
             *path = self.absolute(path);
         }
-        config.warnings.clone_from(&self.warnings);
+        config.warnings.clone_from(&self.0.warnings);
         Ok(config)
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        let found = self.settings.iter().find(|it| it.name == name)?;
+        let found = self.0.settings.iter().find(|it| it.name == name)?;
         Some(&found.value)
     }
 
     fn absolute(&self, path: &Path) -> PathBuf {
-        match &self.directory {
-            Some(directory) => directory.join(path),
-            None => path.to_owned(),
-        }
+        Path::new(self.0.directory.as_deref().unwrap_or_default()).join(path)
     }
 
     /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal if both are set.
@@ -113,7 +89,7 @@ impl Settings {
                 own.public_value() != it.value && !both_set
             })
         };
-        self.settings.iter().filter(differs).collect()
+        self.0.settings.iter().filter(differs).collect()
     }
 }
 
@@ -129,7 +105,7 @@ pub struct Comparison {
 impl Comparison {
     /// Compares `config` with the running agent; `None` if no agent responds, or an older one that does not publish
     /// its settings.
-    pub(super) async fn of(config: &Config) -> Option<Self> {
+    pub async fn of(config: &Config) -> Option<Self> {
         let agents = api_beacon::published();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
@@ -148,20 +124,16 @@ impl Comparison {
 
     /// Returns one line per difference, below a title.
     pub fn lines(&self) -> Vec<String> {
-        let agent = &self.agent;
-        if self.differing.is_empty() {
-            return vec![format!(
-                "The running agent at {agent} has the same settings."
-            )];
+        let verdict = match self.differing.as_slice() {
+            [] => "has the same settings.",
+            _ => "uses these other settings until it is restarted:",
+        };
+        let mut lines = vec![format!("The running agent at {} {verdict}", self.agent)];
+        for setting in &self.differing {
+            let (name, value, source) = (&setting.name, &setting.value, &setting.source);
+            lines.push(printable(&format!("  * {name}: {value} ({source})")));
         }
-        let title = format!(
-            "The running agent at {agent} uses these other settings until it is restarted:"
-        );
-        let settings = self.differing.iter().map(|it| {
-            let line = format!("  * {}: {} ({})", it.name, it.value, it.source);
-            printable(&line)
-        });
-        std::iter::once(title).chain(settings).collect()
+        lines
     }
 }
 

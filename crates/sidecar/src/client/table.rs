@@ -1,7 +1,11 @@
 //! Aligned columns. Pure.
 
-use super::text::printable;
-use crate::columns::aligned;
+use super::{text::printable, wrap::columns};
+
+/// Placeholder of an empty cell, so that programs that split at blanks find every column.
+const EMPTY: &str = "-";
+/// Blanks between columns.
+const GAP: usize = 2;
 
 /// Rows below a heading; cells are made printable here, so that no caller can forget it.
 #[derive(Debug)]
@@ -16,19 +20,63 @@ impl Table {
         }
     }
 
-    pub(super) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells.into_iter().map(|cell| match cell.as_str() {
-            // A placeholder, so that programs that split at blanks find every column.
-            "" => "-".to_owned(),
+    /// Adds a row, with a cell for each heading.
+    pub(super) fn row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
+        let cells = cells.into_iter().map(|cell| match cell.as_ref() {
+            "" => EMPTY.to_owned(),
             cell => printable(cell),
         });
         self.rows.push(cells.collect());
     }
 
-    /// Formats the heading and the rows, one line each.
-    pub(super) fn lines(&self) -> Vec<String> {
-        aligned(&self.rows)
+    pub(super) fn has_rows(&self) -> bool {
+        self.rows.len() > 1
     }
+
+    /// Formats the heading and the rows, one line each if they fit into `width`. Otherwise columns without any value
+    /// are left out, and the values of those that still do not fit follow below their row, each after its heading.
+    pub(super) fn lines(&self, width: usize) -> Vec<String> {
+        let headings = &self.rows[0];
+        let cells = |column: usize| self.rows.iter().map(move |row| row[column].as_str());
+        let widest = |column| cells(column).map(columns).max().unwrap_or_default();
+        let widths: Vec<usize> = (0..headings.len()).map(widest).collect();
+        let fit = |shown: &[usize]| {
+            let needed: usize = shown.iter().map(|column| widths[*column] + GAP).sum();
+            needed - GAP <= width
+        };
+        let mut shown: Vec<usize> = (0..headings.len()).collect();
+        if !fit(&shown) {
+            shown.retain(|column| *column == 0 || cells(*column).skip(1).any(has_value));
+        }
+        let aligned = (2..=shown.len()).rfind(|count| fit(&shown[..*count]));
+        let (aligned, folded) = shown.split_at(aligned.unwrap_or(1));
+        let mut lines = Vec::new();
+        for (index, row) in self.rows.iter().enumerate() {
+            let padding = |column: usize| " ".repeat(widths[column] + GAP - columns(&row[column]));
+            let padded = |&column: &usize| row[column].clone() + &padding(column);
+            let line: String = aligned.iter().map(padded).collect();
+            lines.push(line.trim_end().to_owned());
+            let mut below: Vec<String> = Vec::new();
+            for &column in folded
+                .iter()
+                .filter(|at| index > 0 && has_value(&row[**at]))
+            {
+                let value = format!("{}: {}", headings[column].to_lowercase(), row[column]);
+                match below.last_mut() {
+                    Some(line) if columns(line) + GAP + columns(&value) <= width => {
+                        line.push_str(&format!("; {value}"));
+                    }
+                    _ => below.push(format!("    {value}")),
+                }
+            }
+            lines.append(&mut below);
+        }
+        lines
+    }
+}
+
+fn has_value(cell: &str) -> bool {
+    cell != EMPTY && cell != "0"
 }
 
 #[cfg(test)]
@@ -41,12 +89,33 @@ mod tests {
         table.row(["a".to_owned(), "80".to_owned()]);
         table.row(["red\u{1b}[31m".to_owned(), String::new()]);
         assert_eq!(
-            table.lines(),
+            table.lines(usize::MAX),
             [
                 "NAME           PORT",
                 "a              80",
                 "red\\u{1b}[31m  -"
             ]
+        );
+    }
+
+    #[test]
+    fn a_wide_table_loses_empty_columns_and_then_folds_the_last_ones() {
+        let mut table = Table::new(["NAME", "GONE", "MODE", "REASON"]);
+        table.row(["web", "0", "http", "status 503"]);
+        table.row(["db", "0", "tcp", ""]);
+        let text = |width| table.lines(width).join("|");
+        assert!(text(28).starts_with("NAME  GONE  MODE  REASON|"));
+        assert_eq!(
+            text(27),
+            "NAME  MODE  REASON|web   http  status 503|db    tcp   -"
+        );
+        assert_eq!(
+            text(21),
+            "NAME  MODE|web   http|    reason: status 503|db    tcp"
+        );
+        assert_eq!(
+            text(1),
+            "NAME|web|    mode: http|    reason: status 503|db|    mode: tcp"
         );
     }
 }

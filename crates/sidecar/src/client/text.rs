@@ -1,19 +1,29 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
 
-use std::time::Duration;
-
+pub(super) use api::durations::{age, millis};
 use jiff::Timestamp;
 use net::invisible::is_format;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;
+/// The same for a message with cause and remedy, or for a command.
+const MESSAGE_CHARS_MAX: usize = 4000;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such as `\u{1b}`. The
 /// result is on one line and of bounded length.
 pub(super) fn printable(text: &str) -> String {
+    escaped(text, CHARS_MAX)
+}
+
+/// Like [`printable`], but with room for a cause and a remedy.
+pub(super) fn printable_message(text: &str) -> String {
+    escaped(text, MESSAGE_CHARS_MAX)
+}
+
+fn escaped(text: &str, chars_max: usize) -> String {
     let mut shown = String::with_capacity(text.len());
     for (index, char) in text.chars().enumerate() {
-        if index == CHARS_MAX {
+        if index == chars_max {
             shown.push('…');
             break;
         }
@@ -44,40 +54,6 @@ pub(super) fn printable_json(document: &str) -> String {
         }
     }
     shown
-}
-
-/// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if one of them is no timestamp. A future
-/// time, possible with clocks that differ, counts as now.
-pub(super) fn age(then: &str, now: &str) -> String {
-    let (Ok(then), Ok(now)) = (then.parse::<Timestamp>(), now.parse::<Timestamp>()) else {
-        return "-".to_owned();
-    };
-    // The zero time of a Go agent means unset.
-    if then.as_second() <= 0 {
-        return "-".to_owned();
-    }
-    let seconds = now.duration_since(then).as_secs().max(0);
-    span(Duration::from_secs(seconds.unsigned_abs()))
-}
-
-/// Formats a duration in its largest unit, rounded down.
-pub(super) fn span(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} d", seconds / 86_400),
-    }
-}
-
-/// Formats milliseconds.
-pub(super) fn millis(millis: f64) -> String {
-    if millis < 10_000.0 {
-        format!("{millis:.0} ms")
-    } else {
-        span(Duration::from_secs_f64((millis / 1000.0).min(1e15)))
-    }
 }
 
 /// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize;
 
 use super::{
     Exit, Failure,
     address::Connection,
-    api::Agent,
-    documents::Instance,
-    drain::duration,
+    api::{Agent, with_query},
+    drain::duration_up_to,
     output::{Colour, Output},
     text::{millis, printable},
 };
+use api::schema::{Waited, WaitedInstance};
 use gotemplate::values::print_duration;
 use net::percent_encoded;
 
@@ -36,44 +35,13 @@ pub struct Options {
     #[arg(long)]
     gone: bool,
     /// Wait at most this long, up to 1h.
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = timeout)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = |text: &str| duration_up_to(TIMEOUT_MAX, text))]
     timeout: Duration,
     #[command(flatten)]
     connection: Connection,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
-}
-
-fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = duration(text)?;
-    let longest = print_duration(TIMEOUT_MAX);
-    (timeout <= TIMEOUT_MAX)
-        .then_some(timeout)
-        .ok_or_else(|| format!("expected at most {longest}"))
-}
-
-/// `/api/v2/wait`.
-#[derive(Debug, Deserialize)]
-struct Waited {
-    outcome: String,
-    instances: Vec<WaitedInstance>,
-    hosts: Vec<ConfirmedHost>,
-    unconfirmed: Vec<String>,
-    not_asked: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct WaitedInstance {
-    #[serde(flatten)]
-    instance: Instance,
-    reason: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct ConfirmedHost {
-    name: String,
-    after_ms: f64,
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
@@ -95,33 +63,21 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 impl Options {
     fn path(&self) -> String {
-        let mut path = format!(
-            "/api/v2/wait/{}?timeout={}",
-            percent_encoded(&self.subject),
-            print_duration(self.timeout)
-        );
-        if let Some(version) = &self.version {
-            path.push_str(&format!("&version={}", percent_encoded(version)));
-        }
-        if let Some(count) = self.count {
-            path.push_str(&format!("&count={count}"));
-        }
-        if self.gone {
-            path.push_str("&gone=true");
-        }
-        path
-    }
-
-    /// The instances as users name them: `orders 1.4.2`.
-    fn subject(&self) -> String {
-        match &self.version {
-            Some(version) => format!("{} {version}", self.subject),
-            None => self.subject.clone(),
-        }
+        let path = format!("/api/v2/wait/{}", percent_encoded(&self.subject));
+        let query = [
+            ("timeout", Some(print_duration(self.timeout))),
+            ("version", self.version.clone()),
+            ("count", self.count.map(|count| count.to_string())),
+            ("gone", self.gone.then(|| "true".to_owned())),
+        ];
+        with_query(&path, query)
     }
 
     fn lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
-        let (subject, timeout) = (printable(&self.subject()), print_duration(self.timeout));
+        // The instances as users name them: `orders 1.4.2`.
+        let mut subject = self.subject.clone();
+        subject.extend(self.version.iter().map(|version| format!(" {version}")));
+        let (subject, timeout) = (printable(&subject), print_duration(self.timeout));
         let mut lines = Vec::new();
         match waited.outcome.as_str() {
             "confirmed" | "unconfirmed" if self.gone => {
@@ -147,7 +103,7 @@ impl Options {
                     _ => format!("{subject}: {wanted} within {timeout}"),
                 };
                 lines.push(output.paint(Colour::Red, &text));
-                lines.extend(waited.instances.iter().map(WaitedInstance::line));
+                lines.extend(waited.instances.iter().map(line));
             }
         }
         let (routed, not_routed) = if self.gone {
@@ -155,38 +111,20 @@ impl Options {
         } else {
             ("routed by", "not confirmed to be routed by")
         };
-        if !waited.hosts.is_empty() {
-            let hosts = waited.hosts.iter();
-            let hosts: Vec<String> = hosts
-                .map(|it| format!("{} after {}", printable(&it.name), millis(it.after_ms)))
-                .collect();
-            let text = format!("{routed} {}", hosts.join(", "));
-            lines.push(output.paint(Colour::Green, &text));
-        }
-        let others = [
-            (not_routed, &waited.unconfirmed, Colour::Red),
-            ("cannot confirm:", &waited.not_asked, Colour::Yellow),
-        ];
-        for (text, hosts, colour) in others.into_iter().filter(|it| !it.1.is_empty()) {
-            let hosts: Vec<String> = hosts.iter().map(|host| printable(host)).collect();
-            lines.push(output.paint(colour, &format!("{text} {}", hosts.join(", "))));
-        }
+        let hosts = waited.hosts.iter();
+        let hosts = hosts.map(|host| format!("{} after {}", host.name, millis(host.after_ms)));
+        lines.extend(output.hosts(Colour::Green, routed, &Vec::from_iter(hosts)));
+        lines.extend(output.hosts(Colour::Red, not_routed, &waited.unconfirmed));
+        lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &waited.not_asked));
         lines
     }
 }
 
-impl WaitedInstance {
-    fn line(&self) -> String {
-        let it = &self.instance;
-        let reason = match &self.reason {
-            Some(reason) => format!(": {reason}"),
-            None => String::new(),
-        };
-        printable(&format!(
-            "  {} on {} is {}{reason}",
-            it.id, it.hostname, it.status
-        ))
-    }
+fn line(waited: &WaitedInstance) -> String {
+    let (id, host) = (&waited.instance.id, &waited.instance.hostname);
+    let mut line = format!("  {id} on {host} is {}", waited.instance.status);
+    line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
+    printable(&line)
 }
 
 #[cfg(test)]
@@ -273,8 +211,9 @@ mod tests {
 
     #[test]
     fn timeouts_are_limited() {
-        assert_eq!(timeout("1h"), Ok(TIMEOUT_MAX));
-        assert!(timeout("2h").unwrap_err().contains("1h0m0s"));
-        assert!(timeout("soon").is_err());
+        assert_eq!(options("web --timeout 1h").timeout, TIMEOUT_MAX);
+        for timeout in ["2h", "soon"] {
+            assert!(Line::try_parse_from(["wait", "web", "--timeout", timeout]).is_err());
+        }
     }
 }

@@ -4,27 +4,25 @@ use std::time::Duration;
 
 use clap::Args;
 use net::backoff::Backoff;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Exit, Failure,
     address::Connection,
     api::Agent,
-    documents::Change,
-    events::{Event, Events},
-    output::{Colour, Output, tell},
+    events::{Event, Subscription},
+    output::{Colour, Notices, Output, stdout_closed, tell},
     text::{millis, printable, to_millis},
     until_interrupted,
+    wrap::columns,
 };
+use api::schema::Change;
 
-/// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// First and longest delay between attempts to reconnect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-/// Interval between checks whether the reader has closed the output.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Widths of the columns service, instance and host. They are fixed, since later lines are not known yet.
-const WIDTHS: [usize; 3] = [20, 14, 16];
+/// Message for the event `reset`.
+const MISSED: &str =
+    "some changes are missing: the agent restarted, or there were too many at once";
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -41,172 +39,91 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let mut watcher = Watcher {
-        agent,
-        service: options.service.clone(),
-        json: options.json,
-        last_id: None,
-    };
-    until_interrupted(watcher.watch(output)).await
+    tokio::select! {
+        outcome = until_interrupted(options.watch(&agent, output)) => outcome,
+        () = stdout_closed() => Ok(Exit::Ok),
+    }
 }
 
-#[derive(Debug)]
-struct Watcher {
-    agent: Agent,
-    service: Option<String>,
-    json: bool,
-    /// ID of the last received event, after which a new connection resumes.
-    last_id: Option<String>,
-}
-
-impl Watcher {
-    /// Runs until the reader closes the output. Fails if the first connection fails.
-    async fn watch(&mut self, output: &mut Output) -> Result<Exit, Failure> {
-        let mut events = self.open().await?;
-        let mut lost = None;
+impl Options {
+    /// Fails if the first connection fails, or if the agent rejects a later one.
+    async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Failure> {
+        let mut changes = agent.changes(None).await?;
+        // A new connection resumes after the last received event.
+        let mut last_id = None;
         let mut backoff = BACKOFF;
         loop {
-            if let Some(since) = lost.take() {
-                let away = Instant::now().duration_since(since);
-                tell(&format!(
-                    "reconnected after {}",
-                    millis(away.as_secs_f64() * 1000.0)
-                ));
-            }
-            let trouble = self.follow(&mut events, output, &mut backoff).await?;
-            let since = *lost.insert(Instant::now());
-            tell(&format!(
-                "lost the connection to {}: {trouble}; reconnecting",
-                self.agent.place
-            ));
-            let mut told = String::new();
-            events = loop {
-                if wait(backoff.next_pause(), output).await {
-                    return Ok(Exit::Ok);
-                }
-                match self.open().await {
-                    Ok(events) => break events,
-                    // A rejected client stays rejected, so do not retry.
-                    Err(failure) if failure.exit == Exit::Refused => return Err(failure),
-                    Err(failure) => {
-                        let text = failure.to_string();
-                        if text != told {
-                            tell(&text);
-                            told = text;
-                        }
-                    }
-                }
-            };
-            lost = Some(since);
-        }
-    }
-
-    async fn open(&self) -> Result<net::http_client::Answer, Failure> {
-        let path = "/api/v2/events?topics=changes";
-        self.agent.events(path, self.last_id.as_deref()).await
-    }
-
-    /// Prints events until the connection fails, and returns the reason.
-    async fn follow(
-        &mut self,
-        answer: &mut net::http_client::Answer,
-        output: &mut Output,
-        backoff: &mut Backoff,
-    ) -> Result<String, Failure> {
-        let mut events = Events::default();
-        let mut heard = Instant::now();
-        loop {
-            let piece = match timeout(LOOK_EVERY, answer.next()).await {
-                Ok(Ok(Some(piece))) => piece,
-                Ok(Ok(None)) => return Ok("the agent closed it".to_owned()),
-                Ok(Err(error)) => return Ok(error.to_string()),
-                Err(_) if output.is_closed() => return Err(Failure::closed()),
-                Err(_) if heard.elapsed() > SILENCE_MAX => {
-                    return Ok(format!("no data for {} s", SILENCE_MAX.as_secs()));
-                }
-                Err(_) => continue,
-            };
-            heard = Instant::now();
-            backoff.reset();
-            match events.take(&piece) {
+            match changes.next().await {
                 Ok(events) => {
+                    backoff.reset();
                     for event in events {
                         self.show(&event, output)?;
+                        last_id = Some(event.id).filter(|id| !id.is_empty()).or(last_id);
                     }
                 }
-                Err(error) => return Ok(error.to_string()),
+                Err(cause) => {
+                    changes = reconnect(agent, &cause, last_id.as_deref(), &mut backoff).await?;
+                }
             }
         }
     }
 
-    fn show(&mut self, event: &Event, output: &mut Output) -> Result<(), Failure> {
-        if !event.id.is_empty() {
-            self.last_id = Some(event.id.clone());
-        }
+    fn show(&self, event: &Event, output: &mut Output) -> Result<(), Failure> {
+        let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
-            "reset" => {
-                tell(
-                    "some changes are missing: the agent restarted, or there were too many at once",
-                );
-                Ok(())
-            }
-            "change" => {
-                let change: Change = match serde_json::from_str(&event.data) {
-                    Ok(change) => change,
-                    Err(error) => {
-                        tell(&format!("cannot read a change: {error}"));
-                        return Ok(());
-                    }
-                };
-                let wanted = self.service.as_ref();
-                if wanted.is_some_and(|name| *name != change.instance.name) {
-                    return Ok(());
-                }
-                if self.json {
-                    // Line ends in JSON can only occur between tokens.
-                    output.json(&event.data.replace(['\n', '\r'], " "))
-                } else {
-                    output.lines(&[line(&change, output)])
-                }
-            }
-            _ => Ok(()),
+            "reset" => tell(MISSED),
+            "change" => match serde_json::from_str::<Change>(&event.data) {
+                Ok(change) if !is_wanted(&change.instance.name) => {}
+                // Line ends in JSON can only occur between tokens.
+                Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
+                Ok(change) => output.lines(&[line(&change, output)])?,
+                Err(error) => tell(&format!("cannot read a change: {error}")),
+            },
+            _ => {}
         }
+        Ok(())
     }
 }
 
-/// Waits for `pause`. Returns whether the reader has closed the output meanwhile.
-async fn wait(pause: Duration, output: &Output) -> bool {
-    let until = Instant::now() + pause;
+async fn reconnect(
+    agent: &Agent,
+    cause: &str,
+    last_id: Option<&str>,
+    backoff: &mut Backoff,
+) -> Result<Subscription, Failure> {
+    let (lost, place) = (Instant::now(), &agent.place);
+    tell(&format!(
+        "lost the connection to {place}: {cause}; reconnecting"
+    ));
+    let mut notices = Notices::default();
     loop {
-        if output.is_closed() {
-            return true;
+        sleep(backoff.next_pause()).await;
+        match agent.changes(last_id).await {
+            Ok(changes) => {
+                let away = millis(lost.elapsed().as_secs_f64() * 1000.0);
+                tell(&format!("reconnected after {away}"));
+                return Ok(changes);
+            }
+            // A rejected client stays rejected, so do not retry.
+            Err(failure) if failure.exit == Exit::Refused => return Err(failure),
+            Err(failure) => notices.set([failure.to_string()]),
         }
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return false;
-        }
-        tokio::time::sleep(left.min(LOOK_EVERY)).await;
     }
 }
 
-/// Formats a change: time, service, instance, host, old and new status, and propagation delay.
+/// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a narrow terminal,
+/// the status starts a second line.
 fn line(change: &Change, output: &Output) -> String {
     let instance = &change.instance;
-    let cells = [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
-    let cells = cells.iter().zip(WIDTHS);
-    let cells: Vec<String> = cells
-        .map(|(cell, width)| format!("{cell:width$}"))
-        .collect();
+    let [name, id, host] =
+        [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
     let status = printable(&instance.status);
     let colour = match status.as_str() {
         "Alive" => Colour::Green,
         "Unhealthy" | "Tombstone" => Colour::Red,
         _ => Colour::Yellow,
     };
-    let previous = change
-        .previous
-        .as_deref()
-        .map_or_else(|| "new".to_owned(), printable);
+    let previous = printable(change.previous.as_deref().unwrap_or("new"));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
@@ -214,9 +131,13 @@ fn line(change: &Change, output: &Output) -> String {
     };
     let at = printable(&to_millis(&change.at));
     let status = output.paint(colour, &status);
-    format!("{at}  {}  {previous} → {status}  {taken}", cells.join("  "))
-        .trim_end()
-        .to_owned()
+    let transition = format!("{previous} → {status}  {taken}");
+    // The widths are fixed, since later lines are not known yet.
+    let line = format!("{at}  {name:20}  {id:14}  {host:16}  {transition}");
+    match columns(&line) <= output.width {
+        true => line.trim_end().to_owned(),
+        false => format!("{at}  {name} {id} on {host}\n{}", transition.trim_end()),
+    }
 }
 
 #[cfg(test)]
@@ -234,30 +155,31 @@ mod tests {
         \"latency_ms\":null,\"derived\":true,\"previous\":null,\"instance\":{\"id\":\"x\\u001b[2J\",\
         \"name\":\"db\",\"hostname\":\"web-02\",\"status\":\"Tombstone\"}}\n\n";
 
-    async fn watcher(json: bool, service: Option<&str>) -> (Watcher, Output, String) {
+    /// Watches until the second request. Returns the output, and the head of that request.
+    async fn watched(json: bool, service: Option<&str>) -> (Output, String) {
         let answer = format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
         let (agent, mut heads_rx) = scripted::agent(Script::raw(&answer)).await;
-        let mut watcher = Watcher {
-            agent,
+        let options = Options {
             service: service.map(str::to_owned),
+            connection: Connection::default(),
             json,
-            last_id: None,
         };
         let mut output = Output::kept();
-        let mut answer = watcher.open().await.unwrap();
-        let trouble = watcher
-            .follow(&mut answer, &mut output, &mut { BACKOFF })
-            .await;
-        assert_eq!(trouble, Ok("the agent closed it".to_owned()));
-        drop(answer);
-        heads_rx.recv().await.unwrap();
-        let _ = watcher.open().await.unwrap();
-        (watcher, output, heads_rx.recv().await.unwrap())
+        let second = async {
+            heads_rx.recv().await.unwrap();
+            heads_rx.recv().await.unwrap()
+        };
+        let head = tokio::select! {
+            biased;
+            head = second => head,
+            outcome = options.watch(&agent, &mut output) => panic!("{outcome:?}"),
+        };
+        (output, head)
     }
 
     #[tokio::test]
     async fn changes_are_printed_and_a_new_connection_resumes() {
-        let (_, output, head) = watcher(false, None).await;
+        let (output, head) = watched(false, None).await;
         assert!(head.contains("last-event-id: 1f-6\r\n"), "{head}");
         expect![[r#"
             2026-02-03T12:00:00.123Z  web                   0123456789ab    web-01            Unknown → Alive  after 12 ms
@@ -267,7 +189,7 @@ mod tests {
 
     #[tokio::test]
     async fn changes_are_filtered_by_service_and_printed_as_json_lines() {
-        let (_, output, _) = watcher(true, Some("web")).await;
+        let (output, _) = watched(true, Some("web")).await;
         let text = output.text();
         let lines: Vec<&str> = text.lines().collect();
         let [line] = lines.as_slice() else {

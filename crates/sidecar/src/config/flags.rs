@@ -20,7 +20,7 @@ pub struct AgentFlags {
     /// Name of the cluster.
     #[arg(short = 'n', long, value_name = "NAME")]
     cluster_name: Option<String>,
-    /// Source of services (docker, static, kubernetes_api); may be repeated.
+    /// docker, static or kubernetes_api; repeatable.
     #[arg(short = 'd', long, value_name = "SOURCE")]
     discover: Vec<String>,
     /// Well-known address of the services.

@@ -29,7 +29,7 @@ pub use self::{
     api::ApiConfig,
     flags::{AgentFlags, environment, hostname},
 };
-pub use cluster::join::Seed;
+pub use cluster::seeds::Seed;
 use discovery::{
     SourceName,
     docker::{Endpoint, Naming},
@@ -218,6 +218,17 @@ impl ConfigError {
 pub type Flags = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
+    /// Returns the seeds, with the settings that their problems refer to.
+    pub(crate) fn join_settings(&self) -> cluster::seeds::Seeds {
+        cluster::seeds::Seeds {
+            list: self.seeds.clone(),
+            has_join_line: matches!(self.gossip_security.keys, GossipKeys::Token(_)),
+            cluster_name: self.cluster_name.clone(),
+            gossip_port: self.gossip_bind.port(),
+            api_port: self.http_bind.port(),
+        }
+    }
+
     /// Parses the settings. Flags take precedence over variables, and variables over defaults.
     ///
     /// `environment` holds the process's variables; `hostname` is the name of the machine.
@@ -371,7 +382,7 @@ fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
     for name in environment.keys().filter(|name| !is_known(name)) {
         let remedy = match ours.closest(name) {
             Some(meant) => format!("did you mean {meant}?"),
-            None if name.starts_with(PREFIX) => "`sidecar --help` lists all".to_owned(),
+            None if name.starts_with(PREFIX) => "`sidecar help variables` lists all".to_owned(),
             None => continue,
         };
         let name = name.escape_debug();

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use api::schema;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{Config, ConfigError, HIDDEN, Origin, Setting, variables::find};
 use problem::shell_word;
@@ -84,11 +85,14 @@ fn origin(setting: &Setting) -> String {
     }
 }
 
-fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<Value> {
+fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Setting> {
     let settings = config.settings.iter();
-    settings
-        .map(|it| json!({ "name": it.name, "value": value(it), "source": origin(it) }))
-        .collect()
+    let settings = settings.map(|setting| schema::Setting {
+        name: setting.name.to_owned(),
+        value: value(setting).to_owned(),
+        source: origin(setting),
+    });
+    settings.collect()
 }
 
 /// Returns the document of `/api/v2/settings`: the settings of the running agent and its warnings about them.
@@ -96,13 +100,12 @@ fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<Value> {
 /// not report them.
 pub fn document(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
-    json!({
-        "settings": settings(config, Setting::public_value),
-        "warnings": config.warnings,
-        "directory": directory.map(|it| it.display().to_string()),
-        "network": network_namespace(),
+    schema::encode(&schema::Settings {
+        settings: settings(config, Setting::public_value),
+        warnings: config.warnings.clone(),
+        directory: directory.map(|path| path.display().to_string()),
+        network: network_namespace(),
     })
-    .to_string()
 }
 
 /// Returns the network namespace of this process, such as `net:[4026531840]`. `None` except on Linux.

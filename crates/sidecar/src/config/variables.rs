@@ -315,7 +315,7 @@ pub fn find(name: &str) -> Option<&'static Variable> {
     VARIABLES.iter().find(|variable| variable.name == name)
 }
 
-/// Returns the section of `--help` about variables.
+/// Returns the text of `sidecar help variables`.
 pub fn help_text() -> String {
     let mut out = String::from("Environment variables (a flag overrides its variable):\n");
     for variable in VARIABLES {

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::bail;
 use net::{connector::Dialer, http_client::HttpClient, resolver::Resolver};
+use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 
-use super::observer::{AgentReport, InstanceStatuses};
+use super::observer::AgentReport;
 
 /// Delay before a reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
@@ -20,27 +20,18 @@ const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Sends the instances that `agent` reports after each change, until the receiver is closed.
 pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
-    let mut connected = false;
-    loop {
-        let outcome = stream_reports(agent, address, &reports_tx, &mut connected).await;
-        if std::mem::take(&mut connected) {
-            let gone = AgentReport {
-                agent,
-                at: Instant::now(),
-                seen: None,
-            };
-            if reports_tx.send(gone).await.is_err() {
-                return;
-            }
-        }
-        if outcome.is_ok() {
-            return;
+    while !reports_tx.is_closed() {
+        let mut connected = false;
+        // Only the end of the stream is of interest, not its cause.
+        let _ = stream_reports(agent, address, &reports_tx, &mut connected).await;
+        if connected {
+            let (at, seen) = (Instant::now(), None);
+            let _ = reports_tx.send(AgentReport { agent, at, seen }).await;
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// Returns `Ok` only if the receiver is closed.
 async fn stream_reports(
     agent: usize,
     address: SocketAddr,
@@ -53,44 +44,20 @@ async fn stream_reports(
     let mut buffer = Vec::new();
     while let Some(data) = answer.next().await? {
         buffer.extend_from_slice(&data);
-        if buffer.len() > DOCUMENT_BYTES_MAX {
-            bail!("document too large");
-        }
+        anyhow::ensure!(buffer.len() <= DOCUMENT_BYTES_MAX, "document too large");
         let at = Instant::now();
-        let mut documents =
-            serde_json::Deserializer::from_slice(&buffer).into_iter::<serde_json::Value>();
-        let mut used = 0;
-        let mut newest = None;
-        while let Some(Ok(document)) = documents.next() {
-            used = documents.byte_offset();
-            newest = Some(document);
-        }
-        buffer.drain(..used);
-        if let Some(document) = newest {
-            *connected = true;
-            let seen = catalog::json::decode_state(document.to_string().as_bytes())?;
-            let seen: InstanceStatuses = seen
-                .into_iter()
-                .flatten()
-                .map(|service| {
-                    (
-                        (service.hostname, service.id),
-                        (service.name, service.status),
-                    )
-                })
-                .collect();
-            if reports_tx
-                .send(AgentReport {
-                    agent,
-                    at,
-                    seen: Some(seen),
-                })
-                .await
-                .is_err()
-            {
-                return Ok(());
-            }
-        }
+        let mut documents = serde_json::Deserializer::from_slice(&buffer).into_iter::<&RawValue>();
+        let Some(newest) = documents.by_ref().map_while(Result::ok).last() else {
+            continue;
+        };
+        let records = catalog::json::decode_state(newest.get().as_bytes())?;
+        buffer.drain(..documents.byte_offset());
+        let records = records.into_iter().flatten();
+        let seen =
+            records.map(|record| ((record.hostname, record.id), (record.name, record.status)));
+        let seen = Some(seen.collect());
+        *connected = true;
+        reports_tx.send(AgentReport { agent, at, seen }).await?;
     }
-    bail!("the stream ended")
+    Ok(())
 }

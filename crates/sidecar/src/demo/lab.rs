@@ -3,13 +3,17 @@
 use std::{
     fs::{self, File},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    ops::RangeInclusive,
     path::PathBuf,
     process::Stdio,
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use tokio::process::{Child, Command};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
 
 use net::{
     connector::Dialer,
@@ -18,8 +22,8 @@ use net::{
 };
 use problem::shell_word;
 
-/// Number of agents, on 127.0.0.1 and up.
-const AGENTS: u8 = 3;
+/// Hosts with an agent, by the last byte of their loopback address.
+pub(super) const HOSTS: RangeInclusive<u8> = 1..=3;
 /// Gossip port of the first agent. Each agent has its own port, since the port number identifies its built-in proxy.
 const GOSSIP_PORT: u16 = 7946;
 const HTTP_PORT: u16 = 7777;
@@ -55,13 +59,12 @@ const SAMPLES: &[Sample] = &[
     },
 ];
 
-/// A child process, and the arguments to restart it.
+/// A child process, and the command to restart it.
 struct Process {
     title: String,
-    arguments: Vec<String>,
-    environment: Vec<(String, String)>,
-    log: PathBuf,
-    child: Option<Child>,
+    command: Command,
+    child: Child,
+    /// Time at which its exit was noticed.
     ended: Option<Instant>,
 }
 
@@ -95,13 +98,17 @@ fn own_command() -> anyhow::Result<String> {
     Ok(shell_word(&binary.display().to_string()))
 }
 
-fn node_name(host: u8) -> String {
+pub(super) fn api_address(host: u8) -> SocketAddr {
+    SocketAddr::new(address(host).into(), HTTP_PORT)
+}
+
+pub(super) fn node_name(host: u8) -> String {
     format!("demo-{host}")
 }
 
 impl DemoProcesses {
-    /// Prepares the processes and writes the static files.
-    pub(super) fn new() -> anyhow::Result<Self> {
+    /// Writes the static files and starts the processes.
+    pub(super) fn start() -> anyhow::Result<Self> {
         let directory = std::env::temp_dir().join(format!("sidecar-demo-{}", std::process::id()));
         fs::create_dir_all(&directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
@@ -111,26 +118,18 @@ impl DemoProcesses {
         };
         for sample in SAMPLES {
             for host in sample.hosts {
-                lab.add_sample(sample, *host);
+                let (name, node) = (sample.name, node_name(*host));
+                let listen = format!("--listen={}:{}", address(*host), sample.port);
+                let arguments = [
+                    "sample-service",
+                    &listen,
+                    &format!("--name={name} from {node}"),
+                ];
+                lab.add(format!("{name}@{node}"), &arguments, &[])?;
             }
         }
-        for host in 1..=AGENTS {
-            lab.add_agent(host)?;
-        }
+        HOSTS.into_iter().try_for_each(|host| lab.add_agent(host))?;
         Ok(lab)
-    }
-
-    fn add_sample(&mut self, sample: &Sample, host: u8) {
-        let title = format!("{}@{}", sample.name, node_name(host));
-        let arguments = [
-            "sample-service",
-            "--with-parent",
-            "--listen",
-            &SocketAddr::new(address(host).into(), sample.port).to_string(),
-            "--name",
-            &format!("{} from {}", sample.name, node_name(host)),
-        ];
-        self.add(title, &arguments, Vec::new());
     }
 
     fn add_agent(&mut self, host: u8) -> anyhow::Result<()> {
@@ -138,9 +137,7 @@ impl DemoProcesses {
         let file = self.directory.join(format!("static-{host}.json"));
         fs::write(&file, static_file(host))
             .with_context(|| format!("cannot write {}", file.display()))?;
-        let seeds: Vec<String> = (1..=AGENTS)
-            .map(|host| gossip_address(host).to_string())
-            .collect();
+        let seeds = Vec::from_iter(HOSTS.map(|host| gossip_address(host).to_string()));
         let environment = [
             ("SIDECAR_NODE_NAME", node_name(host)),
             ("SIDECAR_CLUSTER_NAME", "demo".to_owned()),
@@ -148,10 +145,7 @@ impl DemoProcesses {
             ("SIDECAR_ADVERTISE_IP", ip.to_string()),
             ("SIDECAR_GOSSIP_BIND_IP", ip.to_string()),
             ("SIDECAR_BIND_PORT", gossip_address(host).port().to_string()),
-            (
-                "SIDECAR_HTTP_BIND",
-                SocketAddr::new(ip.into(), HTTP_PORT).to_string(),
-            ),
+            ("SIDECAR_HTTP_BIND", api_address(host).to_string()),
             ("SIDECAR_BIND_IP", ip.to_string()),
             ("SIDECAR_PROXY", "builtin".to_owned()),
             // All agents would use the same address for xDS.
@@ -161,38 +155,46 @@ impl DemoProcesses {
             // The default directory belongs to the machine's own agent.
             ("SIDECAR_STATE_DIR", String::new()),
         ];
-        let environment = environment
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect();
-        self.add(
-            format!("agent {}", node_name(host)),
-            &["--with-parent"],
-            environment,
-        );
-        Ok(())
+        self.add(format!("agent {}", node_name(host)), &[], &environment)
     }
 
-    fn add(&mut self, title: String, arguments: &[&str], environment: Vec<(String, String)>) {
-        let log = self
-            .directory
-            .join(format!("{}.log", title.replace(' ', "-")));
+    /// Starts this program as a child.
+    fn add(
+        &mut self,
+        title: String,
+        arguments: &[&str],
+        environment: &[(&str, String)],
+    ) -> anyhow::Result<()> {
+        let path = self.directory.join(title.replace(' ', "-") + ".log");
+        let log = File::options().create(true).append(true).open(&path);
+        let log = log.with_context(|| format!("cannot write {}", path.display()))?;
+        let mut command = Command::new(std::env::current_exe().context("cannot find this binary")?);
+        command.args(arguments).arg("--with-parent");
+        // The child gets its own process group, so that Ctrl-C reaches only the demo, which stops its children in
+        // order.
+        command.process_group(0).kill_on_drop(true);
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("SIDECAR_") {
+                command.env_remove(name);
+            }
+        }
+        command.envs(environment.iter().cloned());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         self.processes.push(Process {
+            child: spawn(&mut command, &title)?,
             title,
-            arguments: arguments
-                .iter()
-                .map(|&argument| argument.to_owned())
-                .collect(),
-            environment,
-            log,
-            child: None,
+            command,
             ended: None,
         });
+        Ok(())
     }
 
     /// Checks that every address and port is free, so that an error appears here and not in three log files.
     pub(super) fn check_ports() -> anyhow::Result<()> {
-        for host in 1..=AGENTS {
+        for host in HOSTS {
             let ip = IpAddr::from(address(host));
             let gossip = gossip_address(host);
             UdpSocket::bind(gossip).map_err(|error| unusable("UDP", ip, gossip.port(), &error))?;
@@ -208,14 +210,10 @@ impl DemoProcesses {
         Ok(())
     }
 
-    pub(super) fn start_all(&mut self) -> anyhow::Result<()> {
-        self.processes.iter_mut().try_for_each(Process::start)
-    }
-
     /// Returns once every service responds through the proxy of every host.
     pub(super) async fn wait_until_served() {
         let client = HttpClient::new(Dialer::new(Resolver::default()));
-        for host in 1..=AGENTS {
+        for host in HOSTS {
             for sample in SAMPLES {
                 let url = format!("http://{}:{}/", address(host), sample.service_port);
                 while !responds(&client, &url).await {
@@ -229,25 +227,17 @@ impl DemoProcesses {
     pub(super) fn restart_exited(&mut self) -> anyhow::Result<Vec<String>> {
         let mut lines = Vec::new();
         for process in &mut self.processes {
-            let ended = match &mut process.child {
-                Some(child) => child.try_wait()?,
-                None => None,
-            };
-            if let Some(status) = ended {
-                process.child = None;
-                process.ended = Some(Instant::now());
-                lines.push(format!("{} exited: {status}", process.title));
-            }
-            if process
-                .ended
-                .is_some_and(|ended| ended.elapsed() >= RESTART_DELAY)
-            {
-                process.start()?;
-                lines.push(format!(
-                    "{} restarted, pid {}",
-                    process.title,
-                    process.pid()
-                ));
+            let title = &process.title;
+            match (process.child.try_wait()?, process.ended) {
+                (Some(status), None) => {
+                    process.ended = Some(Instant::now());
+                    lines.push(format!("{title} exited: {status}"));
+                }
+                (_, Some(ended)) if ended.elapsed() >= RESTART_DELAY => {
+                    (process.child, process.ended) = (spawn(&mut process.command, title)?, None);
+                    lines.push(format!("{title} restarted, pid {}", process.pid()));
+                }
+                _ => {}
             }
         }
         Ok(lines)
@@ -255,9 +245,8 @@ impl DemoProcesses {
 
     /// Returns the introduction, with a URL and commands to try. Every command works as printed.
     pub(super) fn introduction(&self) -> anyhow::Result<String> {
-        let victim = format!("agent {}", node_name(AGENTS));
-        let victim = self.processes.iter().find(|it| it.title == victim);
-        let pid = victim.map_or(0, Process::pid);
+        // The last process is the last agent.
+        let pid = self.processes.last().map_or(0, Process::pid);
         let sidecar = own_command()?;
         let directory = self.directory.display();
         Ok(format!(
@@ -279,6 +268,7 @@ Try these commands in another terminal. This one shows how fast changes spread:
   kill -9 {pid}
 
 Ctrl-C stops the demo. Logs are in {directory}.
+
 ",
             restart = RESTART_DELAY.as_secs(),
         ))
@@ -289,33 +279,13 @@ Ctrl-C stops the demo. Logs are in {directory}.
         SAMPLES.iter().map(|sample| sample.hosts.len()).sum()
     }
 
-    pub(super) fn agent_names(&self) -> Vec<String> {
-        (1..=AGENTS).map(node_name).collect()
-    }
-
-    pub(super) fn api_addresses(&self) -> Vec<SocketAddr> {
-        (1..=AGENTS)
-            .map(|host| SocketAddr::new(address(host).into(), HTTP_PORT))
-            .collect()
-    }
-
     /// Stops all children, agents first so that they leave the cluster, and removes the directory.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
-        for process in &mut self.processes {
-            process.terminate();
-        }
-        for process in &mut self.processes {
-            let Some(child) = &mut process.child else {
-                continue;
-            };
-            if tokio::time::timeout(STOP_TIMEOUT, child.wait())
-                .await
-                .is_err()
-            {
-                child
-                    .kill()
-                    .await
-                    .with_context(|| format!("cannot stop {}", process.title))?;
+        self.processes.iter().for_each(Process::terminate);
+        for Process { title, child, .. } in &mut self.processes {
+            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+                let killed = child.kill().await;
+                killed.with_context(|| format!("cannot stop {title}"))?;
             }
         }
         fs::remove_dir_all(&self.directory)
@@ -324,38 +294,9 @@ Ctrl-C stops the demo. Logs are in {directory}.
 }
 
 impl Process {
-    fn start(&mut self) -> anyhow::Result<()> {
-        let log = File::options().create(true).append(true).open(&self.log);
-        let log = log.with_context(|| format!("cannot write {}", self.log.display()))?;
-        let binary = std::env::current_exe().context("cannot find this binary")?;
-        let mut command = Command::new(binary);
-        // The child gets its own process group, so that Ctrl-C reaches only the demo, which stops its children in
-        // order.
-        command
-            .args(&self.arguments)
-            .process_group(0)
-            .kill_on_drop(true);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("SIDECAR_") {
-                command.env_remove(name);
-            }
-        }
-        command.envs(self.environment.iter().cloned());
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
-        let child = command
-            .spawn()
-            .with_context(|| format!("cannot start {}", self.title))?;
-        self.child = Some(child);
-        self.ended = None;
-        Ok(())
-    }
-
     /// Returns the process ID; 0 if the process does not run.
     fn pid(&self) -> u32 {
-        self.child.as_ref().and_then(Child::id).unwrap_or(0)
+        self.child.id().unwrap_or(0)
     }
 
     fn terminate(&self) {
@@ -365,6 +306,11 @@ impl Process {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
     }
+}
+
+fn spawn(command: &mut Command, title: &str) -> anyhow::Result<Child> {
+    let child = command.spawn();
+    child.with_context(|| format!("cannot start {title}"))
 }
 
 async fn responds(client: &HttpClient, url: &str) -> bool {

@@ -8,21 +8,15 @@ mod follow;
 mod lab;
 mod observer;
 
-use std::{
-    io::{self, Write as _},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 
 use self::{
-    lab::DemoProcesses,
+    lab::{DemoProcesses, HOSTS, api_address, node_name},
     observer::{AgentReport, Observer},
 };
+use crate::{client::Output, signals::Signals};
 
 /// Interval between checks of the child processes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,26 +27,27 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// If an address is missing, a port is in use, or a child cannot be started.
 pub async fn run() -> anyhow::Result<()> {
     // Handle signals before there is anything to clean up.
-    let stop_signal = stop_signal().context("cannot listen for signals")?;
-    tokio::pin!(stop_signal);
+    let mut signals = Signals::listen()?;
+    // SIGHUP means that the terminal was closed.
+    let mut hangups_rx = signals.reloads_tx.subscribe();
     DemoProcesses::check_ports()?;
-    let mut processes = DemoProcesses::new()?;
-    processes.start_all()?;
-    print_line("starting three agents and five instances of two services ...\n");
+    let mut processes = DemoProcesses::start()?;
+    print("starting three agents and five instances of two services ...\n\n");
 
     let started = Instant::now();
     let (reports_tx, mut reports_rx) = mpsc::channel(1024);
-    for (agent, address) in processes.api_addresses().into_iter().enumerate() {
-        tokio::spawn(follow::run(agent, address, reports_tx.clone()));
+    for (agent, host) in HOSTS.enumerate() {
+        tokio::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
-    let mut observer = Observer::new(processes.agent_names());
+    let mut observer = Observer::new(HOSTS.map(node_name).collect());
     let served = DemoProcesses::wait_until_served();
     tokio::pin!(served);
     let (mut is_served, mut is_introduced) = (false, false);
     let mut check_timer = tokio::time::interval(CHECK_INTERVAL);
     loop {
         let lines = tokio::select! {
-            () = &mut stop_signal => break,
+            _ = signals.stop() => break,
+            _ = hangups_rx.changed() => break,
             Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
                 let lines = observer.record(agent, at, seen);
                 // Until all agents and services are up, every change is part of the start.
@@ -65,40 +60,27 @@ pub async fn run() -> anyhow::Result<()> {
             _ = check_timer.tick() => processes.restart_exited()?,
         };
         for line in lines {
-            print_line(&with_elapsed(started, &line));
+            print_event(started, &line);
         }
         if !is_introduced && is_served && observer.all_alive() == Some(DemoProcesses::instances()) {
             is_introduced = true;
-            print_line(&processes.introduction()?);
-            print_line(&with_elapsed(
+            print(&processes.introduction()?);
+            print_event(
                 started,
                 "every host knows all instances and serves all services",
-            ));
+            );
         }
     }
-    print_line("\nstopping");
+    print("\nstopping\n");
     processes.stop().await
 }
 
-/// Waits for Ctrl-C, `kill` or the closing of the terminal.
-fn stop_signal() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    })
+fn print_event(started: Instant, event: &str) {
+    let line = format!("{:>7.1} s  {event}", started.elapsed().as_secs_f64());
+    let _ = Output::stdout().lines([&line]);
 }
 
-fn with_elapsed(started: Instant, line: &str) -> String {
-    format!("{:>7.1} s  {line}", started.elapsed().as_secs_f64())
-}
-
-/// Prints a line. Errors are ignored, as the terminal may have been closed.
-fn print_line(text: &str) {
-    let _ = writeln!(io::stdout(), "{text}");
+/// Prints a text. Errors are ignored, as the terminal may have been closed.
+fn print(text: &str) {
+    let _ = Output::stdout().write(text);
 }

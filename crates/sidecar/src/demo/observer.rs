@@ -20,7 +20,6 @@ pub(super) struct AgentReport {
 #[derive(Debug)]
 struct PendingChange {
     name: String,
-    from: Option<Status>,
     to: Status,
     first: Instant,
 }
@@ -60,32 +59,16 @@ impl Observer {
         let before = self.views[agent].take();
         match (&before, &seen) {
             (None, Some(_)) => lines.push(format!("{} responds", self.names[agent])),
-            (Some(_), None) => {
-                lines.push(format!("{} no longer responds", self.names[agent]));
-            }
+            (Some(_), None) => lines.push(format!("{} no longer responds", self.names[agent])),
             _ => {}
         }
-        for (key, (name, status)) in seen.iter().flatten() {
-            let old = before
-                .as_ref()
-                .and_then(|view| view.get(key))
-                .map(|(_, status)| *status);
-            if old == Some(*status) || self.agreed.get(key) == Some(status) {
-                continue;
-            }
-            let from = self.agreed.get(key).copied();
-            let pending = self
-                .pending
-                .entry(key.clone())
-                .or_insert_with(|| PendingChange {
-                    name: name.clone(),
-                    from,
-                    to: *status,
-                    first: at,
-                });
-            if pending.to != *status {
-                pending.to = *status;
-                pending.first = at;
+        for (key, (name, to)) in seen.iter().flatten() {
+            let old = before.as_ref().and_then(|view| Some(&view.get(key)?.1));
+            let pending = self.pending.get(key).map(|pending| &pending.to);
+            if ![old, self.agreed.get(key), pending].contains(&Some(to)) {
+                let (name, to, first) = (name.clone(), *to, at);
+                self.pending
+                    .insert(key.clone(), PendingChange { name, to, first });
             }
         }
         self.views[agent] = seen;
@@ -107,34 +90,28 @@ impl Observer {
         if !self.complete || answering == 0 {
             return Vec::new();
         }
-        let mut lines = Vec::new();
-        let views = &self.views;
-        let agreed = &mut self.agreed;
-        self.pending.retain(|key, pending| {
-            let everywhere = views.iter().flatten().all(|view| {
+        let hosts = match answering {
+            1 => "one host".to_owned(),
+            2 => "both hosts".to_owned(),
+            _ => format!("all {answering} hosts"),
+        };
+        let completed = self.pending.extract_if(.., |key, pending| {
+            let mut views = self.views.iter().flatten();
+            views.all(|view| {
                 view.get(key)
                     .is_some_and(|(_, status)| *status == pending.to)
-            });
-            if !everywhere {
-                return true;
-            }
-            agreed.insert(key.clone(), pending.to);
-            let from = pending
-                .from
-                .map_or_else(|| "new".to_owned(), |from| from.to_string());
-            let took = at.saturating_duration_since(pending.first).as_secs_f64() * 1000.0;
-            let hosts = match answering {
-                1 => "one host".to_owned(),
-                2 => "both hosts".to_owned(),
-                _ => format!("all {answering} hosts"),
-            };
-            lines.push(format!(
-                "{} on {}: {from} → {}, on {hosts} in {took:.1} ms",
-                pending.name, key.0, pending.to
-            ));
-            false
+            })
         });
-        lines
+        let lines = completed.map(|(key, PendingChange { name, to, first })| {
+            let from = self.agreed.insert(key.clone(), to);
+            let from = from.map_or_else(|| "new".to_owned(), |from| from.to_string());
+            let (host, took) = (
+                key.0,
+                at.saturating_duration_since(first).as_secs_f64() * 1000.0,
+            );
+            format!("{name} on {host}: {from} → {to}, on {hosts} in {took:.1} ms")
+        });
+        lines.collect()
     }
 }
 

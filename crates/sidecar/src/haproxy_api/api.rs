@@ -56,9 +56,8 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     let read = tokio::task::spawn_blocking(move || {
         PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
     });
-    let post = match read.await {
-        Ok(Ok(post)) => post,
-        Ok(Err(error)) => return errors(&[error.to_string()]),
+    let post = match read.await.unwrap_or_else(|error| Err(error.into())) {
+        Ok(post) => post,
         Err(error) => return errors(&[error.to_string()]),
     };
     let outcome = api.mirror().apply_post(post);
@@ -86,15 +85,12 @@ async fn health(Shared(api): Shared<Api>) -> Response {
         return errors(&troubles);
     }
     let mirror = api.mirror();
-    answer(
-        StatusCode::OK,
-        json!({
-            "message": "Healthy!",
-            "last_changed": mirror.last_changed().to_string(),
-            "last_service_changed": mirror.last_service_changed,
-        })
-        .to_string(),
-    )
+    let document = json!({
+        "message": "Healthy!",
+        "last_changed": mirror.last_changed().to_string(),
+        "last_service_changed": mirror.last_service_changed,
+    });
+    answer(StatusCode::OK, document.to_string())
 }
 
 async fn state(Shared(api): Shared<Api>) -> Response {

@@ -9,20 +9,6 @@ use catalog::{Author, Now, Service, Snapshot, State, Status, Timestamp, Upkeep, 
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
-/// Error for an unusable document.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum StateError {
-    /// Invalid JSON, or not of the expected structure.
-    #[error("{0}")]
-    Json(#[from] serde_json::Error),
-    /// The list of records cannot be decoded.
-    #[error("{0}")]
-    Records(#[from] json::DecodeError),
-    /// None of the records can be decoded, though there are some.
-    #[error("none of its {0} records can be read: {1}")]
-    NoReadableRecord(usize, json::DecodeError),
-}
-
 /// A decoded state document.
 #[derive(Debug)]
 pub(super) struct StateDocument {
@@ -84,32 +70,24 @@ impl StateDocument {
     ///
     /// # Errors
     /// If it is not a state document, or none of its records can be decoded.
-    pub(super) fn read(text: &str, now: Instant) -> Result<Self, StateError> {
+    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
         let head: StateHeader = serde_json::from_str(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
         let mut state = State::new(&head.hostname, &head.cluster_name);
-        let (mut readable, mut unreadable) = (0, Vec::new());
-        for record in json::decode_state(text.as_bytes())? {
-            let record = match record {
-                Ok(record) => record,
-                Err(error) => {
-                    unreadable.push(error);
-                    continue;
-                }
-            };
-            readable += 1;
+        let records = json::decode_state(text.as_bytes())?;
+        let (count, readable) = (records.len(), records.iter().flatten().count());
+        if let (0, Some(Err(error))) = (readable, records.first()) {
+            anyhow::bail!("none of its {count} records can be read: {error}");
+        }
+        for record in records.into_iter().flatten() {
             add(&mut state, record, now);
         }
-        let count = unreadable.len();
-        match unreadable.into_iter().next() {
-            Some(error) if readable == 0 => Err(StateError::NoReadableRecord(count, error)),
-            _ => Ok(Self {
-                text: text.to_owned(),
-                last_changed,
-                snapshot: state.snapshot().clone(),
-                unreadable: count,
-            }),
-        }
+        Ok(Self {
+            text: text.to_owned(),
+            last_changed,
+            snapshot: state.snapshot().clone(),
+            unreadable: count - readable,
+        })
     }
 
     /// Returns the number of instances that receive traffic.
@@ -139,7 +117,7 @@ impl PostedState {
     ///
     /// # Errors
     /// If the message or its state cannot be decoded.
-    pub(super) fn read(text: &str, now: Instant) -> Result<Self, StateError> {
+    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
         let envelope: Envelope<'_> = serde_json::from_str(text)?;
         let state = StateDocument::read(envelope.state.get(), now)?;
         let service = envelope.event.get("Service").filter(|it| it.is_object());

@@ -18,6 +18,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use problem::Reporter;
 
 use tokio::{
     net::TcpListener,
@@ -98,7 +99,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     }
     sources.spawn(publish_views(api.clone(), changes_rx, views_tx));
 
-    let bind = bind_ip(settings.bind_ip, "HAProxy");
+    let (bind, problem) = bind_ip(settings.bind_ip, "HAProxy");
+    Reporter::default().set(problem);
     let reserved = vec![settings.http_bind.port()];
     tasks.spawn(planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)));
 

@@ -3,11 +3,13 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    fmt,
+    io::ErrorKind::NotFound,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
+use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use serde::Deserialize;
 
@@ -27,6 +29,8 @@ const FOLLOW_VARIABLE: &str = "HAPROXY_API_FOLLOW";
 const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
 const API_PORT: u16 = 7777;
+
+type Variables = BTreeMap<String, String>;
 
 /// Settings of the companion.
 pub struct Settings {
@@ -68,20 +72,6 @@ pub struct HaproxyApiFlags {
     /// Limit HAProxy to this service; may be repeated.
     #[arg(long, value_name = "NAME")]
     subscribe: Vec<String>,
-}
-
-/// Error in the settings.
-#[derive(Debug, thiserror::Error)]
-pub enum SettingsError {
-    /// The named file cannot be read.
-    #[error("{0}: {1}")]
-    File(PathBuf, io::Error),
-    /// The file is not valid TOML, or has unknown keys.
-    #[error("{0}, line {1}: {2}")]
-    Text(PathBuf, usize, String),
-    /// Invalid values.
-    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Values(Vec<ConfigError>),
 }
 
 /// Content of the file. Unknown keys are errors, since they would have no effect.
@@ -127,49 +117,39 @@ impl Settings {
     ///
     /// # Errors
     /// If a named file is missing, or the file or a value is invalid.
-    pub fn read(
-        flags: HaproxyApiFlags,
-        environment: &BTreeMap<String, String>,
-    ) -> Result<Self, SettingsError> {
+    pub fn read(flags: HaproxyApiFlags, environment: &Variables) -> anyhow::Result<Self> {
         let own = environment.iter();
         let own =
             own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LEVEL_VARIABLE);
         let errors = own.filter_map(|(name, value)| ConfigError::of_odd_character(name, value));
         let errors: Vec<ConfigError> = errors.collect();
-        if !errors.is_empty() {
-            return Err(SettingsError::Values(errors));
-        }
-        let variable = |name: &str| environment.get(name).filter(|it| !it.is_empty());
-        let named = flags
-            .config_file
-            .or_else(|| variable(FILE_VARIABLE).map(PathBuf::from));
-        let document = match named {
-            Some(file) => read_config_file(&file)?,
-            None => match read_config_file(Path::new(DEFAULT_FILE)) {
-                Err(SettingsError::File(_, error)) if error.kind() == io::ErrorKind::NotFound => {
-                    ConfigFile::default()
-                }
-                other => other?,
-            },
+        ensure!(errors.is_empty(), invalid(&errors));
+        let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
+        let named = variable(FILE_VARIABLE).map(PathBuf::from);
+        let named = flags.config_file.or(named);
+        let file = named.as_deref().unwrap_or_else(|| Path::new(DEFAULT_FILE));
+        let document = match user_file::read(file, FILE_BYTES_MAX) {
+            Ok(text) => parse(&text).map_err(|problem| anyhow!("{}, {problem}", file.display()))?,
+            Err(error) if named.is_none() && error.kind() == NotFound => ConfigFile::default(),
+            Err(error) => bail!("{}: {error}", file.display()),
         };
         let follow = flags.follow.or_else(|| variable(FOLLOW_VARIABLE).cloned());
         resolve(document, follow, flags.subscribe, environment)
     }
 }
 
-fn read_config_file(file: &Path) -> Result<ConfigFile, SettingsError> {
-    let text = user_file::read(file, FILE_BYTES_MAX);
-    let text = text.map_err(|it| SettingsError::File(file.to_owned(), it))?;
-    parse(&text).map_err(|(line, problem)| SettingsError::Text(file.to_owned(), line, problem))
+fn invalid(errors: &[ConfigError]) -> anyhow::Error {
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    anyhow!(errors.join("; "))
 }
 
 /// Returns the line and the problem of invalid text. The parser's own error shows the whole line.
-fn parse(text: &str) -> Result<ConfigFile, (usize, String)> {
-    invisible::check_lines(text).map_err(|(line, found)| (line, found.to_string()))?;
+fn parse(text: &str) -> Result<ConfigFile, String> {
+    invisible::check_lines(text).map_err(|(line, found)| format!("line {line}: {found}"))?;
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().split('\n').count();
-        (line, user_file::without_value(error.message()))
+        format!("line {line}: {}", user_file::without_value(error.message()))
     })
 }
 
@@ -177,64 +157,40 @@ fn resolve(
     document: ConfigFile,
     follow: Option<String>,
     subscribe: Vec<String>,
-    environment: &BTreeMap<String, String>,
-) -> Result<Settings, SettingsError> {
-    let mut errors = Vec::new();
-    let variable = |name: &str| environment.get(name).filter(|it| !it.is_empty()).cloned();
+    environment: &Variables,
+) -> anyhow::Result<Settings> {
     let text = |name: &str, file: Option<String>| {
-        variable(name).or_else(|| file.filter(|it| !it.is_empty()))
+        let values = [environment.get(name).cloned(), file];
+        values.into_iter().flatten().find(|value| !value.is_empty())
     };
-    let ConfigFile {
-        haproxy_api: server,
-        haproxy,
-        sidecar,
-    } = document;
-
-    let http_ip = parsed(
+    let (server, haproxy, sidecar) = (document.haproxy_api, document.haproxy, document.sidecar);
+    let own = |name: &str, file| text(name, file).map(|value| (name.to_owned(), value));
+    let mut errors = Vec::new();
+    let ip = own("HAPROXY_API_HAPROXY_API_BIND_IP", server.bind_ip);
+    let ip = parsed(&mut errors, ip, "an IP address", |ip| ip.parse().ok());
+    let port = server.bind_port.map(|port| port.to_string());
+    let port = own("HAPROXY_API_HAPROXY_API_BIND_PORT", port);
+    let port = parsed(&mut errors, port, "a port", |port| port.parse().ok());
+    let level = text(LEVEL_VARIABLE, server.logging_level);
+    let level = own("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", level);
+    let level = parsed(
         &mut errors,
-        "HAPROXY_API_HAPROXY_API_BIND_IP",
-        text("HAPROXY_API_HAPROXY_API_BIND_IP", server.bind_ip),
-        "an IP address",
-        |it| it.parse().ok(),
-    );
-    let http_port = parsed(
-        &mut errors,
-        "HAPROXY_API_HAPROXY_API_BIND_PORT",
-        text(
-            "HAPROXY_API_HAPROXY_API_BIND_PORT",
-            server.bind_port.map(|it| it.to_string()),
-        ),
-        "a port",
-        |it| it.parse().ok(),
-    );
-    let level = text("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", None)
-        .or_else(|| text(LEVEL_VARIABLE, server.logging_level));
-    let log_level = parsed(
-        &mut errors,
-        "HAPROXY_API_HAPROXY_API_LOGGING_LEVEL",
         level,
         "debug, info, warn or error",
         parse_level,
     );
+    let follow = follow.filter(|agent| !agent.is_empty());
+    let follow = follow.map(|agent| (FOLLOW_VARIABLE.to_owned(), agent));
     let follow = parsed(
         &mut errors,
-        FOLLOW_VARIABLE,
-        follow.filter(|it| !it.is_empty()),
+        follow,
         "HOST:PORT of an agent's API",
         authority,
     );
 
     // The agent has other names for HAProxy's settings, under which they are parsed.
-    let mut agents: BTreeMap<String, String> = environment
-        .iter()
-        .filter(|(name, _)| name.starts_with("SIDECAR_HAPROXY_"))
-        .map(|(name, value)| (name.clone(), value.clone()))
-        .collect();
-    let names_its_file = haproxy
-        .config_file
-        .as_ref()
-        .is_some_and(|it| !it.is_empty())
-        || variable("HAPROXY_API_HAPROXY_CONFIGFILE").is_some();
+    let mut agents = environment.clone();
+    agents.retain(|name, _| name.starts_with("SIDECAR_HAPROXY_"));
     let use_hostnames = haproxy.use_hostnames.map(|it| it.to_string());
     for (name, own, value) in [
         ("SIDECAR_BIND_IP", "BINDIP", haproxy.bind_ip),
@@ -252,68 +208,54 @@ fn resolve(
         }
     }
     // A named configuration file has to be written, so it selects the classic mode.
-    if names_its_file {
+    if agents.contains_key("HAPROXY_CONFIG_FILE") {
         let mode = agents.entry("SIDECAR_HAPROXY_MODE".to_owned());
         mode.or_insert_with(|| "classic".to_owned());
     }
-    match Config::resolve(&Flags::new(), &agents, "haproxy-api") {
-        Ok(config) if errors.is_empty() => Ok(Settings {
-            http_bind: SocketAddr::new(
-                http_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-                http_port.unwrap_or(7778),
-            ),
-            log_level: log_level.unwrap_or(tracing::Level::INFO),
-            bind_ip: config.bind_ip,
-            haproxy: config.haproxy,
-            state_url: text("HAPROXY_API_SIDECAR_STATE_URL", sidecar.state_url),
-            follow,
-            subscribe: if subscribe.is_empty() {
-                sidecar.subscribe
-            } else {
-                subscribe
-            },
-        }),
-        Ok(_) => Err(SettingsError::Values(errors)),
-        Err(more) => {
-            errors.extend(more);
-            Err(SettingsError::Values(errors))
-        }
-    }
+    let config = Config::resolve(&Flags::new(), &agents, "haproxy-api");
+    let config = config.map_err(|more| errors.extend(more));
+    let (Ok(config), []) = (config, errors.as_slice()) else {
+        return Err(invalid(&errors));
+    };
+    let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    let given = Some(subscribe).filter(|services| !services.is_empty());
+    Ok(Settings {
+        http_bind: SocketAddr::new(ip, port.unwrap_or(7778)),
+        log_level: level.unwrap_or(tracing::Level::INFO),
+        bind_ip: config.bind_ip,
+        haproxy: config.haproxy,
+        state_url: text("HAPROXY_API_SIDECAR_STATE_URL", sidecar.state_url),
+        follow,
+        subscribe: given.unwrap_or(sidecar.subscribe),
+    })
 }
 
+/// Parses a setting, given by its name and value. An invalid one is added to `errors`.
 fn parsed<T>(
     errors: &mut Vec<ConfigError>,
-    name: &str,
-    text: Option<String>,
+    setting: Option<(String, String)>,
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Option<T> {
-    let text = text?;
-    let value = parse(&text);
-    if value.is_none() {
-        errors.push(ConfigError {
-            name: name.to_owned(),
-            value: text,
-            expected: expected.to_owned(),
-        });
-    }
-    value
+    let (name, value) = setting?;
+    let parsed = parse(&value);
+    errors.extend(parsed.is_none().then(|| ConfigError {
+        name,
+        value,
+        expected: expected.to_owned(),
+    }));
+    parsed
 }
 
 /// Returns the authority (`HOST:PORT`) of an agent's address, with the default port if it has none.
 fn authority(text: &str) -> Option<String> {
-    let has_port = text
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let authority = if has_port {
-        text.to_owned()
-    } else {
-        format!("{text}:{API_PORT}")
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    let authority = match port {
+        Some(Ok(_)) => text.to_owned(),
+        _ => format!("{text}:{API_PORT}"),
     };
-    let url = format!("http://{authority}/");
-    net::http_client::check_url(&url)
-        .is_ok()
-        .then_some(authority)
+    net::http_client::check_url(&format!("http://{authority}/")).ok()?;
+    Some(authority)
 }
 
 #[cfg(test)]
@@ -322,7 +264,7 @@ mod tests {
     use proxy::haproxy::HaproxyMode;
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
-        let document = parse(file).map_err(|(line, problem)| format!("line {line}: {problem}"))?;
+        let document = parse(file)?;
         let environment = variables
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use problem::{Problem, Reporter};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
@@ -125,16 +126,15 @@ impl StateClient {
         known: impl Fn() -> Option<usize>,
     ) -> StateDocument {
         let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
-        let mut last_warning = String::new();
+        let mut reporter = Reporter::default();
         loop {
             match self.fetch(known()).await {
                 Ok(document) => return document,
                 Err(error) => {
-                    let text = error.to_string();
-                    if text != last_warning {
-                        warn!("cannot get the state, keeping the previous one: {text}");
-                        last_warning = text;
-                    }
+                    let problem =
+                        Problem::failed("source", "cannot get the state, keeping the previous one");
+                    let remedy = "check --follow and the state URL, and that the agent is ready";
+                    reporter.set([problem.because(&error).fix(remedy)]);
                     if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
                         retries.reset();
                     }
@@ -172,14 +172,14 @@ pub(super) async fn watch(
     let url = format!("http://{authority}/watch");
     let shown = without_credentials(&url);
     let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
-    let mut last_warning = String::new();
+    let mut reporter = Reporter::default();
     loop {
         let trouble = match client.open(&url, FETCH_TIMEOUT).await {
             Ok(answer) if answer.status != 200 => format!("status {}", answer.status),
             Ok(mut answer) => {
                 info!(url = shown, "following");
                 retries.reset();
-                last_warning.clear();
+                reporter.set(None);
                 loop {
                     // In a full queue, the same notification is already pending.
                     let _ = refetch_tx.try_send(());
@@ -193,10 +193,8 @@ pub(super) async fn watch(
             }
             Err(error) => error.to_string(),
         };
-        if trouble != last_warning {
-            warn!(url = shown, "the watch has ended, retrying: {trouble}");
-            last_warning = trouble;
-        }
+        let what = format!("the watch of {shown} has ended, retrying");
+        reporter.set([Problem::warning("source", what).because(trouble)]);
         tokio::time::sleep_until(retries.delay()).await;
     }
 }

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use problem::Problem;
 use tokio::{
     io::AsyncReadExt as _,
     net::{
@@ -63,6 +64,23 @@ enum DriverError {
     Timeout,
 }
 
+impl DriverError {
+    fn problem(&self) -> Problem {
+        let problem = Problem::failed(
+            WorkerPlane::NAME,
+            "the built-in proxy does not accept routes",
+        );
+        let problem = problem.because(self);
+        match self {
+            Self::Timeout => problem
+                .fix("it is stopped or overloaded; the agent starts another if you end it, which closes its connections")
+                .run("sudo pkill -KILL -f '^sidecar proxy-worker'"),
+            Self::Socket(_) => problem.fix("run one agent for each gossip port, always as the same user"),
+            _ => problem.fix("raise the limit that the cause names; the agent tries again"),
+        }
+    }
+}
+
 /// The built-in proxy in a worker, which is replaced if it exits. If the first one cannot be started, the proxy runs in
 /// this process, unless another worker runs: that one has the ports.
 #[derive(Debug)]
@@ -95,7 +113,6 @@ struct Connection {
 
 impl Plane for WorkerPlane {
     const NAME: &'static str = BuiltinPlane::NAME;
-    const TITLE: &'static str = BuiltinPlane::TITLE;
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         self.view = Some(view.clone());
@@ -130,7 +147,7 @@ impl Plane for WorkerPlane {
             Link::Up(connection) => connection.status_rx.borrow().report(),
             Link::InAgent(proxy) => proxy.report(),
             Link::Down(error) => Report {
-                trouble: error.as_ref().map(ToString::to_string),
+                trouble: error.as_ref().map(DriverError::problem),
                 ..Arc::<PlaneStatus>::default().report()
             },
         }
@@ -251,7 +268,10 @@ pub async fn stop_previous(gossip_port: u16, keeps_relay: bool) {
         Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
             warn!(%error, "cannot stop the built-in proxy");
         }
-        Err(_) => warn!("the built-in proxy does not stop"),
+        Err(_) => warn!(
+            remedy = "pkill -f 'sidecar proxy-worker'",
+            "the built-in proxy does not stop"
+        ),
         Ok(_) => {}
     }
 }

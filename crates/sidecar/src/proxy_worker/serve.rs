@@ -144,6 +144,7 @@ impl Worker {
         let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
         let mut planes = Planes::new(views_rx, stop.child_token());
         planes.leaving = stop.clone();
+        planes.reports_problems = false;
         Self {
             session: Session {
                 hello: worker_hello(settings),
@@ -246,6 +247,7 @@ async fn accept_trusted(
         if failure.begins(Instant::now()) {
             warn!(
                 user,
+                remedy = "give each agent its own SIDECAR_BIND_PORT",
                 "rejected another user's process at the proxy's control socket"
             );
         }

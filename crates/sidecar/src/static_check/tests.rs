@@ -3,7 +3,10 @@ use std::collections::BTreeMap;
 use expect_test::expect;
 
 use super::*;
-use crate::config::Flags;
+use crate::{
+    client::{Output, preview_lines},
+    config::Flags,
+};
 
 /// Returns the preview of a file on a host `web-01` at 10.77.0.1; the path is replaced by `FILE`.
 async fn checked(text: &str) -> (String, serde_json::Value) {
@@ -18,7 +21,7 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let outcome = check(&config, file.clone()).await.unwrap();
     let document = serde_json::from_str(&json(&outcome).unwrap()).unwrap();
     let shown = match outcome {
-        Ok(preview) => preview.to_string(),
+        Ok(preview) => preview_lines(&preview, &Output::kept()).join("\n") + "\n",
         Err(error) => error.to_string(),
     };
     (shown.replace(&file.display().to_string(), "FILE"), document)

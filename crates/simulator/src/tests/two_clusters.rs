@@ -11,7 +11,7 @@ use std::{
 };
 
 use catalog::{Locality, Now, Status, Timestamp};
-use cluster::{join::Seed, known_members::KnownMembers, metadata, replica::Replica};
+use cluster::{known_members::KnownMembers, metadata, replica::Replica, seeds::Seed};
 use memberlist::sim::{Faults, HostId, Network};
 use rand::{
     RngExt, SeedableRng,

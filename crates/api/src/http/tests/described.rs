@@ -75,6 +75,7 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::Events) => "/api/v2/events",
     ApiEndpoint::V2(V2Endpoint::History) => "/api/v2/history",
     ApiEndpoint::V2(V2Endpoint::Wait { .. }) => "/api/v2/wait/{name}",
+    ApiEndpoint::V2(V2Endpoint::Explain(_)) => "/api/v2/explain/{subject}",
 }
 
 #[test]
@@ -224,6 +225,7 @@ async fn responses_match_their_schemas() {
         let schema = reference.rsplit('/').next().unwrap();
         let path = template
             .replace("{name}", "web")
+            .replace("{subject}", "web")
             .replace("{host}", "web-01")
             .replace("{id}", "0f");
         let answer = handler.handle(&head("GET", &path, &[])).await;
@@ -237,7 +239,7 @@ async fn responses_match_their_schemas() {
         );
         compared += 1;
     }
-    assert_eq!(compared, 20);
+    assert_eq!(compared, 21);
     for path in [
         "/api/v2/services/nobody",
         "/api/services/nobody.json",

@@ -239,6 +239,7 @@ async fn traffic_events_need_a_subscription() {
         mode: catalog::ProxyMode::Tcp,
         listen: proxy::builtin::ListenState::Listening,
         redirected: false,
+        is_foreign: false,
         connections_open: 1,
         connections_total: 7,
         connections_unserved: 0,

@@ -210,7 +210,7 @@ async fn readiness_has_the_trouble_of_a_data_plane_that_does_not_apply_routes() 
     let (api, agent) = api(Snapshot::empty("web-01", "lab"));
     let haproxy = Report {
         served: Some(Served::default()),
-        trouble: Some("\"/run\" is read-only".to_owned()),
+        trouble: Some(problem::Problem::failed("haproxy", "\"/run\" is read-only")),
         ..Report::of(HaproxyStatus::default())
     };
     agent.reports.publish("haproxy", haproxy);
@@ -224,11 +224,11 @@ async fn readiness_has_the_trouble_of_a_data_plane_that_does_not_apply_routes() 
     agent
         .reports
         .publish("haproxy", Report::of(HaproxyStatus::default()));
-    let proxy = Arc::new(PlaneStatus {
-        trouble: Some("no answer".to_owned()),
-        ..PlaneStatus::default()
-    });
-    agent.reports.publish("proxy", proxy.report());
+    let proxy = Report {
+        trouble: Some(problem::Problem::failed("proxy", "no answer")),
+        ..Arc::<PlaneStatus>::default().report()
+    };
+    agent.reports.publish("proxy", proxy);
     assert_eq!(
         body_text(handler.handle(&ready).await).await,
         r#"{"status":"waiting","awaited":["proxy"],"trouble":"no answer"}"#

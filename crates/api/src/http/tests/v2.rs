@@ -13,7 +13,7 @@ use routes::{Endpoint, Route};
 pub(super) fn own(service: &str) -> CheckStatus {
     CheckStatus {
         service: service.to_owned(),
-        kind: "HttpGet",
+        kind: "HttpGet".into(),
         args: "http://:1/".to_owned(),
         notices: Vec::new(),
         interval_ms: 3000,
@@ -164,6 +164,28 @@ async fn instances_are_filtered_and_unknown_filters_rejected() {
         assert_eq!(status, 400, "{path}");
         assert!(found.starts_with(text), "{path}: {found}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn explanations_are_limited_and_closed_to_other_origins() {
+    let (handler, _agent) = handler(cluster().snapshot().clone());
+    let path = "/api/v2/explain/wbe";
+    let document = json(&handler, path).await;
+    assert_eq!(document["routed"], false);
+    assert_eq!(
+        document["parts"][0]["steps"][0]["command"],
+        "sidecar explain web"
+    );
+    let response = handler.handle(&head("GET", path, &[])).await;
+    assert!(
+        !response
+            .headers()
+            .contains_key("access-control-allow-origin")
+    );
+    let foreign = head("GET", path, &[("host", "other.example")]);
+    assert_eq!(handler.handle(&foreign).await.status(), 421);
+    let _busy = handler.explanations.try_acquire_many(2).unwrap();
+    assert_eq!(error(&handler, path).await.0, 503);
 }
 
 #[tokio::test]

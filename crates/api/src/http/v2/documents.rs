@@ -6,29 +6,33 @@ use std::{
 };
 
 use catalog::{Service, Snapshot};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
-use super::models::{ByStatus, InstanceForm, mode, text};
+use crate::schema::{Counts, Instance, Instances, ServiceSummary, Services, encode, mode_of};
 
-#[derive(Serialize)]
-struct Services<'a> {
-    version: u64,
-    services: Vec<ServiceForm<'a>>,
+/// Number of instances and services in a snapshot.
+#[derive(Debug)]
+pub(in crate::http) struct Totals {
+    pub(super) instances: Counts,
+    /// Services with an instance that is not a tombstone.
+    pub(super) services: usize,
 }
 
-#[derive(Serialize)]
-struct ServiceForm<'a> {
-    name: &'a str,
-    instances: ByStatus,
-    /// Hosts with an instance that is not a tombstone.
-    hosts: usize,
-    service_ports: BTreeSet<u16>,
-    /// Mode of the oldest instance, which applies to all.
-    mode: &'a str,
+impl Totals {
+    pub(in crate::http) fn of(snapshot: &Snapshot) -> Self {
+        let there = snapshot
+            .services()
+            .filter(|service| !service.is_tombstone());
+        let names: BTreeSet<&str> = there.map(|service| service.name.as_str()).collect();
+        Self {
+            instances: Counts::of(snapshot.services()),
+            services: names.len(),
+        }
+    }
 }
 
 /// `/api/v2/services`: one summary per service.
-pub(in crate::http) fn services(snapshot: &Snapshot) -> String {
+pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
     for service in snapshot.services() {
         by_name.entry(&service.name).or_default().push(service);
@@ -40,58 +44,41 @@ pub(in crate::http) fn services(snapshot: &Snapshot) -> String {
         let oldest = instances
             .iter()
             .min_by_key(|it| (it.is_tombstone(), it.created, &it.hostname, &it.id));
-        ServiceForm {
-            name,
-            instances: ByStatus::of(instances.iter().copied()),
+        ServiceSummary {
+            name: name.to_owned(),
+            instances: Counts::of(instances.iter().copied()),
             hosts: hosts.len(),
             service_ports: ports
                 .map(|port| port.service_port)
                 .filter(|port| *port > 0)
                 .collect(),
-            mode: oldest.map_or("http", |it| mode(it)),
+            mode: oldest.map(|service| mode_of(service)).unwrap_or_default(),
         }
     });
-    text(&Services {
+    encode(&Services {
         version: snapshot.changes,
         services: services.collect(),
     })
 }
 
-#[derive(Serialize)]
-struct Instances<'a> {
-    version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<&'a str>,
-    instances: Vec<InstanceForm<'a>>,
+/// A record that is converted while it is written, so that a large document needs no copy of the catalog.
+struct Converted<'a>(&'a Service);
+
+impl Serialize for Converted<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Instance::from(self.0).serialize(serializer)
+    }
 }
 
-fn list<'a>(
+/// A list of instances, which are those of one service if it has a name.
+pub(in crate::http) fn instances<'a>(
     snapshot: &Snapshot,
-    name: Option<&'a str>,
+    name: Option<&str>,
     instances: impl Iterator<Item = &'a Arc<Service>>,
 ) -> String {
-    text(&Instances {
+    encode(&Instances {
         version: snapshot.changes,
-        name,
-        instances: instances.map(|it| (&**it).into()).collect(),
+        name: name.map(str::to_owned),
+        instances: instances.map(|service| Converted(service)).collect(),
     })
-}
-
-/// `/api/v2/services/NAME`: the instances of one service.
-pub(in crate::http) fn service(
-    snapshot: &Snapshot,
-    name: &str,
-    instances: &[Arc<Service>],
-) -> String {
-    list(snapshot, Some(name), instances.iter())
-}
-
-/// `/api/v2/instances`: all instances, ordered by host and ID.
-pub(in crate::http) fn instances(snapshot: &Snapshot) -> String {
-    list(snapshot, None, snapshot.services())
-}
-
-/// Instances that satisfy `wanted`, in the same format.
-pub(super) fn some_instances(snapshot: &Snapshot, wanted: impl Fn(&Service) -> bool) -> String {
-    list(snapshot, None, snapshot.services().filter(|it| wanted(it)))
 }

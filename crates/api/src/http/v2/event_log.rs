@@ -25,10 +25,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    hosts::Hosts,
-    models::{ChangeForm, text},
-};
+use super::hosts::{Hosts, HostsDocument};
+use crate::schema::{self, Reset, encode};
 
 /// Maximum number of changes that are kept.
 pub const CHANGES_MAX: usize = 4096;
@@ -285,7 +283,8 @@ impl EventLog {
     /// The event that reports missed changes and the new position of the client.
     pub(super) fn reset(&self, last: u64) -> Bytes {
         let id = self.id(last);
-        format!("id: {id}\nevent: reset\ndata: {{\"last\":\"{id}\"}}\n\n").into()
+        let data = encode(&Reset { last: id.clone() });
+        format!("id: {id}\nevent: reset\ndata: {data}\n\n").into()
     }
 
     /// Returns a receiver that is notified of new events.
@@ -325,8 +324,16 @@ impl EventLog {
     pub(super) fn record(&self, change: &Change, at: Timestamp) {
         let number = self.last() + 1;
         let id = self.id(number);
-        let json = text(&ChangeForm::new(&id, change, at));
         let head = format!("id: {id}\nevent: change\ndata: ");
+        let latency = at.since(change.service.updated);
+        let json = encode(&schema::Change {
+            id,
+            at: at.to_string(),
+            latency_ms: (!change.derived).then(|| super::millis(latency)),
+            derived: change.derived,
+            previous: Some(change.previous.to_string()),
+            instance: (&*change.service).into(),
+        });
         let range = head.len()..head.len() + json.len();
         let kept = EncodedChange {
             event: Bytes::from(head + &json + "\n\n"),
@@ -355,7 +362,7 @@ impl EventLog {
         shutdown: CancellationToken,
     ) {
         let (mut members_rx, mut views_rx) = (hosts.members_rx.clone(), hosts.views_rx.clone());
-        let mut told = Vec::new();
+        let mut published: Option<Arc<HostsDocument>> = None;
         let mut hosts_due = Some(Instant::now());
         let mut next_hosts_event = Instant::now();
         let mut limiter = WakeupLimiter::new();
@@ -372,9 +379,9 @@ impl EventLog {
                     hosts_due = None;
                     next_hosts_event = Instant::now() + HOSTS_INTERVAL_MIN;
                     let document = hosts.document();
-                    if document.liveness != told {
-                        told.clone_from(&document.liveness);
-                        let list = String::from_utf8_lossy(&document.list);
+                    let before = published.replace(document.clone());
+                    if !before.iter().flat_map(|before| before.liveness()).eq(document.liveness()) {
+                        let list = encode(&document.list.hosts);
                         self.content().hosts.replace("hosts", &list);
                         limiter.count += 1;
                     }

@@ -12,20 +12,17 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    event_log::{Cursor, EventLog, TopicSubscription, Topics},
-    models::text,
-    query::{Query, QueryError},
-};
+use super::event_log::{Cursor, EventLog, TopicSubscription, Topics};
 use crate::http::{
     documents::DocumentCache,
-    response,
+    query::{Query, invalid},
+    response::{self, Outcome},
     streaming::{self, Reader},
 };
+use crate::schema::{Hello, encode};
 
 /// Most changes taken from the journal at a time.
 const BATCH_CHANGES_MAX: usize = 16;
@@ -42,7 +39,7 @@ pub(super) struct EventRequest {
 impl EventRequest {
     /// Parses query and headers. The header takes precedence over the query, as browsers add it when they reconnect to
     /// the same URL.
-    pub(super) fn of(head: &Parts) -> Result<Self, QueryError> {
+    pub(super) fn of(head: &Parts) -> Outcome<Self> {
         let query = Query::of(head, &["topics", "last_event_id"])?;
         let mut topics = Topics {
             changes: true,
@@ -60,7 +57,7 @@ impl EventRequest {
                     "traffic" => topics.traffic = true,
                     _ => {
                         let expected = "changes, hosts, agent, traffic";
-                        return Err(QueryError::value("topics", word, expected));
+                        return Err(invalid("topics", word, expected));
                     }
                 }
             }
@@ -74,16 +71,6 @@ impl EventRequest {
                 .map(str::to_owned),
         })
     }
-}
-
-#[derive(Serialize)]
-struct HelloForm<'a> {
-    epoch: &'a str,
-    last: &'a str,
-    version: u64,
-    agent_version: &'static str,
-    hostname: &'a str,
-    cluster_name: &'a str,
 }
 
 /// Returns the head of the answer; its body is [`body`].
@@ -126,13 +113,13 @@ pub(super) fn body(
 /// the connection right after this event.
 fn hello(journal: &EventLog, document_cache: &DocumentCache, from: u64) -> Bytes {
     let snapshot = &document_cache.latest().snapshot;
-    let data = text(&HelloForm {
-        epoch: journal.epoch(),
-        last: &journal.id(journal.last()),
+    let data = encode(&Hello {
+        epoch: journal.epoch().to_owned(),
+        last: journal.id(journal.last()),
         version: snapshot.changes,
-        agent_version: super::AGENT_VERSION,
-        hostname: &snapshot.hostname,
-        cluster_name: &snapshot.cluster_name,
+        agent_version: super::AGENT_VERSION.to_owned(),
+        hostname: snapshot.hostname.to_string(),
+        cluster_name: snapshot.cluster_name.to_string(),
     });
     let id = journal.id(from);
     format!("id: {id}\nevent: hello\ndata: {data}\n\n").into()

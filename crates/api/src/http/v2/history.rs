@@ -2,34 +2,22 @@
 
 use std::time::{Duration, SystemTime};
 
-use axum::{http::request::Parts, response::Response};
+use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
     LIFESPAN,
     collect::{EVENTS_MAX, Question},
-    merge::{ClusterEvent, merge},
+    merge::merge,
 };
-use serde::Serialize;
 
-use super::{
-    models::{text, time},
-    query::{Query, QueryError},
-    uncached_json,
+use super::uncached_json;
+use crate::{
+    http::{Api, query::Query, response::Outcome},
+    schema::{History, encode},
 };
-use crate::http::Api;
-
-#[derive(Debug, Serialize)]
-struct HistoryForm {
-    #[serde(serialize_with = "time")]
-    since: Timestamp,
-    /// Agents that have answered.
-    hosts: Vec<String>,
-    unanswered: Vec<String>,
-    events: Vec<ClusterEvent>,
-}
 
 /// Answers a request for the history of the cluster or of a service.
-pub(super) async fn handle(api: &Api, head: &Parts) -> Result<Response, QueryError> {
+pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     let query = Query::of(head, &["service", "since"])?;
     let within = query.duration("since", LIFESPAN, "a duration such as 2h, up to 24h")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -44,7 +32,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Result<Response, QueryErr
     let collected = api.history.collect(&snapshot, &question).await;
     let mut hosts: Vec<String> = collected.reports.iter().map(|it| it.from.clone()).collect();
     hosts.sort_unstable();
-    Ok(uncached_json(text(&HistoryForm {
+    Ok(uncached_json(encode(&History {
         since: Timestamp::EPOCH.plus(Duration::from_secs(since)),
         hosts,
         unanswered: collected.unanswered,

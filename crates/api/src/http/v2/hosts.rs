@@ -9,13 +9,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use bytes::Bytes;
 use catalog::{HostRecords, Snapshot, Timestamp};
 use memberlist::{Member, NodeState};
-use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 
-use super::models::{ByStatus, text};
+use crate::schema::{self, Counts, Host, HostCounts};
 use cluster::metadata::{self, Kind};
 use routes::View;
 
@@ -45,65 +43,25 @@ struct KnownMember {
 /// The hosts at one point in time.
 #[derive(Debug)]
 pub(super) struct HostsDocument {
-    /// Version of the snapshot: `publication` counts all publications, `version` only changes that matter to readers.
+    /// Number of the snapshot among all publications; the version of `list` counts only changes that matter to readers.
     publication: u64,
-    pub(super) version: u64,
-    /// The list as JSON.
-    pub(super) list: Bytes,
-    /// Names, states and addresses. A new event is sent only when these differ.
-    pub(super) liveness: Vec<(Arc<str>, HostState, Option<SocketAddr>)>,
-    pub(super) counts: StateCounts,
+    pub(super) list: schema::Hosts,
 }
 
-/// State of a host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum HostState {
-    /// The host answers probes, or other hosts announce its instances.
-    Alive,
-    /// The host did not answer a probe and has not refuted the suspicion yet.
-    Suspect,
-    /// The host has vanished without leaving.
-    Dead,
-    /// The host has left the cluster.
-    Left,
-}
+impl HostsDocument {
+    /// Returns names, states and addresses. A new event is sent only when these differ.
+    pub(super) fn liveness(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
+        let hosts = self.list.hosts.iter();
+        hosts.map(|host| (&*host.name, &*host.state, host.address.as_deref()))
+    }
 
-/// Number of hosts by state.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(super) struct StateCounts {
-    alive: usize,
-    suspect: usize,
-    dead: usize,
-    #[serde(skip)]
-    left: usize,
-}
-
-#[derive(Debug, Serialize)]
-struct HostForm<'a> {
-    name: &'a str,
-    /// IP address and port for gossip; `None` if the host was never a member.
-    address: Option<SocketAddr>,
-    own: bool,
-    state: HostState,
-    kind: &'static str,
-    /// Missing if unknown.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    zone: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    region: &'a str,
-    #[serde(serialize_with = "known_time")]
-    last_updated: Option<Timestamp>,
-    #[serde(serialize_with = "known_time")]
-    last_changed: Option<Timestamp>,
-    instances: ByStatus,
-}
-
-/// Serialises a time; `null` for a host without records, or if its records have not changed yet.
-fn known_time<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
-    match time.filter(|time| *time > Timestamp::EPOCH) {
-        Some(time) => serializer.collect_str(&time),
-        None => serializer.serialize_none(),
+    pub(super) fn counts(&self) -> HostCounts {
+        let count = |state| self.liveness().filter(|host| host.1 == state).count();
+        HostCounts {
+            alive: count("alive"),
+            suspect: count("suspect"),
+            dead: count("dead"),
+        }
     }
 }
 
@@ -137,7 +95,7 @@ impl Hosts {
             return document.clone();
         }
         cache.update_members(&snapshot, &members);
-        let document = Arc::new(cache.encode(&snapshot, &members));
+        let document = Arc::new(cache.document(&snapshot, &members));
         cache.members = Some(members);
         cache.document = Some(document.clone());
         document
@@ -160,7 +118,7 @@ impl HostsCache {
         }
     }
 
-    fn encode(&self, snapshot: &Snapshot, members: &[Member]) -> HostsDocument {
+    fn document(&self, snapshot: &Snapshot, members: &[Member]) -> HostsDocument {
         let members: BTreeMap<&str, &Member> =
             members.iter().map(|it| (it.name.as_str(), it)).collect();
         let names: BTreeSet<&str> = snapshot
@@ -169,66 +127,58 @@ impl HostsCache {
             .map(|name| &**name)
             .chain(members.keys().copied())
             .collect();
-        let mut counts = StateCounts::default();
-        let mut liveness = Vec::with_capacity(names.len());
-        let mut forms = Vec::with_capacity(names.len());
-        for name in names {
-            let records = snapshot.hosts.get(name);
+        let hosts = names.into_iter().map(|name| {
+            let records = snapshot.hosts.get(name).map(Arc::as_ref);
             let known = self.known.get(name);
-            let state = match members.get(name).map(|it| it.state) {
-                Some(NodeState::Suspect) => HostState::Suspect,
-                Some(_) => HostState::Alive,
-                None => state_of_records(records.map(|it| &**it), known.is_some()),
+            let state = match members.get(name).map(|member| member.state) {
+                Some(NodeState::Suspect) => "suspect",
+                Some(_) => "alive",
+                None => state_of_records(records, known.is_some()),
             };
-            *match state {
-                HostState::Alive => &mut counts.alive,
-                HostState::Suspect => &mut counts.suspect,
-                HostState::Dead => &mut counts.dead,
-                HostState::Left => &mut counts.left,
-            } += 1;
-            let address = known.map(|it| it.address);
-            let place = snapshot.localities.get(name).map(|it| &**it);
-            liveness.push((name.into(), state, address));
-            forms.push(HostForm {
-                name,
-                address,
+            let kind = match known.map(|member| member.kind) {
+                Some(Kind::Ours) => "sidecar",
+                Some(Kind::Go) => "go-sidecar",
+                Some(Kind::Foreign) | None => "foreign",
+            };
+            let place = snapshot.localities.get(name);
+            let if_set = |time: Timestamp| (time > Timestamp::EPOCH).then_some(time);
+            let last_updated = records.and_then(|records| if_set(records.last_updated));
+            Host {
+                name: name.to_owned(),
+                address: known.map(|member| member.address.to_string()),
                 own: *name == *snapshot.hostname,
-                state,
-                kind: match known.map(|it| it.kind) {
-                    Some(Kind::Ours) => "sidecar",
-                    Some(Kind::Go) => "go-sidecar",
-                    Some(Kind::Foreign) | None => "foreign",
-                },
-                zone: place.map_or("", |it| &it.zone),
-                region: place.map_or("", |it| &it.region),
-                last_updated: records.map(|it| it.last_updated),
-                last_changed: records.map(|it| it.last_changed),
-                instances: records.map_or_else(ByStatus::default, |it| ByStatus::of(it.services())),
-            });
-        }
+                state: state.to_owned(),
+                kind: kind.to_owned(),
+                zone: place.map_or("", |place| &place.zone).to_owned(),
+                region: place.map_or("", |place| &place.region).to_owned(),
+                last_updated: last_updated.map(|time| time.to_string()),
+                last_changed: records.and_then(|records| if_set(records.last_changed)),
+                instances: Counts::of(records.into_iter().flat_map(HostRecords::services)),
+            }
+        });
         HostsDocument {
             publication: snapshot.version,
-            version: snapshot.changes,
-            list: text(&forms).into(),
-            liveness,
-            counts,
+            list: schema::Hosts {
+                version: snapshot.changes,
+                hosts: hosts.collect(),
+            },
         }
     }
 }
 
 /// Derives the state of a host that is not a member.
-fn state_of_records(records: Option<&HostRecords>, was_member: bool) -> HostState {
+fn state_of_records(records: Option<&HostRecords>, was_member: bool) -> &'static str {
     let Some(records) = records else {
-        return HostState::Dead;
+        return "dead";
     };
     let has_only_tombstones = || records.services().all(|it| it.is_tombstone());
     let wrote_all_records = || records.written().count() == records.services().len();
     if has_only_tombstones() && wrote_all_records() {
-        HostState::Left
+        "left"
     } else if was_member || has_only_tombstones() {
-        HostState::Dead
+        "dead"
     } else {
         // Other hosts announce its instances.
-        HostState::Alive
+        "alive"
     }
 }

@@ -1,112 +1,85 @@
 //! `/api/v2/instances/HOST/ID`: all that this agent knows about one instance.
 
-use catalog::{Protocol, Service, Snapshot};
-use serde::Serialize;
+use std::collections::BTreeSet;
 
-use super::models::{InstanceForm, text};
-use crate::http::routes_document;
-use health::CheckStatus;
-use routes::Routes;
+use axum::http::StatusCode;
+use catalog::{Protocol, Service};
+use routes::{Endpoint, Routes};
 
-#[derive(Serialize)]
-struct Document<'a> {
-    version: u64,
-    instance: InstanceForm<'a>,
-    /// Result of its health check; known only to the agent of its own host.
-    check: Option<CheckStatus>,
-    /// Whether this agent runs on the instance's host, so that a missing check means that there is
-    /// none.
-    check_at_host: bool,
-    /// Evidence of its last failed check, also from another host; `None` unless it is unhealthy.
-    failure: Option<String>,
-    routes: Vec<RouteForm>,
-}
+use super::uncached_json;
+use crate::{
+    http::{
+        Api,
+        response::{Outcome, reject},
+        routes_document,
+    },
+    schema::{InstanceDetail, InstanceRoute, encode},
+};
 
-#[derive(Serialize)]
-struct RouteForm {
-    service_port: u16,
-    routed: bool,
-    /// A stable identifier; `None` if the instance is routed.
-    reason: Option<&'static str>,
-    /// The same reason as a sentence.
-    explanation: Option<String>,
-}
-
-/// Returns the document. `check` is called only if the instance is on this host.
-pub(super) fn encode(
-    snapshot: &Snapshot,
-    service: &Service,
-    routes: &Routes,
-    check: impl FnOnce(&str) -> Option<CheckStatus>,
-    failure: Option<String>,
-) -> String {
-    let is_own = *service.hostname == *snapshot.hostname;
-    text(&Document {
-        version: snapshot.changes,
-        instance: service.into(),
-        check: is_own.then(|| check(&service.id)).flatten(),
-        check_at_host: is_own,
-        failure,
-        routes: routes_of(service, routes),
-    })
-}
-
-fn routes_of(service: &Service, routes: &Routes) -> Vec<RouteForm> {
-    let ports = service.port_list().iter();
-    let mut ports: Vec<u16> = ports
-        .filter(|port| port.service_port > 0 && port.protocol() == Some(Protocol::Tcp))
-        .map(|port| port.service_port)
-        .collect();
-    ports.sort_unstable();
-    ports.dedup();
-    ports
-        .into_iter()
-        .map(|port| route(service, port, routes))
-        .collect()
-}
-
-fn route(service: &Service, service_port: u16, routes: &Routes) -> RouteForm {
-    let is_it = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
-    let route = routes.by_port.get(&service_port);
-    let routed = route.is_some_and(|route| {
-        let mut endpoints = route.endpoints.iter();
-        endpoints.any(|it| is_it(&it.hostname, &it.id))
-    });
-    let is_reserve = route.is_some_and(|route| {
-        let mut reserve = route.reserve.iter();
-        reserve.any(|it| is_it(&it.hostname, &it.id))
-    });
-    let mut excluded = routes.excluded.iter();
-    let exclusion =
-        excluded.find(|it| it.service_port == service_port && is_it(&it.hostname, &it.id));
-    let why = match exclusion {
-        _ if routed => None,
-        _ if !service.is_alive() => Some((
-            "not-alive",
-            format!(
-                "only alive instances are routed, this one is {}",
-                service.status
-            ),
-        )),
-        _ if is_reserve => Some((
-            "reserve",
-            "the clients of this host use nearer instances; this one is in reserve".to_owned(),
-        )),
-        Some(exclusion) => Some((
-            routes_document::reason(&exclusion.reason),
-            exclusion.reason.to_string(),
-        )),
-        None => Some((
-            "pending",
-            "this agent has not computed its route yet: the instance or the agent may have just \
-             started"
-                .to_owned(),
-        )),
+/// Answers a request for an instance. It has no entity tag: the result of a health check differs each time.
+pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
+    let view = api.views_rx.borrow().clone();
+    let Some(service) = view.catalog.service(hostname, id) else {
+        let text = format!("there is no instance {id} on host {hostname}");
+        return reject(StatusCode::NOT_FOUND, text);
     };
-    RouteForm {
-        service_port,
-        routed,
-        reason: why.as_ref().map(|(word, _)| *word),
-        explanation: why.map(|(_, sentence)| sentence),
+    let failures = api.failures(&view.catalog, vec![service]).await;
+    let check = api.local.checks_rx.borrow().by_instance.get(id).cloned();
+    let is_own = *hostname == *view.catalog.hostname;
+    let claims = service.port_list().iter();
+    let claims =
+        claims.filter(|port| port.service_port > 0 && port.protocol() == Some(Protocol::Tcp));
+    let claims: BTreeSet<u16> = claims.map(|port| port.service_port).collect();
+    let routes = claims.into_iter().map(|service_port| {
+        let (reason, explanation) = why_unrouted(service, service_port, &view.routes).unzip();
+        InstanceRoute {
+            service_port,
+            routed: reason.is_none(),
+            reason: reason.map(str::to_owned),
+            explanation,
+        }
+    });
+    Ok(uncached_json(encode(&InstanceDetail {
+        version: view.catalog.changes,
+        instance: (&**service).into(),
+        check: check.filter(|_| is_own),
+        check_at_host: is_own,
+        failure: failures.into_values().next(),
+        routes: routes.collect(),
+    })))
+}
+
+/// Returns why a port does not lead to an instance, as an identifier and as a sentence; `None` if it does.
+fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'static str, String)> {
+    let is_instance = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
+    let is_endpoint = |endpoint: &Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
+    let route = routes.by_port.get(&port);
+    if route.is_some_and(|route| route.endpoints.iter().any(is_endpoint)) {
+        return None;
     }
+    if !service.is_alive() {
+        let status = service.status;
+        return Some((
+            "not-alive",
+            format!("only alive instances are routed, this one is {status}"),
+        ));
+    }
+    if route.is_some_and(|route| route.reserve.iter().any(is_endpoint)) {
+        let text = "the clients of this host use nearer instances; this one is in reserve";
+        return Some(("reserve", text.to_owned()));
+    }
+    let mut excluded = routes
+        .excluded
+        .iter()
+        .filter(|exclusion| exclusion.service_port == port);
+    let Some(exclusion) =
+        excluded.find(|exclusion| is_instance(&exclusion.hostname, &exclusion.id))
+    else {
+        let text = "this agent has not computed its route yet: the instance or the agent may have just started";
+        return Some(("pending", text.to_owned()));
+    };
+    Some((
+        routes_document::reason(&exclusion.reason),
+        exclusion.reason.to_string(),
+    ))
 }

@@ -1,23 +1,22 @@
-//! `/api/v2`: documents and events in a format of this project. Contract: keys are added, never changed; `openapi.json`
-//! describes all of it.
+//! `/api/v2`: documents and events in a format of this project. Contract: keys are added, never changed; `crate::schema`
+//! has their types.
 //!
 //! - `documents`, `hosts`, `instance`, `overview`: the documents
 //! - `event_log`: event log
 //! - `events`: server-sent events; `poller`: polls the agent's status and traffic for them
+//! - `explain`: why a service is routed or not
 //! - `history`: events of the last day on all hosts
 //! - `wait`: waits until all hosts route to instances
-//! - `models`: serialised types
 
 pub(super) mod documents;
 mod event_log;
 mod events;
+mod explain;
 mod history;
 mod hosts;
 mod instance;
-mod models;
 mod overview;
 mod poller;
-mod query;
 mod wait;
 
 use axum::{
@@ -27,22 +26,23 @@ use axum::{
 };
 use bytes::Bytes;
 use catalog::{Service, Status};
+use serde_json::value::RawValue;
 
-pub(super) use self::models::Counts;
+use self::events::EventRequest;
 pub use self::{
     event_log::{CHANGES_MAX, EventLog},
     hosts::Hosts,
     poller::run as poll_status,
 };
-use self::{
-    events::EventRequest,
-    query::{Query, QueryError},
-};
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
     handlers::RequestHandler,
-    proxy_document, response, routes_document,
+    proxy_document,
+    query::{Query, invalid},
+    response::{self, Outcome, json, reject},
+    routes_document,
 };
+use crate::schema::{Changes, ServedRoutes, encode, encode_indented};
 
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -91,6 +91,8 @@ pub(super) enum V2Endpoint {
         /// Name of a service, or ID of an instance.
         subject: String,
     },
+    /// Why a service, an instance or a port is routed or not.
+    Explain(String),
     /// A stream of events from now on.
     Events,
 }
@@ -122,6 +124,7 @@ pub(super) fn resolve(
         ["wait", subject] => V2Endpoint::Wait {
             subject: some(subject)?,
         },
+        ["explain", subject] => V2Endpoint::Explain(some(subject)?),
         ["events"] => V2Endpoint::Events,
         _ => return None,
     })
@@ -129,34 +132,35 @@ pub(super) fn resolve(
 
 impl RequestHandler {
     /// Answers a read request below `/api/v2/`.
-    pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> Response {
-        let answer = match v2_endpoint {
+    pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> Outcome {
+        match v2_endpoint {
             V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI, head)),
             V2Endpoint::Overview => Ok(self.overview()),
             V2Endpoint::Services => self.services(head).await,
             V2Endpoint::Service { name } => self.service(&name, head),
             V2Endpoint::Instances => self.instances(head).await,
-            V2Endpoint::Instance { hostname, id } => Ok(self.instance(&hostname, &id).await),
-            V2Endpoint::Hosts => Ok(self.hosts(head)),
+            V2Endpoint::Instance { hostname, id } => {
+                instance::handle(&self.api, &hostname, &id).await
+            }
+            V2Endpoint::Hosts => Ok(json_with_etag(
+                encode(&self.api.hosts.document().list),
+                head,
+            )),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
-            V2Endpoint::Local => {
-                let document = self.api.local.document();
-                Ok(response::document("view of this host", document))
-            }
+            V2Endpoint::Local => Ok(json(encode_indented(&self.api.local.document()))),
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
             V2Endpoint::Proxy => {
-                let document = proxy_document::encode(&self.api.local.proxy());
-                let answer = response::document("status of the proxy", document);
-                Ok(response::allow_any_origin(answer))
+                let document = proxy_document::document(&self.api.local.proxy());
+                Ok(response::allow_any_origin(json(encode_indented(&document))))
             }
             V2Endpoint::Changes => self.changes(head),
             V2Endpoint::History => history::handle(&self.api, head).await,
             V2Endpoint::Wait { subject } => wait::handle(&self.api, subject, head).await,
+            V2Endpoint::Explain(subject) => self.explain(subject, head).await,
             V2Endpoint::Events => self.events(head),
-        };
-        answer.unwrap_or_else(|bad| response::error(StatusCode::BAD_REQUEST, &bad.to_string()))
+        }
     }
 
     /// Entity tag of a document made from a snapshot. It contains the snapshot's publication number, not its change
@@ -168,11 +172,11 @@ impl RequestHandler {
 
     fn overview(&self) -> Response {
         let documents = self.document_cache.latest();
-        let content = overview::encode(&self.api, &documents.snapshot, documents.counts());
-        uncached_json(content)
+        let overview = overview::document(&self.api, &documents.snapshot, documents.counts());
+        uncached_json(encode(&overview))
     }
 
-    async fn services(&self, head: &Parts) -> Result<Response, QueryError> {
+    async fn services(&self, head: &Parts) -> Outcome {
         Query::of(head, &[])?;
         Ok(self.cached_document(DocumentKind::Summaries, head).await)
     }
@@ -193,18 +197,18 @@ impl RequestHandler {
         }
     }
 
-    fn service(&self, name: &str, head: &Parts) -> Result<Response, QueryError> {
+    fn service(&self, name: &str, head: &Parts) -> Outcome {
         Query::of(head, &[])?;
         let documents = self.document_cache.latest();
         let Some(content) = documents.of_service(ServiceDocument::Instances, name) else {
             let text = format!("no instances of {name} found");
-            return Ok(response::error(StatusCode::NOT_FOUND, &text));
+            return reject(StatusCode::NOT_FOUND, text);
         };
         let tag = self.tag(&documents);
         Ok(response::unless_known(head, &tag, || json(content)))
     }
 
-    async fn instances(&self, head: &Parts) -> Result<Response, QueryError> {
+    async fn instances(&self, head: &Parts) -> Outcome {
         let query = Query::of(head, &["service", "host", "status"])?;
         let (service, host) = (query.get("service"), query.get("host"));
         let status = query.get("status").map(status).transpose()?;
@@ -218,90 +222,61 @@ impl RequestHandler {
                 && status.is_none_or(|status| it.status == status)
         };
         Ok(response::unless_known(head, &self.tag(&documents), || {
-            json(documents::some_instances(&documents.snapshot, is_wanted))
+            let services = documents
+                .snapshot
+                .services()
+                .filter(|service| is_wanted(service));
+            json(documents::instances(&documents.snapshot, None, services))
         }))
-    }
-
-    async fn instance(&self, hostname: &str, id: &str) -> Response {
-        let documents = self.document_cache.latest();
-        let snapshot = &documents.snapshot;
-        let Some(service) = snapshot.service(hostname, id) else {
-            let text = format!("there is no instance {id} on host {hostname}");
-            return response::error(StatusCode::NOT_FOUND, &text);
-        };
-        let checks_rx = &self.api.local.checks_rx;
-        let failure = match service.status {
-            Status::Unhealthy => {
-                let history = &self.api.history;
-                history.last_failure(checks_rx, snapshot, service).await
-            }
-            _ => None,
-        };
-        let routes = self.api.views_rx.borrow().routes.clone();
-        let check = |id: &str| checks_rx.borrow().by_instance.get(id).cloned();
-        let content = instance::encode(snapshot, service, &routes, check, failure);
-        // No entity tag: the result of a health check differs each time.
-        uncached_json(content)
-    }
-
-    fn hosts(&self, head: &Parts) -> Response {
-        let hosts = self.api.hosts.document();
-        let list = String::from_utf8_lossy(&hosts.list);
-        let content = format!("{{\"version\":{},\"hosts\":{list}}}", hosts.version);
-        json_with_etag(content, head)
     }
 
     fn routes(&self, head: &Parts) -> Response {
         // Read before the routes: a version that is slightly too old is harmless, one that is too new is not.
         let version = self.document_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
-        match routes_document::encode(&routes, version, self.api.proxy.bind_ip) {
-            Ok(content) => response::allow_any_origin(json_with_etag(content, head)),
-            Err(error) => response::document("routes", Err::<Body, _>(error)),
-        }
+        let document = ServedRoutes {
+            version,
+            bind_ip: self.api.proxy.bind_ip,
+            routes: routes_document::document(&routes),
+        };
+        response::allow_any_origin(json_with_etag(encode_indented(&document), head))
     }
 
-    fn changes(&self, head: &Parts) -> Result<Response, QueryError> {
+    fn changes(&self, head: &Parts) -> Outcome {
         let query = Query::of(head, &["since"])?;
         let journal = &self.api.journal;
         let since = match query.get("since") {
             Some(id) if !is_change_id(id) => {
                 let expected = "the id of a change, such as 62fb1a04d8f2e-17";
-                return Err(QueryError::value("since", id, expected));
+                return Err(invalid("since", id, expected));
             }
             Some(id) => journal.number(id),
             None => Some(0),
         };
         let range = journal.changes_since(since);
-        let first = match range.first {
-            Some(number) => format!("\"{}\"", journal.id(number)),
-            None => "null".to_owned(),
-        };
-        let last = journal.id(range.last);
-        let head = format!(
-            "{{\"first\":{first},\"last\":\"{last}\",\"complete\":{},\"changes\":[",
-            range.is_complete
-        );
-        let changes = range.changes.join(&b',');
-        Ok(uncached_json([head.as_bytes(), &changes, b"]}"].concat()))
+        let changes = range.changes.iter();
+        Ok(uncached_json(encode(&Changes::<&RawValue> {
+            first: range.first.map(|number| journal.id(number)),
+            last: journal.id(range.last),
+            complete: range.is_complete,
+            changes: changes
+                .flat_map(|json| serde_json::from_slice(json))
+                .collect(),
+        })))
     }
 
-    fn events(&self, head: &Parts) -> Result<Response, QueryError> {
+    fn events(&self, head: &Parts) -> Outcome {
         let event_request = EventRequest::of(head)?;
         if head.method == Method::HEAD {
             return Ok(events::answer(Body::empty()));
         }
-        Ok(self.stream(|permit| {
+        self.stream(|permit| {
             let (journal, shutdown) = (&self.api.journal, self.shutdown.clone());
             let cache = &self.document_cache;
             let body = events::body(&event_request, journal, cache, shutdown, permit);
             events::answer(body)
-        }))
+        })
     }
-}
-
-fn json(content: impl Into<Body>) -> Response {
-    response::body(StatusCode::OK, response::JSON, content)
 }
 
 /// A document that differs each time.
@@ -316,6 +291,11 @@ fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     response::unless_known(head, &tag, || json(content))
 }
 
+/// Returns a duration in milliseconds, rounded to microseconds.
+fn millis(duration: std::time::Duration) -> f64 {
+    (duration.as_secs_f64() * 1e6).round() / 1e3
+}
+
 /// Returns `true` if this may be the ID of a change, of any epoch.
 fn is_change_id(text: &str) -> bool {
     text.rsplit_once('-').is_some_and(|(epoch, number)| {
@@ -325,18 +305,12 @@ fn is_change_id(text: &str) -> bool {
 }
 
 /// Parses the name of a status, in any case.
-fn status(word: &str) -> Result<Status, QueryError> {
-    let all = [
-        Status::Alive,
-        Status::Tombstone,
-        Status::Unhealthy,
-        Status::Unknown,
-        Status::Draining,
-    ];
-    all.into_iter()
+fn status(word: &str) -> Outcome<Status> {
+    (0..=4)
+        .map(Status::from_wire)
         .find(|status| status.to_string().eq_ignore_ascii_case(word))
         .ok_or_else(|| {
             let expected = "Alive, Tombstone, Unhealthy, Unknown, Draining";
-            QueryError::value("status", word, expected)
+            invalid("status", word, expected)
         })
 }

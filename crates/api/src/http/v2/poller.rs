@@ -3,18 +3,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use catalog::Timestamp;
-use serde::Serialize;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    event_log::SubscriberCounts,
-    models::{text, time},
-    overview::AgentStatus,
+use super::{event_log::SubscriberCounts, overview};
+use crate::{
+    http::Api,
+    schema::{AgentEvent, AgentStatus, Traffic, TrafficPort, encode},
 };
-use crate::http::Api;
-use proxy::traffic::PortTraffic;
 
 /// Poll interval for the agent's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,14 +30,6 @@ pub async fn run(api: Api, shutdown: CancellationToken) {
     }
 }
 
-#[derive(Serialize)]
-struct AgentAt<'a> {
-    #[serde(serialize_with = "time")]
-    now: Timestamp,
-    #[serde(flatten)]
-    agent: &'a AgentStatus,
-}
-
 async fn publish_agent(api: &Api) {
     let mut subscribers_rx = api.journal.subscribers();
     let mut subscribed_total = 0;
@@ -50,7 +38,7 @@ async fn publish_agent(api: &Api) {
         if !wait_for_subscriber(&mut subscribers_rx, |it| it.agent).await {
             return;
         }
-        let status = AgentStatus::of(api);
+        let status = overview::status(api);
         // Repeat the status for new clients.
         let before = std::mem::replace(
             &mut subscribed_total,
@@ -62,29 +50,12 @@ async fn publish_agent(api: &Api) {
                 .is_none_or(|(before, at)| *before != status || at.elapsed() >= HEARTBEAT_INTERVAL);
         if is_due {
             let now = SystemTime::now().into();
-            api.journal.publish_agent(&text(&AgentAt {
-                now,
-                agent: &status,
-            }));
-            last_published = Some((status, Instant::now()));
+            let event = AgentEvent { now, status };
+            api.journal.publish_agent(&encode(&event));
+            last_published = Some((event.status, Instant::now()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-#[derive(Serialize)]
-struct TrafficForm<'a> {
-    #[serde(serialize_with = "time")]
-    at: Timestamp,
-    trouble: &'a Option<String>,
-    ports: Vec<PortForm<'a>>,
-}
-
-#[derive(Serialize)]
-struct PortForm<'a> {
-    service_port: u16,
-    #[serde(flatten)]
-    traffic: &'a PortTraffic,
 }
 
 async fn publish_traffic(api: &Api) {
@@ -94,13 +65,13 @@ async fn publish_traffic(api: &Api) {
         let routes = api.views_rx.borrow().routes.clone();
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
-        let ports = traffic.ports.iter();
-        api.journal.publish_traffic(&text(&TrafficForm {
+        let ports = traffic.ports.into_iter();
+        api.journal.publish_traffic(&encode(&Traffic {
             at: SystemTime::now().into(),
-            trouble: &traffic.trouble,
+            trouble: traffic.trouble,
             ports: ports
-                .map(|(service_port, traffic)| PortForm {
-                    service_port: *service_port,
+                .map(|(service_port, traffic)| TrafficPort {
+                    service_port,
                     traffic,
                 })
                 .collect(),

@@ -3,38 +3,36 @@
 //! This agent first waits until its own catalog meets the condition, and then asks all agents for confirmations. It starts
 //! again if the condition is no longer met meanwhile.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use axum::{http::request::Parts, response::Response};
-use catalog::{Service, Snapshot, Status};
+use axum::http::request::Parts;
+use catalog::{Service, Snapshot};
 use cluster::{
     registry::{InstanceKey, RoutingRequest},
     route_ack::Applied,
 };
-use futures_util::future::join_all;
 use routes::{Exclusion, Routes, View};
-use serde::Serialize;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
 };
 
-use super::{
-    models::{InstanceForm, text},
-    query::{Query, QueryError},
-    uncached_json,
+use super::{millis, uncached_json};
+use crate::{
+    http::{
+        Api,
+        query::{Query, invalid},
+        response::Outcome,
+    },
+    schema::{ConfirmedHost, Waited, WaitedInstance, encode},
+    selection::PREFIX_CHARS_MIN,
 };
-use crate::http::Api;
 
 /// Timeout without a parameter, and the longest one.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of instances in one wait.
 const INSTANCES_MAX: usize = 256;
-/// Maximum number of unhealthy instances whose check is shown.
-const EVIDENCE_MAX: usize = 8;
-/// Minimum length of the beginning of an ID.
-const ID_PREFIX_CHARS_MIN: usize = 4;
 
 /// Expected state of instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,16 +59,16 @@ enum Progress {
 
 impl Condition {
     /// Returns the condition of a request, and its timeout.
-    fn of(subject: String, query: &Query) -> Result<(Self, Duration), QueryError> {
+    fn of(subject: String, query: &Query) -> Outcome<(Self, Duration)> {
         let number = |text: &str| {
             let count = text.parse().ok();
             let count = count.filter(|count| (1..=INSTANCES_MAX).contains(count));
-            count.ok_or_else(|| QueryError::value("count", text, "a number from 1 to 256"))
+            count.ok_or_else(|| invalid("count", text, "a number from 1 to 256"))
         };
         let is_gone = match query.get("gone") {
             None | Some("false") => false,
             Some("true") => true,
-            Some(other) => return Err(QueryError::value("gone", other, "true or false")),
+            Some(other) => return Err(invalid("gone", other, "true or false")),
         };
         let condition = Self {
             subject,
@@ -89,7 +87,7 @@ impl Condition {
             |it: &Service| (self.version.as_ref()).is_none_or(|version| it.version() == version);
         let all = || snapshot.services().filter(|it| is_version(it));
         let named: Vec<_> = all().filter(|it| it.name == self.subject).collect();
-        if !named.is_empty() || self.subject.chars().count() < ID_PREFIX_CHARS_MIN {
+        if !named.is_empty() || self.subject.chars().count() < PREFIX_CHARS_MIN {
             return named;
         }
         all()
@@ -142,52 +140,8 @@ fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion>
     excluded.find(|it| it.id == service.id && it.hostname == service.hostname)
 }
 
-/// Result of a wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Outcome {
-    /// Every host has confirmed.
-    Confirmed,
-    /// The condition is met, but not every host has confirmed.
-    Unconfirmed,
-    /// An instance is not healthy, or still healthy although it should be gone.
-    Unhealthy,
-    /// An instance is healthy, but left out of a route.
-    Excluded,
-    /// There are fewer instances than expected, or none.
-    Missing,
-}
-
-#[derive(Debug, Serialize)]
-struct WaitForm<'a> {
-    outcome: Outcome,
-    instances: Vec<WaitedInstance<'a>>,
-    hosts: Vec<ConfirmedHost<'a>>,
-    unconfirmed: &'a [String],
-    not_asked: &'a [String],
-}
-
-#[derive(Debug, Serialize)]
-struct WaitedInstance<'a> {
-    #[serde(flatten)]
-    instance: InstanceForm<'a>,
-    /// Evidence of its failed check, or the reason why it is not routed.
-    reason: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct ConfirmedHost<'a> {
-    name: &'a str,
-    /// Time from the question to the confirmation, in milliseconds.
-    after_ms: f64,
-}
-
 /// Answers a request to wait.
-pub(super) async fn handle(
-    api: &Api,
-    subject: String,
-    head: &Parts,
-) -> Result<Response, QueryError> {
+pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome {
     let query = Query::of(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = Condition::of(subject, &query)?;
     let until = Instant::now() + within;
@@ -244,42 +198,37 @@ async fn document(
     instances.truncate(INSTANCES_MAX);
     let outcome = match &applied {
         Some(applied) if applied.unconfirmed.is_empty() && applied.not_asked.is_empty() => {
-            Outcome::Confirmed
+            "confirmed"
         }
-        Some(_) => Outcome::Unconfirmed,
-        None if instances.is_empty() => Outcome::Missing,
-        None if condition.is_gone || instances.iter().any(|it| !it.is_alive()) => {
-            Outcome::Unhealthy
-        }
-        None if instances.iter().any(|it| !is_routed(&view.routes, it)) => Outcome::Excluded,
-        None => Outcome::Missing,
+        Some(_) => "unconfirmed",
+        None if instances.is_empty() => "missing",
+        None if condition.is_gone || instances.iter().any(|it| !it.is_alive()) => "unhealthy",
+        None if instances.iter().any(|it| !is_routed(&view.routes, it)) => "excluded",
+        None => "missing",
     };
-    let unhealthy = instances.iter().enumerate();
-    let unhealthy = unhealthy.filter(|(_, it)| it.status == Status::Unhealthy);
-    let evidence = unhealthy.take(EVIDENCE_MAX).map(async |(place, it)| {
-        let checks_rx = &api.local.checks_rx;
-        let reason = api.history.last_failure(checks_rx, &view.catalog, it);
-        (place, reason.await)
-    });
-    let evidence: BTreeMap<usize, Option<String>> = join_all(evidence).await.into_iter().collect();
-    let waited = instances.iter().enumerate().map(|(place, it)| {
-        let excluded = exclusion(&view.routes, it).map(|it| it.reason.to_string());
-        let evidence = evidence.get(&place).cloned().flatten();
+    let mut failures = api.failures(&view.catalog, instances.clone()).await;
+    let waited = instances.iter().map(|service| {
+        let excluded =
+            exclusion(&view.routes, service).map(|exclusion| exclusion.reason.to_string());
+        let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
         WaitedInstance {
-            instance: (&***it).into(),
+            instance: (&***service).into(),
             reason: evidence.or(excluded),
         }
     });
     let applied = applied.unwrap_or_default();
-    let hosts = applied.confirmed.iter().map(|it| ConfirmedHost {
-        name: &it.host,
-        after_ms: (it.after.as_secs_f64() * 1e6).round() / 1e3,
-    });
-    text(&WaitForm {
-        outcome,
+    let hosts = applied
+        .confirmed
+        .into_iter()
+        .map(|confirmation| ConfirmedHost {
+            name: confirmation.host,
+            after_ms: millis(confirmation.after),
+        });
+    encode(&Waited {
+        outcome: outcome.to_owned(),
         instances: waited.collect(),
         hosts: hosts.collect(),
-        unconfirmed: &applied.unconfirmed,
-        not_asked: &applied.not_asked,
+        unconfirmed: applied.unconfirmed,
+        not_asked: applied.not_asked,
     })
 }

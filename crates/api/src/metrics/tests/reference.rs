@@ -22,7 +22,7 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md")
 /// The status of a host on which every part runs.
 fn status() -> LocalStatus {
     let source = SourceStatus {
-        state: "following",
+        state: "following".into(),
         since: String::new(),
         trouble: None,
         instances: 1,
@@ -32,7 +32,7 @@ fn status() -> LocalStatus {
     sources.sources.insert(SourceName::Docker, source);
     let check = CheckStatus {
         service: "web".into(),
-        kind: "Tcp",
+        kind: "Tcp".into(),
         args: String::new(),
         notices: Vec::new(),
         interval_ms: 3000,
@@ -46,7 +46,7 @@ fn status() -> LocalStatus {
     };
     let checks = Checks {
         by_instance: [("a".into(), check)].into(),
-        results: [("Tcp", CheckResults::default())].into(),
+        results: [("Tcp".into(), CheckResults::default())].into(),
     };
     let listener = ListenerStatus::new("http://a");
     let listeners = [("UrlListener(http://a)".into(), listener)].into();
@@ -77,6 +77,7 @@ fn status() -> LocalStatus {
     planes.publish("kernel", Report::of(kernel));
     planes.publish("envoy", Report::of(proxy::envoy::Board::default()));
     LocalStatus {
+        problems: || vec![Problem::failed("docker", "down")],
         sources_rx: watch::channel(sources).1,
         checks_rx: watch::channel(checks).1,
         listeners_rx: watch::channel(listeners).1,
@@ -108,6 +109,7 @@ fn plane() -> PlaneStatus {
         mode: ProxyMode::Http,
         listen: ListenState::Listening,
         redirected: false,
+        is_foreign: false,
         connections_open: 0,
         connections_total: 1,
         connections_unserved: 0,

@@ -9,8 +9,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use catalog::{Port, Protocol};
 
-use super::{HOST_NETWORK, LabelWarning, NETWORK, SERVICE_PORT, container_port, remedy};
+use super::{HOST_NETWORK, NETWORK, SERVICE_PORT, container_port, ignored, remedy};
 use crate::{
+    Remark,
     binding::{Binding, HostAddress, without_brackets},
     docker::types::{Container, PublishedPort},
 };
@@ -33,13 +34,13 @@ pub(super) struct Ports {
 pub(super) fn ports(
     container: &Container,
     advertise_ip: IpAddr,
-    warnings: &mut Vec<LabelWarning>,
+    warnings: &mut Vec<Remark>,
 ) -> Ports {
     let mut ports = Ports::default();
     if let Some(network) = container.label(NETWORK) {
         match own_address(container, network, advertise_ip) {
             Some(ip) => {
-                ports.add_own(container, &ip, warnings);
+                ports.add_own(container, &ip);
                 return ports.sorted();
             }
             None => warnings.push(no_network(container, network)),
@@ -54,7 +55,7 @@ impl Ports {
         &mut self,
         container: &Container,
         advertise_ip: IpAddr,
-        warnings: &mut Vec<LabelWarning>,
+        warnings: &mut Vec<Remark>,
     ) {
         for listed in container.ports() {
             let (Some(port), Some(protocol)) = (listed.public(), Protocol::parse(listed.kind()))
@@ -62,7 +63,7 @@ impl Ports {
                 continue;
             };
             let private = listed.private();
-            let service_port = service_port(container, private, warnings);
+            let service_port = service_port(container, private);
             if let Some(host) = HostAddress::parse(listed.ip())
                 && protocol == Protocol::Tcp
             {
@@ -75,13 +76,7 @@ impl Ports {
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
                 if service_port != 0 && !is_announced(container, listed, advertise_ip) {
-                    warnings.push(other_family(
-                        container,
-                        listed,
-                        protocol,
-                        port,
-                        advertise_ip,
-                    ));
+                    warnings.push(remedy::other_family(container, listed, advertise_ip));
                 }
                 continue;
             };
@@ -95,7 +90,7 @@ impl Ports {
     }
 
     /// The ports that the image exposes and those that labels name, at the container's own address.
-    fn add_own(&mut self, container: &Container, ip: &str, warnings: &mut Vec<LabelWarning>) {
+    fn add_own(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
             let protocol = Protocol::parse(listed.kind())?;
             (listed.private() != 0).then(|| (protocol, listed.private()))
@@ -121,7 +116,7 @@ impl Ports {
             self.announce(Port {
                 kind: protocol.as_str().to_owned(),
                 port,
-                service_port: service_port(container, port, warnings),
+                service_port: service_port(container, port),
                 ip: ip.to_owned(),
             });
         }
@@ -181,31 +176,6 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     ips
 }
 
-fn other_family(
-    container: &Container,
-    listed: &PublishedPort,
-    protocol: Protocol,
-    port: u16,
-    advertise_ip: IpAddr,
-) -> LabelWarning {
-    let private = listed.private();
-    let suffix = match protocol {
-        Protocol::Tcp => "",
-        Protocol::Udp => "/udp",
-    };
-    let (published, publication) = match advertise_ip.to_canonical() {
-        IpAddr::V4(_) => ("[::]", format!("0.0.0.0::{private}{suffix}")),
-        IpAddr::V6(_) => ("0.0.0.0", format!("'[::]::{private}{suffix}'")),
-    };
-    LabelWarning::OtherFamily {
-        label: format!("{SERVICE_PORT}{private}"),
-        port: private,
-        published: format!("{published}:{port}"),
-        advertise_ip,
-        remedy: remedy::other_family(container, &publication, advertise_ip),
-    }
-}
-
 /// The container's own address in a network: in the host's network, the advertise address.
 fn own_address(container: &Container, network: &str, advertise_ip: IpAddr) -> Option<String> {
     let mut networks = container.networks();
@@ -216,34 +186,23 @@ fn own_address(container: &Container, network: &str, advertise_ip: IpAddr) -> Op
     }
 }
 
-fn no_network(container: &Container, wanted: &str) -> LabelWarning {
+fn no_network(container: &Container, wanted: &str) -> Remark {
     let names: Vec<_> = container.networks().map(|(name, _)| name).collect();
-    LabelWarning::Network {
-        value: wanted.to_owned(),
-        networks: if names.is_empty() {
-            "none".to_owned()
-        } else {
-            names.join(", ")
-        },
-    }
+    let names = if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    };
+    let reason = format!(
+        "has no effect: the container has no address in a network of that name; its networks: {names}"
+    );
+    ignored(NETWORK, wanted, &reason)
 }
 
 /// The ServicePort in the label of a container port; 0 without a usable one.
-fn service_port(container: &Container, private: u16, warnings: &mut Vec<LabelWarning>) -> u16 {
-    let label = format!("{SERVICE_PORT}{private}");
-    let Some(value) = container.label(&label) else {
-        return 0;
-    };
-    value.parse().unwrap_or_else(|_| {
-        let warning = LabelWarning::ServicePortValue {
-            label,
-            value: value.to_owned(),
-        };
-        if !warnings.contains(&warning) {
-            warnings.push(warning);
-        }
-        0
-    })
+fn service_port(container: &Container, private: u16) -> u16 {
+    let value = container.label(&format!("{SERVICE_PORT}{private}"));
+    value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Remedies for `ServicePort_` labels whose port is not published at the advertise address. Pure.
+//! Mistakes in `ServicePort_` labels, and their corrections. Pure.
 //!
 //! Docker ignores a `-p` option for a family in which the container has no address, except for IPv6 with its userland
 //! proxy. Since Docker 27, it also ignores the option where the network's gateway mode is `routed` or `isolated`. Listings
@@ -7,87 +7,195 @@
 use std::net::IpAddr;
 
 use catalog::Protocol;
+use problem::shell_word;
 
-use super::{HOST_NETWORK, SERVICE_PORT};
+use super::{
+    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, SWARM_SERVICE, container_port,
+    follows_networks, ignored,
+};
 use crate::{
+    Edit, Remark,
     binding::without_brackets,
     docker::types::{Container, PublishedPort},
 };
 
-/// Label of containers that belong to a swarm service.
-const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 /// Default networks of Docker and Podman. Their gateway mode is `nat`.
 const DEFAULT_NETWORKS: [&str; 2] = ["bridge", "podman"];
 /// Maximum number of container ports in a remedy.
 const PORTS_MAX: usize = 4;
+/// First of the 10,000 ServicePorts that corrections choose from; below those that engines publish at random.
+const SPARE_PORTS: u16 = 20_000;
 
-/// Remedy for container port `port`, which is not published. Docker refuses `-p` for a container in the network
-/// of another one, the `owner`, and a swarm publishes the ports of its services by other commands.
-pub(super) fn unpublished(
+/// The mistakes in the `ServicePort_` labels of a container, at most one for each.
+pub(super) fn port_labels(
     container: &Container,
-    owner: Option<&Container>,
-    port: u16,
-    advertise_ip: IpAddr,
-) -> String {
-    let shares_host = container.networks().any(|(name, _)| name == HOST_NETWORK);
-    match (owner, container.label(SWARM_SERVICE)) {
-        (Some(owner), _) if !shares_host => {
-            let owner = owner.display_name();
-            return format!(
-                "container {owner} owns the network and has to publish it: start {owner} with -p {port}"
+    context: MappingContext<'_>,
+) -> impl Iterator<Item = Remark> {
+    container.labels().filter_map(move |(label, value)| {
+        let suffix = label.strip_prefix(SERVICE_PORT)?;
+        let Some(port) = container_port(suffix) else {
+            let text = format!(
+                "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
             );
-        }
-        (None, Some(service)) => {
-            return format!(
-                "the service has to publish it on this host, not on the swarm's ingress network: docker \
-                 service update --publish-rm {port} --publish-add mode=host,target={port} {service}"
+            let remark = Remark::new(text).remove(label);
+            let meant = number_in(suffix).or_else(|| unlabelled_ports(container).first().copied());
+            return Some(
+                meant
+                    .iter()
+                    .fold(remark, |remark, port| remark.set(&label_of(*port), value)),
             );
+        };
+        let is_published = |listed: &PublishedPort| {
+            listed.private() == port
+                && listed.public().is_some()
+                && Protocol::parse(listed.kind()).is_some()
+        };
+        if !follows_networks(container) && !container.ports().iter().any(is_published) {
+            return Some(unpublished(container, context, port, value));
         }
-        _ => {}
-    }
-    if shares_host {
-        return "the container shares the host's network; add the label SidecarNetwork=host".into();
-    }
-    let published = || container.ports().iter().filter(|it| it.public().is_some());
-    if let Some(listed) = published().find(|it| it.public() == Some(port)) {
-        let private = listed.private();
-        return format!(
-            "{port} is the port on the host, but the label needs the port in the container: \
-             {SERVICE_PORT}{private}"
-        );
-    }
-    if let Some(remedy) = routed(container, advertise_ip) {
-        return remedy;
-    }
-    let condition = condition(container, advertise_ip);
-    let mut others: Vec<String> = published().map(|it| it.private().to_string()).collect();
-    others.dedup();
-    if others.is_empty() {
-        return format!(
-            "publish it with -p {port} or -P{condition}, or announce the container's own address \
-             with the label SidecarNetwork"
-        );
-    }
-    let others = others.join(", ");
-    format!("publish it with -p {port}{condition}; published ports: {others}")
+        let (reason, meant) = match value.parse() {
+            Ok(number) if context.rules.agent_ports.contains(&number) => {
+                ("is a port of the agent itself", None)
+            }
+            Ok(_) => return None,
+            Err(_) => (
+                "is not a port from 0 to 65535 and is ignored",
+                number_in(value),
+            ),
+        };
+        let meant = meant.unwrap_or_else(|| spare_port(context.naming.name(container), port));
+        Some(ignored(label, value, reason).set(label, meant))
+    })
 }
 
-/// Remedy for a port that is published only for the other address family, by this value of `-p`.
+fn label_of(port: u16) -> String {
+    format!("{SERVICE_PORT}{port}")
+}
+
+/// The port at the start of a text such as `80/tcp`.
+fn number_in(text: &str) -> Option<u16> {
+    let digits = text.split(|char: char| !char.is_ascii_digit()).next()?;
+    digits.parse().ok().filter(|port| *port != 0)
+}
+
+/// A ServicePort that is probably free, and the same for all instances of a service.
+fn spare_port(service: &str, port: u16) -> u16 {
+    let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
+    SPARE_PORTS + service.bytes().fold(port, mix) % 10_000
+}
+
+/// Remark for the label of container port `port`, which is not published. Docker refuses `-p` for a container in the
+/// network of another one.
+fn unpublished(
+    container: &Container,
+    context: MappingContext<'_>,
+    port: u16,
+    value: &str,
+) -> Remark {
+    let label = label_of(port);
+    let remark = |hint: &str| {
+        Remark::new(format!(
+            "label {label} has no effect: container port {port} is not published; {hint}"
+        ))
+    };
+    let is_in = |network| container.networks().any(|(name, _)| name == network);
+    let exposed = container
+        .ports()
+        .iter()
+        .find(|listed| listed.private() == port);
+    let mut published = container
+        .ports()
+        .iter()
+        .filter(|listed| listed.public().is_some());
+    let open = if exposed.is_some() {
+        Vec::new()
+    } else {
+        unlabelled_ports(container)
+    };
+    let moved = |hint: &str, to, value| remark(hint).remove(&label).set(&label_of(to), value);
+    if is_in(HOST_NETWORK) {
+        remark("the container shares the host's network").set(NETWORK, HOST_NETWORK)
+    } else if let Some(owner) = context.network_owner.map(Container::display_name) {
+        remark(&format!(
+            "container {owner} owns the network and has to publish it: start {owner} with -p {port}"
+        ))
+    } else if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
+        moved("name and value are swapped", inner, port.to_string())
+    } else if let Some(listed) = published
+        .clone()
+        .find(|listed| listed.public() == Some(port))
+    {
+        let hint = format!(
+            "{port} is the port on the host, but the label needs the port in the container: {}",
+            label_of(listed.private())
+        );
+        moved(&hint, listed.private(), value.to_owned())
+    } else if let [only] = open[..]
+        && published.any(|listed| listed.private() == only)
+    {
+        moved(
+            &format!("publish it with -p {port}, unless the program listens on {only}"),
+            only,
+            value.to_owned(),
+        )
+    } else if is_in("none") {
+        remark("the container has no network")
+    } else if let Some(hint) = routed(container, context.advertise_ip) {
+        remark(&hint)
+    } else {
+        let hint = match container.label(SWARM_SERVICE) {
+            Some(_) => "the swarm's ingress network does not count".to_owned(),
+            None => format!(
+                "publish it with -p {port} or -P{}, or announce the container's own address with the label SidecarNetwork",
+                condition(container, context.advertise_ip)
+            ),
+        };
+        remark(&hint).edit(Edit::Publish(
+            port,
+            format!("{port}{}", exposed.map_or("", suffix)),
+        ))
+    }
+}
+
+/// Remark for a port that is published only for the other address family. It is left out: at the advertise address its
+/// number may belong to another container.
 pub(super) fn other_family(
     container: &Container,
-    publication: &str,
+    listed: &PublishedPort,
     advertise_ip: IpAddr,
-) -> String {
-    if let Some(remedy) = routed(container, advertise_ip) {
-        return remedy;
+) -> Remark {
+    let (port, public) = (listed.private(), listed.public().unwrap_or_default());
+    let (wrong, right) = match advertise_ip.to_canonical() {
+        IpAddr::V4(_) => ("[::]", "0.0.0.0"),
+        IpAddr::V6(_) => ("0.0.0.0", "[::]"),
+    };
+    let remark = |hint: String| {
+        Remark::new(format!(
+            "label {SERVICE_PORT}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
+         which is not open at {advertise_ip}, this host's address; {hint}"
+        ))
+    };
+    let option = format!("{right}::{port}{}", suffix(listed));
+    let publication = format!(
+        "-p {}{}",
+        shell_word(&option),
+        condition(container, advertise_ip)
+    );
+    if let Some(hint) = routed(container, advertise_ip) {
+        remark(hint)
+    } else if container.network_owner().is_some() {
+        remark(format!(
+            "start the container that owns the network with {publication}, too"
+        ))
+    } else {
+        remark(format!("publish it there, too, with {publication}"))
+            .edit(Edit::Publish(port, option))
     }
-    let condition = condition(container, advertise_ip);
-    if container.network_owner().is_some() {
-        return format!(
-            "start the container that owns the network with -p {publication}{condition}, too"
-        );
-    }
-    format!("publish it there, too, with -p {publication}{condition}")
+}
+
+/// The end of the option `-p` for a port.
+fn suffix(listed: &PublishedPort) -> &'static str {
+    if listed.kind() == "udp" { "/udp" } else { "" }
 }
 
 /// Remedy for a container whose network publishes no ports for the family of `advertise_ip`.

@@ -13,6 +13,7 @@ fn mapped(container: &Value) -> MappedContainer {
         hostname: "node-a",
         advertise_ip: "10.20.0.11".parse().unwrap(),
         naming: &Naming::default(),
+        rules: &LabelRules::default(),
         network_owner: None,
     };
     map_container(&listing.containers[0], host)
@@ -219,12 +220,12 @@ fn service_port_labels_that_cannot_work_are_complained_about_once() {
             10.20.0.11:32770/tcp <- 0
             10.20.0.11:32771/tcp <- 0
             10.20.0.11:32772/tcp <- 0
-            ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
             ! label ServicePort_ has no effect: "" is not a container port from 1 to 65535
             ! label ServicePort_080 has no effect: "080" is not a container port from 1 to 65535
-            ! label ServicePort_81 has no effect: container port 81 is not published; publish it with -p 81; published ports: 80, 82, 83, 84
+            ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
+            ! label ServicePort_81 has no effect: container port 81 is not published; publish it with -p 81 or -P, or announce the container's own address with the label SidecarNetwork
+            ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
+            ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
             ! label ServicePort_web has no effect: "web" is not a container port from 1 to 65535
         "#]],
     );
@@ -339,12 +340,12 @@ fn labels_that_mean_nothing_and_what_was_meant() {
         ),
         expect![[r#"
             a1b2c3d4e5f6 "web" http
+            ! unknown label HealtCheck=HttpGet; did you mean HealthCheck?
+            ! unknown label ServicePort80=1; did you mean ServicePort_80?
+            ! unknown label servicename=web; did you mean ServiceName?
             ! label ServiceName=" web" has blanks around the name, which are left out
             ! label SidecarDiscover="never" has no effect; the value false hides a container
             ! label SidecarListener="10110" has no effect: no ServicePort label of this container has this value for a TCP port
-            ! unknown label HealtCheck; did you mean HealthCheck?
-            ! unknown label ServicePort80; did you mean ServicePort_80?
-            ! unknown label servicename; did you mean ServiceName?
         "#]],
     );
     for (value, reason) in [("x", "not a port"), ("10101", "no ServicePort label")] {
@@ -392,7 +393,7 @@ fn a_container_in_the_hosts_network_is_announced_with_the_ports_its_labels_name(
         ),
         expect![[r#"
             a1b2c3d4e5f6 "acme/web:1.8.2" http
-            ! label ServicePort_8080 has no effect: container port 8080 is not published; the container shares the host's network; add the label SidecarNetwork=host
+            ! label ServicePort_8080 has no effect: container port 8080 is not published; the container shares the host's network
         "#]],
     );
 }

@@ -388,6 +388,7 @@ pub(super) fn config(endpoint: Endpoint) -> DockerConfig {
     DockerConfig {
         endpoint,
         naming: Naming::default(),
+        rules: LabelRules::default(),
         hold: None,
         hostname: "node-a".into(),
         advertise_ip,

@@ -43,7 +43,7 @@ async fn whether_an_engine_answers() {
     assert!(
         matches!(&error, EngineError::Connect(it) if it.kind() == std::io::ErrorKind::NotFound)
     );
-    assert!(error.hint().contains("DOCKER_URL"));
+    assert!(error.problem(&missing).remedy.contains("DOCKER_URL"));
 
     let forbidding = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = forbidding.local_addr().unwrap().port();

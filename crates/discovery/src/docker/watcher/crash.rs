@@ -75,6 +75,14 @@ impl DockerWatcher {
         self.overrides.get(id, Instant::now()) == Some(EventOverride::Stopping)
     }
 
+    /// Whether the owner has given a container a name or a service port, and does not hide it.
+    pub(super) fn is_service(&self, container: &Container) -> bool {
+        let mut labels = container.labels().map(|(label, _)| label);
+        let is_named = self.config.naming.name(container) != container.image()
+            || labels.any(|label| label.starts_with(SERVICE_PORT));
+        is_named && !labels::is_hidden(container)
+    }
+
     /// The instance to announce for a listed container that does not run; `None` if it has not crashed.
     pub(super) async fn find_crash(&mut self, container: &Container) -> Option<Instance> {
         let id = short_id(&container.id);
@@ -90,10 +98,7 @@ impl DockerWatcher {
             return Some(instance);
         }
         let exit_code = container.exit_code().filter(|code| *code != 0)?;
-        let mut labels = container.labels().map(|(label, _)| label);
-        let is_named = self.config.naming.name(container) != container.image()
-            || labels.any(|label| label.starts_with(SERVICE_PORT));
-        if !is_named || labels::is_hidden(container) {
+        if !self.is_service(container) {
             return None;
         }
         let inspected = match self.client.inspect(&container.id).await {
@@ -108,13 +113,7 @@ impl DockerWatcher {
         if let Some(image) = inspected.image {
             described.set_image(image);
         }
-        let context = labels::MappingContext {
-            hostname: &self.config.hostname,
-            advertise_ip: self.config.advertise_ip,
-            naming: &self.config.naming,
-            network_owner: None,
-        };
-        let mapped = labels::map_container(&described, context).instance;
+        let mapped = labels::map_container(&described, self.config.context(None)).instance;
         let Some(mut instance) = mapped.filter(|_| !is_signal) else {
             self.ended.insert(id.to_owned());
             return None;

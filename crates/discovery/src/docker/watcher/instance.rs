@@ -2,17 +2,19 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
+use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
 use super::{
     super::{
+        correction::Correction,
         event_overrides::EventOverride,
         labels,
         types::{Container, Unreadable, short_id},
     },
-    DockerWatcher,
+    DockerWatcher, problems,
 };
-use crate::{EngineHealth, Instance, wall_clock};
+use crate::{EngineHealth, Guidance, Instance, Remark, wall_clock};
 
 impl DockerWatcher {
     /// The instance for a container. Reports problems with it. If the container uses the network of another one,
@@ -24,6 +26,9 @@ impl DockerWatcher {
     ) -> Option<Instance> {
         let id = short_id(&container.id);
         let event_override = self.overrides.get(id, Instant::now());
+        if container.is_restarting() {
+            self.note_restart(container, container.exit_code().unwrap_or_default());
+        }
         let resumed;
         let container = match event_override {
             Some(EventOverride::Resumed) => {
@@ -43,32 +48,50 @@ impl DockerWatcher {
         let bound = self.client.binds_both_families();
         let bound = bound.then(|| container.bound_to_both_families());
         let container = bound.as_ref().unwrap_or(container);
-        let config = &self.config;
-        let context = labels::MappingContext {
-            hostname: &config.hostname,
-            advertise_ip: config.advertise_ip,
-            naming: &config.naming,
-            network_owner: owner,
-        };
-        let mapped = labels::map_container(container, context);
-        let state = match event_override {
-            Some(EventOverride::Stopping) => Some(self.stopping_notice(id)),
-            Some(EventOverride::Paused) => Some(PAUSED.to_owned()),
-            _ if container.is_paused() => Some(PAUSED.to_owned()),
-            _ => self.isolation_notice(container).await,
-        };
-        let is_leaving = matches!(
-            event_override,
-            Some(EventOverride::Stopping | EventOverride::Paused)
-        );
-        let warnings = mapped.warnings.iter().map(ToString::to_string).collect();
-        self.report.container(container, warnings, state);
-        let mut instance = mapped.instance?;
-        instance.is_leaving |= is_leaving;
-        if has_docker_check(&instance) {
+        let mut mapped = labels::map_container(container, self.config.context(owner));
+        if let Some(instance) = mapped
+            .instance
+            .as_mut()
+            .filter(|instance| has_docker_check(instance))
+        {
             let listed = instance.engine_health.take();
             instance.engine_health = self.health_result(&container.id, listed).await;
         }
+        let is_stopping = event_override == Some(EventOverride::Stopping);
+        let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
+        let mut state = is_stopping.then(|| self.stopping_notice(id));
+        let isolation = self.isolation_notice(container).await;
+        let known = isolation
+            .iter()
+            .flat_map(|remark| remark.edits.clone())
+            .collect();
+        match isolation {
+            Some(Remark { text, edits }) if edits.is_empty() => state = state.or(Some(text)),
+            isolation => mapped.warnings.extend(isolation),
+        }
+        let health = mapped
+            .instance
+            .as_ref()
+            .and_then(|instance| instance.engine_health.as_ref());
+        let correction = Correction::find(container, self.config.context(owner), health, known);
+        let is_user = |other: &Container| other.network_owner() == Some(&container.id);
+        let has_users = self.has_users(&container.id) || listed.iter().any(is_user);
+        let (remedy, command) = self.advice(container, &correction, has_users).await;
+        let mistakes = problems::mistakes(container, &mapped.warnings);
+        let mut found = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
+        if is_paused {
+            let command = format!("docker unpause {}", shell_word(container.display_name()));
+            found.push(problems::warning(container, PAUSED).run(command));
+        }
+        self.report.remark(id, &container.subject(), state, found);
+        let mut instance = mapped.instance?;
+        instance.is_leaving |= is_stopping || is_paused;
+        instance.guidance = Guidance {
+            inspection: problems::logs(container),
+            remedy,
+            command,
+            is_restarting: self.restarts.contains_key(id),
+        };
         if let Some(known) = self.announced.get(id) {
             keep_port_order(&mut instance, known);
         }
@@ -125,12 +148,12 @@ impl DockerWatcher {
     /// Reports a container that was skipped, and returns its last known instance.
     pub(super) fn skip_unreadable(&mut self, skipped: &Unreadable) -> Option<Instance> {
         let id = skipped.id.as_deref().map_or("", short_id);
-        let reason = format!(
-            "it is ignored, its description cannot be decoded: {}",
-            skipped.reason
-        );
         let name = if id.is_empty() { "a container" } else { id };
-        self.report.subject(id.to_owned(), name, vec![reason], None);
+        let what = format!("{name} is ignored, its description cannot be decoded");
+        let problem = Problem::warning("docker", what)
+            .about(name)
+            .because(&skipped.reason);
+        self.report.remark(id, name, None, vec![problem]);
         let known = self.announced.get(id).cloned();
         known.filter(|_| self.overrides.get(id, Instant::now()).is_none())
     }
@@ -175,6 +198,7 @@ mod tests {
                 hostname: "node-a",
                 advertise_ip: "10.20.0.11".parse().unwrap(),
                 naming: &Naming::default(),
+                rules: &crate::docker::LabelRules::default(),
                 network_owner: None,
             };
             labels::map_container(&listing.containers[0], context)

@@ -77,7 +77,7 @@ impl DockerWatcher {
             "docker engine starting: its {} instances are withdrawn until it lists them",
             withdrawn.len()
         );
-        self.report.instances(0);
+        self.publish();
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }

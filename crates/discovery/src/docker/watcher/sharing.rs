@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 
 use hyper::StatusCode;
+use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
 use super::{
@@ -11,12 +12,20 @@ use super::{
         client::EngineError,
         event_overrides::EventOverride,
         labels,
-        shared_network::{self, ContainerNetwork, NetworkFault},
+        shared_network::{self, ContainerNetwork},
         types::{Container, short_id},
     },
     DockerWatcher, SessionEnd,
+    problems::warning,
 };
 use crate::Instance;
+
+/// Reason why a container that uses the network of another one is not announced.
+enum NetworkFault {
+    /// The owner of this name has received a signal to end, or has just ended. That needs no remedy yet.
+    Ending(String),
+    Lost(Problem),
+}
 
 impl DockerWatcher {
     /// Finds the owner of the network that `container` uses; `None` if that is its own. Breaks with the instance to
@@ -56,13 +65,19 @@ impl DockerWatcher {
         let Some(fault) = fault else {
             return ControlFlow::Continue(owner);
         };
-        let text = fault.to_string();
-        // An owner that ends needs no remedy yet: its state is shown and not logged.
-        let (warnings, state) = match fault {
-            NetworkFault::Ending { .. } => (Vec::new(), Some(text)),
-            _ => (vec![text], None),
+        let (state, problems) = match fault {
+            NetworkFault::Ending(owner) => (
+                Some(format!("it uses the network of {owner}, which is stopping")),
+                Vec::new(),
+            ),
+            NetworkFault::Lost(problem) => (None, vec![problem]),
         };
-        self.report.container(container, warnings, state);
+        self.report.remark(
+            short_id(&container.id),
+            &container.subject(),
+            state,
+            problems,
+        );
         ControlFlow::Break(None)
     }
 
@@ -80,16 +95,16 @@ impl DockerWatcher {
                 event_override,
                 Some(EventOverride::Stopping | EventOverride::Ended)
             ) {
-                let owner = owner.display_name().to_owned();
-                return Some(NetworkFault::Ending { owner });
+                return Some(NetworkFault::Ending(owner.display_name().to_owned()));
             }
             let since = self.running_since(owner).await;
             if user_since.is_some() && since > user_since {
                 let (owner, user) = (owner.display_name(), user.display_name());
-                return Some(NetworkFault::Outdated {
-                    owner: owner.to_owned(),
-                    user: user.to_owned(),
-                });
+                let fault = format!(
+                    "it has no network: {owner}, which owns the network, was started after {user}"
+                );
+                let command = format!("docker restart {}", shell_word(user));
+                return Some(NetworkFault::Lost(warning(container, &fault).run(command)));
             }
             (user, user_since) = (owner, since);
         }
@@ -104,18 +119,24 @@ impl DockerWatcher {
     /// Reason why the owner of a container's network is not listed; `None` if it runs, or if the engine gives no
     /// information.
     async fn find_owner_fault(&self, container: &Container, owner: &str) -> Option<NetworkFault> {
-        let short = short_id(owner).to_owned();
-        match self.client.inspect(owner).await {
-            Ok(inspected) if inspected.running_since.is_some() => None,
-            Ok(_) => Some(NetworkFault::Stopped {
-                owner: short,
-                user: container.display_name().to_owned(),
-            }),
-            Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_FOUND => {
-                Some(NetworkFault::Removed { owner: short })
+        let (short, user) = (short_id(owner), shell_word(container.display_name()));
+        let lost = |fault| {
+            warning(
+                container,
+                &format!("it has no network: container {short}, {fault}"),
+            )
+        };
+        Some(NetworkFault::Lost(match self.client.inspect(owner).await {
+            Ok(inspected) if inspected.running_since.is_none() => {
+                lost("which owns the network, is not running")
+                    .run(format!("docker start {short} && docker restart {user}"))
             }
-            Err(_) => None,
-        }
+            Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_FOUND => {
+                lost("which owned the network, was removed")
+                    .fix("recreate it with the network of a running container")
+            }
+            _ => return None,
+        }))
     }
 
     /// Whether other containers use the network of this one.

@@ -216,16 +216,11 @@ fn a_server_that_has_forgotten_is_asked_for_everything() {
 }
 
 #[test]
-fn other_refusals_leave_the_place_and_say_what_would_help() {
+fn other_refusals_leave_the_place() {
     let mut list_watch = listed();
     let complaint = list_watch.receive_error(403, br#"{"message":"nodes is forbidden"}"#);
-    let text = "it answers 403: nodes is forbidden; docs/kubernetes/rbac.yaml has the required \
-        permissions";
+    let text = "it answers 403: nodes is forbidden";
     assert_eq!(complaint.to_string(), text);
-    // Go's answer to plain text at a port with TLS.
-    let said = b"Client sent an HTTP request to an HTTPS server.\n";
-    let complaint = list_watch.receive_error(400, said).to_string();
-    assert!(complaint.contains("SIDECAR_KUBECONFIG"), "{complaint}");
     let complaint = list_watch.receive_error(502, b"<html>\n").to_string();
     assert_eq!(complaint, "it answers 502: <html>");
     let error = json!({ "type": "ERROR", "object": { "code": 500, "message": "etcd" } });

@@ -42,6 +42,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         bindings: bindings.collect(),
         is_leaving: false,
         crash: None,
+        guidance: discovery::Guidance::default(),
     }
 }
 

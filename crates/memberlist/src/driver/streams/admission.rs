@@ -75,7 +75,7 @@ pub(in crate::driver) async fn accept(
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!(%error, "cannot accept a gossip connection");
+                    tracing::warn!(%error, remedy = "raise the limit of open files", "cannot accept a gossip connection");
                 }
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(Duration::from_secs(1));

@@ -23,7 +23,7 @@ const RESPONSE: [u8; 5] = *b"HTTP/";
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct Protocol {
     is_http: AtomicBool,
-    speaks_first: AtomicBool,
+    pub(in crate::builtin) speaks_first: AtomicBool,
 }
 
 impl Protocol {
@@ -94,10 +94,7 @@ pub(super) async fn serve_silent(
         return Some(client);
     };
     if !port.protocol.speaks_first.swap(true, Relaxed) {
-        tracing::warn!(
-            service = port.service(), port = port.address.port(), endpoint = %selected.address(),
-            "the service does not speak HTTP; its connections are relayed as in mode tcp. Set the label ProxyMode=tcp"
-        );
+        shared.news.notify_one();
     }
     connection::relay(client, endpoint, &selected, port, shared).await;
     None

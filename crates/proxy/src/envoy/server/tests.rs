@@ -244,7 +244,7 @@ async fn rejected_resource_is_reported_and_blocks_no_other() {
     };
     assert_eq!(
         (
-            rejected.kind,
+            rejected.kind.as_str(),
             rejected.name.as_str(),
             rejected.words.as_str()
         ),

@@ -262,12 +262,7 @@ impl KindState {
 
     /// Records rejected changes. A resource that was sent alone is the rejected one. Otherwise the
     /// response is split and its parts are sent separately.
-    pub(super) fn refused(
-        &mut self,
-        changes: Vec<ResourceChange>,
-        words: &str,
-        now: Instant,
-    ) -> Option<Rejection> {
+    pub(super) fn refused(&mut self, changes: Vec<ResourceChange>, words: &str, now: Instant) {
         let (sets, removals): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(|(_, it)| it.is_some());
         // It is unknown whether the client applied the removals. Repeat them, which does no harm,
@@ -292,19 +287,18 @@ impl KindState {
                 words: shortened(words).to_owned(),
             };
             let refused = RejectedResource {
-                what: what.clone(),
+                what,
                 is_offered: false,
                 retry_at: now + backoff.next_pause(),
                 backoff,
             };
             self.refused.insert(name.clone(), refused);
             self.uncertain.remove(name);
-            return Some(what);
+            return;
         }
         let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
         self.uncertain.extend(names.iter().cloned());
         self.retry_in_parts(&names, words);
-        None
     }
 
     fn retry_in_parts(&mut self, names: &[Arc<str>], words: &str) {

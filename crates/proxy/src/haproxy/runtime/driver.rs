@@ -426,11 +426,12 @@ mod tests {
         let view = View::of_routes(routes::Routes::default());
         tokio::join!(serving, plane.apply(&view));
         let status = plane.report();
-        let trouble = status.trouble.as_deref().unwrap_or_default();
+        let trouble = status.trouble.unwrap().cause;
         assert!(
             trouble.starts_with("runtime mode needs HAProxy 2.6 or later"),
             "{trouble}"
         );
-        assert_eq!(status.detail.document().unwrap()["state"], "failed");
+        let detail = std::sync::Arc::downcast::<crate::haproxy::HaproxyStatus>(status.detail);
+        assert_eq!(detail.unwrap().state, crate::haproxy::State::Failed);
     }
 }

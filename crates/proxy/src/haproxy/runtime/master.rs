@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_program_is_named_with_what_installs_it() {
+    async fn missing_program_is_named_with_its_setting() {
         let dir = tempfile::tempdir().unwrap();
         let error = program(dir.path(), "no-such-haproxy")
             .reload()
@@ -144,7 +144,7 @@ mod tests {
             text.starts_with("no-such-haproxy cannot be started: "),
             "{text}"
         );
-        assert!(text.contains("apt-get install haproxy"), "{text}");
+        assert_eq!(error.problem().command, "SIDECAR_HAPROXY_BINARY=haproxy");
     }
 
     #[tokio::test]

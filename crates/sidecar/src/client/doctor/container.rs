@@ -1,24 +1,23 @@
 //! Check for an agent in a container without `--network host`. Programs of the host cannot reach services through it,
 //! and it advertises the address of the container to other hosts.
 
-use super::Running;
+use problem::Problem;
+
 use crate::config::Config;
-use problem::Finding;
 
 /// Returns `None` unless the agent is known to have its own network namespace.
-pub(super) fn look(config: &Config, running: Option<&Running>) -> Option<Finding> {
-    let is_elsewhere = running.is_some_and(Running::is_of_another_network);
+pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
     if !is_elsewhere && !is_own_network_of_container() {
         return None;
     }
-    let finding = Finding::failed("network", "the agent does not use the network of the host")
-        .fix("start its container with: docker run --network host");
+    let problem = Problem::failed("network", "the agent does not use the network of the host")
+        .fix("start its container with docker run --network host");
     Some(match config.advertise_ip {
-        None => finding.because(
+        None => problem.because(
             "its container was started without --network host, and it advertises the container's address",
         ),
         // Published ports may make it reachable.
-        Some(ip) => finding.demoted().because(format!(
+        Some(ip) => problem.demoted().because(format!(
             "its container was started without --network host; other hosts reach it at {ip} only if the \
              gossip port is published, and programs on this host cannot reach services through it"
         )),

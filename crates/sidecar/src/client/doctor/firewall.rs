@@ -9,8 +9,9 @@ use std::{
     time::Duration,
 };
 
-use super::Running;
-use crate::config::Config;
+use super::agent::Running;
+use crate::{client::api::Agent, config::Config};
+use api::schema::Routes;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
@@ -18,7 +19,7 @@ use net::{
     netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
     resolver::Resolver,
 };
-use problem::Finding;
+use problem::{Finding, Problem};
 
 /// Timeout for the engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(3);
@@ -50,16 +51,17 @@ const IPV4: u8 = 2;
 const LOCAL_IN: u32 = 1;
 
 /// Returns `None` if there is nothing to test, or this process lacks the privileges.
-pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> {
-    let bind_ip = running.overview.proxy.bind_ip.as_ref()?;
+pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> Option<Finding> {
+    let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
     // The kernel leads connections to these from the containers to the instances.
     let is_direct = |port: u16| {
-        let port = kernel.and_then(|kernel| kernel.ports.get(&port.to_string()));
+        let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)
     };
-    let routes = running.routes.routes.iter();
+    let routes: Routes = agent.read("/api/v2/routes").await.ok()?;
+    let routes = routes.routes.iter();
     let ports = routes.map(|route| route.service_port);
     let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);
     let ports: Vec<SocketAddr> = ports.map(|port| (bind_ip, port).into()).collect();
@@ -97,10 +99,11 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
         dropped.join(", ")
     );
     let rule = rule(&input_chains(), is_ufw_enabled(), &dropped, bind_ip);
+    let problem = Problem::warning("firewall", what).run(rule);
     Some(
-        Finding::warning("firewall", what)
+        problem
             .because("the firewall of this host drops their packets")
-            .fix(rule),
+            .into(),
     )
 }
 

@@ -1,14 +1,12 @@
 //! `sidecar doctor`: reports problems of this host, with cause and remedy, with or without a running agent.
 //!
-//! The settings come from the running agent; the environment of this process counts only if no agent responds. All
-//! other checks are active: they bind ports, connect to the container engine and the seeds, read files with the
-//! agent's own code, and use privileges in ways that change nothing. For an agent on another host (`--addr`), only
-//! its own report is shown.
+//! A running agent knows its problems, with its own user, files and network: the command shows them, and tests only what
+//! the agent cannot see, such as a firewall between its host and the containers. Without an agent, the command tests what
+//! one would need, with the settings of this shell and without changing anything.
 
 mod agent;
-mod cluster;
 mod container;
-mod dns;
+mod files;
 #[cfg(target_os = "linux")]
 pub(super) mod firewall;
 mod host;
@@ -19,18 +17,18 @@ mod tests;
 
 use clap::Args;
 
-use self::agent::Running;
 use super::{
     Exit, Failure,
     address::{Connection, Place},
     api::Agent,
     output::{Colour, Output},
+    settings::Settings,
 };
 use crate::{
     api_beacon,
     config::{AgentFlags, Config, ConfigError, environment},
 };
-use problem::{Finding, Mark};
+use problem::{Finding, Mark, Problem};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -92,92 +90,79 @@ async fn look(
     place: Option<Place>,
     own: Result<Config, Vec<ConfigError>>,
 ) -> Result<Vec<Finding>, Failure> {
-    let is_here = place.as_ref().is_none_or(Place::is_this_host);
-    let (found, running) = match place {
+    let agent = place.map(Agent::at).transpose()?;
+    let (reported, running) = match &agent {
+        Some(agent) => agent::look(agent).await,
         None => (Vec::new(), None),
-        Some(place) => agent::look(&Agent::at(place)?).await,
     };
-    if !is_here {
-        return Ok(found);
+    if agent
+        .as_ref()
+        .is_some_and(|agent| !agent.place.is_this_host())
+    {
+        return Ok(reported);
     }
-    let (mut findings, config) = in_force(running.as_ref(), own);
-    findings.extend(found);
+    let settings = running
+        .as_ref()
+        .and_then(|running| running.settings.as_ref());
+    let (mut findings, config) = configuration(running.is_some(), settings, own);
+    findings.extend(reported);
     let Some(config) = config else {
         return Ok(findings);
     };
-    let running = running.as_ref();
-    let network = container::look(&config, running);
-    let is_elsewhere = running.is_some_and(Running::is_of_another_network);
-    findings.extend(network);
-    // The ports and addresses of this network namespace are not those of the agent.
-    if !is_elsewhere {
-        findings.extend(host::look(&config, running).await);
-        findings.extend(dns::look(&config, running.is_some()));
-        #[cfg(target_os = "linux")]
-        if let Some(running) = running {
-            findings.extend(firewall::look(&config, running).await);
-        }
+    let is_elsewhere = settings.is_some_and(Settings::is_of_another_network);
+    findings.extend(container::look(&config, is_elsewhere).map(Finding::from));
+    if running.is_none() {
+        findings.extend(host::look(&config).await);
+        findings.extend(sources::look(&config).await);
+        findings.extend(seeds::look(&config.join_settings()).await);
     }
-    findings.extend(sources::look(&config, running).await);
-    match running.and_then(|it| it.local.cluster.as_ref()) {
-        // An older agent, or no agent.
-        None => findings.extend(seeds::look(&config, running.is_some()).await),
-        Some(cluster) if cluster.seeds.is_empty() => findings.push(seeds::unreported(&config)),
-        Some(_) => {}
+    // The files and the network of this process are not those of an agent in a container.
+    if !is_elsewhere {
+        findings.extend(files::look(&config, running.is_some()).await);
+        #[cfg(target_os = "linux")]
+        if let Some((agent, running)) = agent.zip(running) {
+            findings.extend(firewall::look(&config, &agent, &running).await);
+        }
     }
     Ok(findings)
 }
 
-/// Returns the configuration to check, with findings about it: that of the running agent, or else that of this
-/// process.
-fn in_force(
-    running: Option<&Running>,
+/// Returns the configuration of the running agent, or without one that of this process, with findings about it.
+fn configuration(
+    is_running: bool,
+    settings: Option<&Settings>,
     own: Result<Config, Vec<ConfigError>>,
 ) -> (Vec<Finding>, Option<Config>) {
-    let Some(running) = running else {
-        let what = "the settings of this shell are valid; no agent responds";
-        return configuration(what, own);
-    };
-    let Some(settings) = &running.settings else {
-        let finding = Finding::warning("config", "the agent does not provide its settings")
-            .because("it rejects the request or has an older version, so the settings of this shell are used")
-            .fix("restart the agent with this version");
-        let (mut findings, config) = configuration("the settings of this shell are valid", own);
-        findings.insert(0, finding);
-        return (findings, config);
-    };
-    match settings.config(&environment()) {
-        Ok(config) => configuration("the settings of the running agent are valid", Ok(config)),
-        Err(errors) => {
-            let first = errors.first().map(ToString::to_string);
-            let finding = Finding::warning(
-                "config",
-                "cannot read the agent's settings with this version",
-            )
-            .because(first.unwrap_or_default())
-            .fix("run doctor in the agent's version: docker exec sidecar sidecar doctor");
-            (vec![finding], None)
-        }
+    if is_running {
+        let config = settings.and_then(|settings| settings.config(&environment()).ok());
+        let finding = match config {
+            Some(_) => Finding::ok("config", "the settings of the running agent are valid"),
+            None => Problem::warning("config", "cannot read the agent's settings")
+                .because("it rejects the request or has another version, so its host is not tested")
+                .fix("run doctor with the agent's token and version, as in its container")
+                .run("docker exec sidecar sidecar doctor")
+                .into(),
+        };
+        return (vec![finding], config);
     }
-}
-
-fn configuration(
-    valid: &str,
-    config: Result<Config, Vec<ConfigError>>,
-) -> (Vec<Finding>, Option<Config>) {
-    match config {
+    match own {
         Ok(config) => {
+            let valid = Finding::ok(
+                "config",
+                "the settings of this shell are valid; no agent responds",
+            );
             let warnings = config.warnings.iter();
-            let warnings = warnings.map(|it| Finding::warning("config", it.clone()));
-            let findings = std::iter::once(Finding::ok("config", valid)).chain(warnings);
-            (findings.collect(), Some(config))
+            let warnings = warnings.map(|warning| Problem::warning("config", warning).into());
+            ([valid].into_iter().chain(warnings).collect(), Some(config))
         }
         Err(errors) => {
             let findings = errors.iter().map(|error| {
                 let (name, value) = (&error.name, &error.value);
-                Finding::failed("config", format!("{name}={value:?} is not usable"))
+                Problem::failed("config", format!("{name}={value:?} is not usable"))
                     .because(format!("expected {}", error.expected))
-                    .fix(format!("correct {name}; all settings: sidecar --help"))
+                    .fix(format!("correct {name}; all settings"))
+                    .run("sidecar help variables")
+                    .into()
             });
             (findings.collect(), None)
         }

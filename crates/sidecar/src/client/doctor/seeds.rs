@@ -1,218 +1,121 @@
-//! Checks of the seeds from this process, for the case that no agent reports on them: name resolution, connections to
-//! the gossip port, and clocks.
+//! Checks of the seeds, for the case that no agent runs: name resolution, connections to the gossip port, and clocks.
 
 use std::time::Duration;
 
-use jiff::Timestamp;
-use tokio::time::{Instant, timeout};
-
-use crate::{
-    client::{address::Place, api::Agent, documents::Overview},
-    config::{Config, Seed},
+use api::schema::Overview;
+use cluster::{
+    clock::TOLERANCE,
+    seeds::{Seed, Seeds, UNREACHABLE, UNRESOLVED},
 };
+use futures_util::future::join_all;
+use jiff::Timestamp;
 use net::{
     connector::{Address, Deadline, DialError, Dialer},
     resolver::Resolver,
 };
-use problem::{Finding, Mark};
+use problem::{Finding, Problem};
+use tokio::time::{Instant, timeout};
 
-/// Default port of the API.
-const API_PORT: u16 = 7777;
+use crate::client::{address::Place, api::Agent};
+
+pub(super) const NONE: &str = "no seeds: other hosts must name this one";
 /// Maximum number of seeds to check.
 const SEEDS_MAX: usize = 16;
-/// Connection timeout.
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
-/// Timeout for reading a seed's clock.
-const CLOCK_WITHIN: Duration = Duration::from_secs(3);
-/// Clock offset up to which agents do not correct times.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
+/// Timeout for a connection, and for reading a seed's clock.
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// Clock offset from which it is reported, as timestamps of different hosts become confusing.
-const CLOCK_NOTABLE: Duration = Duration::from_secs(2);
+const NOTABLE_OFFSET_SECONDS: f64 = 2.0;
 
-/// Ports of an agent.
-#[derive(Debug, Clone, Copy)]
-struct Ports {
-    gossip: u16,
-    api: u16,
-}
-
-impl Ports {
-    /// Reports a seed with the port of the API, where connections succeed but gossip fails.
-    fn confused(self, host: &str, port: u16) -> Option<Finding> {
-        let Self { gossip, api } = self;
-        let is_api = port == api || port == API_PORT;
-        (is_api && port != gossip).then(|| {
-            Finding::failed("seeds", format!("cannot join {host}:{port}"))
-                .because(format!(
-                    "{port} is the API port; seeds need the gossip port"
-                ))
-                .fix(format!("use {host}:{gossip} in SIDECAR_SEEDS"))
-        })
+pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
+    if seeds.list.is_empty() {
+        return vec![Finding::ok("seeds", NONE)];
     }
-}
-
-/// Result for one seed.
-struct Looked {
-    finding: Finding,
-    /// Offset of the seed's clock from the local clock, in seconds; positive if the seed is ahead.
-    ahead: Option<f64>,
-}
-
-/// Returns the finding for a running agent that reports no seeds.
-pub(super) fn unreported(config: &Config) -> Finding {
-    if config.seeds.is_empty() {
-        return none();
-    }
-    Finding::failed("seeds", "no seed has been joined")
-        .because("the agent has just started, or has no address that other hosts can reach")
-        .fix(
-            "run sidecar doctor again in 10 s; if no seed has been joined then, set \
-             SIDECAR_ADVERTISE_IP to the address of this host",
-        )
-}
-
-fn none() -> Finding {
-    let what = "no seeds (SIDECAR_SEEDS): other hosts must name this one";
-    Finding::ok("seeds", what)
-}
-
-pub(super) async fn look(config: &Config, running: bool) -> Vec<Finding> {
-    if config.seeds.is_empty() {
-        return vec![none()];
-    }
-    let ports = Ports {
-        gossip: config.gossip_bind.port(),
-        api: config.http_bind.port(),
-    };
-    let seeds = config.seeds.iter().take(SEEDS_MAX).cloned();
-    let tasks: Vec<_> = seeds
-        .map(|seed| tokio::spawn(look_at(seed, ports, running)))
-        .collect();
-    let mut looked = Vec::new();
-    for task in tasks {
-        looked.extend(task.await);
-    }
-    let one_answers = looked.iter().any(|it| it.finding.state == Mark::Ok);
-    let clock = clock(&looked);
-    let mut findings: Vec<Finding> = looked
+    let tests = seeds
+        .list
+        .iter()
+        .take(SEEDS_MAX)
+        .map(|seed| test(seeds, seed));
+    let results = join_all(tests).await;
+    let offsets = results.iter().flatten().flatten().copied().collect();
+    // One seed is enough to join.
+    let one_answers = results.iter().any(Result::is_ok);
+    let findings = results
         .into_iter()
-        .map(|it| match one_answers {
-            // One seed is enough to join.
-            true => it.finding.demoted(),
-            false => it.finding,
-        })
-        .collect();
-    findings.extend(clock.filter(|_| !running));
-    findings
+        .zip(&seeds.list)
+        .map(|(result, seed)| match result {
+            Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
+            Err(problem) if one_answers => problem.demoted().into(),
+            Err(problem) => problem.into(),
+        });
+    findings.chain(clock(offsets)).collect()
 }
 
-async fn look_at(seed: Seed, ports: Ports, running: bool) -> Looked {
-    let shown = seed.to_string();
-    let host = shown.rsplit_once(':').map_or("", |(host, _)| host);
-    if let Some(finding) = ports.confused(host, seed.port) {
-        return Looked {
-            finding,
-            ahead: None,
-        };
+/// Connects to a seed. Returns the offset of its clock, if its API answers.
+async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
+    if seeds.has_api_port(seed) {
+        return Err(seeds.problem(seed, UNREACHABLE, ""));
     }
-    let address = Address {
+    let address = |port| Address {
         host: seed.host.clone(),
-        port: seed.port,
+        port,
     };
     let dialer = Dialer::new(Resolver::default());
-    let deadline = Deadline::after(CONNECT_WITHIN);
-    let finding = match dialer.connect(&address, deadline).await {
-        Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
-        Err(DialError::Resolve(error)) => {
-            Finding::failed("seeds", format!("cannot resolve {seed}"))
-                .because(error.to_string())
-                .fix(format!(
-                    "correct SIDECAR_SEEDS, or the name: getent hosts {}",
-                    seed.host
-                ))
-        }
-        Err(error) => Finding::failed("seeds", format!("cannot connect to {seed}"))
-            .because(error.to_string())
-            .fix(format!(
-                "start an agent there, or allow TCP and UDP port {} in the firewall; to test: nc -vz {} {}",
-                seed.port, seed.host, seed.port
-            )),
-    };
-    let ahead = match finding.state {
-        // A running agent measures clock offsets more precisely.
-        Mark::Ok if !running => timeout(CLOCK_WITHIN, ahead(&seed.host, ports.api))
-            .await
-            .ok(),
-        _ => None,
-    };
-    Looked {
-        finding,
-        ahead: ahead.flatten(),
+    match dialer
+        .connect(&address(seed.port), Deadline::after(TIMEOUT))
+        .await
+    {
+        Ok(_) => {}
+        Err(DialError::Resolve(error)) => return Err(seeds.problem(seed, UNRESOLVED, error)),
+        Err(error) => return Err(seeds.problem(seed, UNREACHABLE, error)),
     }
+    let offset = timeout(TIMEOUT, clock_offset(address(seeds.api_port))).await;
+    Ok(offset.ok().flatten())
 }
 
-/// Returns the offset of another host's clock from the local one in seconds, measured through the API of its agent.
-async fn ahead(host: &str, api_port: u16) -> Option<f64> {
-    let address = Address {
-        host: host.to_owned(),
-        port: api_port,
-    };
+/// Returns the seconds by which the clock of the agent at this address is ahead of the local one.
+async fn clock_offset(address: Address) -> Option<f64> {
     let agent = Agent::at(Place::at(address)).ok()?;
-    let asked = Instant::now();
-    let before = Timestamp::now();
+    let (sent, before) = (Instant::now(), Timestamp::now());
     let overview: Overview = agent.read("/api/v2/overview").await.ok()?;
-    let half = asked.elapsed().as_secs_f64() / 2.0;
+    let half = sent.elapsed().as_secs_f64() / 2.0;
     let theirs: Timestamp = overview.now.parse().ok()?;
     Some(theirs.duration_since(before).as_secs_f64() - half)
 }
 
 /// Compares the local clock with those of the seeds, by the lower median, as the cluster does.
-fn clock(looked: &[Looked]) -> Option<Finding> {
-    let mut ahead: Vec<f64> = looked.iter().filter_map(|it| it.ahead).collect();
-    ahead.sort_by(f64::total_cmp);
-    let median = *ahead.get(ahead.len().checked_sub(1)? / 2)?;
-    let (way, off) = if median < 0.0 {
-        ("ahead of", -median)
-    } else {
-        ("behind", median)
-    };
-    let what = format!("this host's clock is {off:.1} s {way} the seeds' clocks");
-    let fix = "timedatectl set-ntp true, or chronyc makestep";
-    Some(if off >= CLOCK_TOLERANCE.as_secs_f64() {
-        Finding::failed("clock", what)
-            .because("it is not synchronized, or theirs are not")
-            .fix(fix)
-    } else if off >= CLOCK_NOTABLE.as_secs_f64() {
-        Finding::warning("clock", what).fix(fix)
-    } else {
-        Finding::ok("clock", what)
+fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
+    offsets.sort_by(f64::total_cmp);
+    let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
+    let (side, seconds) = (
+        if median < 0.0 { "ahead of" } else { "behind" },
+        median.abs(),
+    );
+    let what = format!("this host's clock is {seconds:.1} s {side} the seeds' clocks");
+    Some(match seconds {
+        ..NOTABLE_OFFSET_SECONDS => Finding::ok("clock", what),
+        _ if seconds < TOLERANCE.as_secs_f64() => cluster::clock::problem(what).demoted().into(),
+        _ => cluster::clock::problem(what).into(),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use problem::Mark;
+
     use super::*;
 
     #[test]
-    fn the_local_clock_is_compared_with_the_seeds_lower_median() {
-        let state = |ahead: &[f64]| {
-            let looked: Vec<Looked> = ahead
-                .iter()
-                .map(|ahead| Looked {
-                    finding: Finding::ok("seeds", ""),
-                    ahead: Some(*ahead),
-                })
-                .collect();
-            clock(&looked).map(|it| (it.state, it.what))
-        };
+    fn clock_is_compared_with_the_lower_median() {
+        let state = |offsets: &[f64]| clock(offsets.to_vec()).map(|finding| finding.state);
         assert_eq!(state(&[]), None);
-        assert_eq!(state(&[0.1, 5000.0]).unwrap().0, Mark::Ok);
-        let (mark, what) = state(&[-400.0, 0.0, -301.0]).unwrap();
-        assert_eq!(mark, Mark::Failed);
-        assert_eq!(
-            what,
-            "this host's clock is 301.0 s ahead of the seeds' clocks"
+        assert_eq!(state(&[900.0, 0.1]), Some(Mark::Ok));
+        assert_eq!(state(&[0.0, 5.0, 6.0]), Some(Mark::Warning));
+        assert_eq!(state(&[-400.0]), Some(Mark::Failed));
+        assert!(
+            clock(vec![-400.0])
+                .unwrap()
+                .what
+                .contains("400.0 s ahead of")
         );
-        assert_eq!(state(&[3.0]).unwrap().0, Mark::Warning);
     }
 }

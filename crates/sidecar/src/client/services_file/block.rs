@@ -25,54 +25,38 @@ pub(super) struct Others<'a> {
 impl<'a> Others<'a> {
     /// Splits a file, which may have no block yet.
     pub(super) fn of(file: &'a [u8]) -> Result<Self, BadBlock> {
-        let mut begin = None;
-        let mut end = None;
-        let mut at = 0;
-        for (index, line) in file.split_inclusive(|byte| *byte == b'\n').enumerate() {
-            let bad = |what| BadBlock {
-                line: index + 1,
-                what,
-            };
+        let bad = |line, what| Err(BadBlock { line, what });
+        // Number of the line with a BEGIN that has no END yet.
+        let mut open = None;
+        let (mut before, mut after, mut at) = (file, &file[..0], 0);
+        for (number, line) in (1..).zip(file.split_inclusive(|byte| *byte == b'\n')) {
             if line.starts_with(BEGIN_MARK) {
-                if begin
-                    .replace((at, bad("a BEGIN without its END")))
-                    .is_some()
-                {
-                    return Err(bad("a second BEGIN"));
+                if before.len() < file.len() {
+                    return bad(number, "a second BEGIN");
                 }
-            } else if line.starts_with(END.as_bytes())
-                && (begin.is_none() || end.replace(at + line.len()).is_some())
-            {
-                return Err(bad("an END without its BEGIN"));
+                (before, open) = (&file[..at], Some(number));
+            } else if line.starts_with(END.as_bytes()) {
+                if open.take().is_none() {
+                    return bad(number, "an END without its BEGIN");
+                }
+                after = &file[at + line.len()..];
             }
             at += line.len();
         }
-        match (begin, end) {
-            (None, _) => Ok(Self {
-                before: file,
-                after: b"",
-            }),
-            (Some((begin, _)), Some(end)) => Ok(Self {
-                before: &file[..begin],
-                after: &file[end..],
-            }),
-            (Some((_, bad)), None) => Err(bad),
+        match open {
+            Some(number) => bad(number, "a BEGIN without its END"),
+            None => Ok(Self { before, after }),
         }
     }
 
     /// Returns the names of TCP ports outside the block.
     pub(super) fn names(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        let lines = [self.before, self.after].into_iter();
-        for line in lines.flat_map(|part| part.split(|byte| *byte == b'\n')) {
-            let line = String::from_utf8_lossy(line);
+        for line in String::from_utf8_lossy(&self.with("")).lines() {
             let line = line.split('#').next().unwrap_or_default();
-            let mut words = line.split_whitespace();
-            let (Some(name), Some(port)) = (words.next(), words.next()) else {
-                continue;
-            };
-            if port.ends_with("/tcp") {
-                names.extend([name].into_iter().chain(words).map(str::to_owned));
+            let mut words: Vec<&str> = line.split_whitespace().collect();
+            if words.len() > 1 && words.remove(1).ends_with("/tcp") {
+                names.extend(words.into_iter().map(str::to_owned));
             }
         }
         names
@@ -81,25 +65,17 @@ impl<'a> Others<'a> {
     /// Returns the file with this block. All other content stays as it is, byte for byte, except that an unterminated
     /// last line gets a line end.
     pub(super) fn with(&self, block: &str) -> Vec<u8> {
-        let mut file = self.before.to_vec();
-        if !file.is_empty() && !file.ends_with(b"\n") {
-            file.push(b'\n');
-        }
-        file.extend_from_slice(block.as_bytes());
-        file.extend_from_slice(self.after);
-        file
+        let is_open = self.before.last().is_some_and(|byte| *byte != b'\n');
+        let line_end: &[u8] = if is_open { b"\n" } else { b"" };
+        [self.before, line_end, block.as_bytes(), self.after].concat()
     }
 }
 
 /// Formats the block. Each name has its own line, since some programs read only 127 characters of a line.
 pub(super) fn block(ports: &BTreeMap<String, u16>) -> String {
-    let mut block = format!("{BEGIN}\n");
-    for (name, port) in ports {
-        block.push_str(&format!("{name:<23} {port}/tcp\n"));
-    }
-    block.push_str(END);
-    block.push('\n');
-    block
+    let line = |(name, port)| format!("{name:<23} {port}/tcp\n");
+    let lines: String = ports.iter().map(line).collect();
+    format!("{BEGIN}\n{lines}{END}\n")
 }
 
 #[cfg(test)]

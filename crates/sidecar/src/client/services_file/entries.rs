@@ -1,10 +1,10 @@
 //! Names for the well-known ports of services. Pure.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::collections::BTreeMap;
 
 use catalog::Timestamp;
 
-use crate::client::documents::{Instances, Routes};
+use api::schema::{Instances, Routes};
 use dns::names::named;
 
 /// Ports by name, and one sentence for each omitted service with the reason.
@@ -20,62 +20,40 @@ pub(super) struct Entries {
 pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
     let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
     let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
-    let mut claims: BTreeMap<u16, BTreeMap<&str, Timestamp>> = BTreeMap::new();
+    let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
     for instance in instances.instances.iter().filter(|it| !it.is_gone()) {
-        let created: Timestamp = instance.created.parse().unwrap_or(never);
+        let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
         let ports = instance.ports.iter();
         for port in ports.filter(|it| it.service_port > 0 && it.kind.eq_ignore_ascii_case("tcp")) {
-            for since in [
-                oldest.entry(&instance.name).or_insert(never),
-                claims
-                    .entry(port.service_port)
-                    .or_default()
-                    .entry(&instance.name)
-                    .or_insert(never),
-            ] {
-                *since = created.min(*since);
-            }
+            let since = oldest.entry(&instance.name).or_insert(never);
+            *since = claim.0.min(*since);
+            let owner = owners.entry(port.service_port).or_insert(claim);
+            *owner = claim.min(*owner);
         }
     }
-    let routed: BTreeMap<u16, &str> = routes
-        .routes
-        .iter()
-        .map(|it| (it.service_port, it.service.as_str()))
-        .collect();
-    let mut ports_of: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
-    for (port, services) in &claims {
-        let first = services
-            .iter()
-            .min_by_key(|(name, since)| (**since, **name));
-        let first = first.map(|(name, _)| name);
-        if let Some(owner) = routed.get(port).or(first) {
-            ports_of.entry(owner).or_default().push(*port);
+    for route in &routes.routes {
+        if let Some((_, owner)) = owners.get_mut(&route.service_port) {
+            *owner = &route.service;
         }
+    }
+    let mut ports_of: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
+    for (port, (_, owner)) in owners {
+        ports_of.entry(owner).or_default().push(port);
     }
     let age = |name: &str| oldest.get(name).copied().unwrap_or(never);
     let named = named(ports_of.keys().copied(), age);
-    let mut found = Entries {
-        ports: BTreeMap::new(),
-        left_out: named.nameless,
-    };
+    let mut ports = BTreeMap::new();
     for (label, service) in &named.by_label {
-        if let Some(first) = ports_of[service].first() {
-            found.ports.insert(label.clone(), *first);
+        let owned = &ports_of[service];
+        ports.insert(label.clone(), owned[0]);
+        // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a service has that
+        // name.
+        for port in owned.iter().filter(|_| owned.len() > 1) {
+            ports.entry(format!("{label}-{port}")).or_insert(*port);
         }
     }
-    // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a service has that
-    // name.
-    for (label, service) in &named.by_label {
-        for port in ports_of[service]
-            .iter()
-            .filter(|_| ports_of[service].len() > 1)
-        {
-            if let Entry::Vacant(place) = found.ports.entry(format!("{label}-{port}")) {
-                place.insert(*port);
-            }
-        }
-    }
-    found
+    let left_out = named.nameless;
+    Entries { ports, left_out }
 }
 
 #[cfg(test)]

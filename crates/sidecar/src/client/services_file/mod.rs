@@ -9,7 +9,6 @@ mod entries;
 mod replace;
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File},
     io::{self, Read as _},
     path::{Path, PathBuf},
@@ -23,14 +22,13 @@ use super::{
     Exit, Failure,
     address::Connection,
     api::Agent,
-    documents::{Instances, Overview, Routes},
-    events::Events,
-    output::{Output, tell},
+    events::Subscription,
+    output::{Notices, Output, tell},
     until_interrupted,
 };
+use api::schema::{Instances, Overview, Routes};
 use block::{Others, block};
 use entries::{Entries, entries};
-use net::http_client::Answer;
 use replace::{Replaced, replace};
 
 /// Maximum length of the file. A file with all registered ports has a quarter of it.
@@ -62,12 +60,15 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
     let Some(path) = &options.file else {
-        return print(&agent, output).await;
+        let found = ask(&agent).await?;
+        found.left_out.iter().for_each(|why| tell(why));
+        output.write(&block(&found.ports))?;
+        return Ok(Exit::Ok);
     };
     let mut file = ServicesFile {
         path,
         in_place: options.in_place,
-        told: BTreeSet::new(),
+        notices: Notices::default(),
     };
     if !options.watch {
         file.update(&ask(&agent).await?)?;
@@ -76,19 +77,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     until_interrupted(watch(&agent, &mut file)).await
 }
 
-async fn print(agent: &Agent, output: &mut Output) -> Result<Exit, Failure> {
-    let found = ask(agent).await?;
-    found.left_out.iter().for_each(|why| tell(why));
-    output.write(&block(&found.ports))?;
-    Ok(Exit::Ok)
-}
-
 async fn ask(agent: &Agent) -> Result<Entries, Failure> {
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let routes: Routes = agent.read("/api/v2/routes").await?;
-    if routes.routes.is_empty() && !overview.ready {
+    if routes.routes.is_empty() && !overview.status.ready {
         // An empty result would look as if there were no services.
-        let awaited = overview.awaited.join(", ");
+        let awaited = overview.status.awaited.join(", ");
         return Err(Failure::no(format!(
             "the agent at {} does not know the cluster yet; it waits for: {awaited}",
             agent.place
@@ -100,63 +94,46 @@ async fn ask(agent: &Agent) -> Result<Entries, Failure> {
 
 /// Runs until the file cannot be written, or the agent rejects the request for good.
 async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Failure> {
-    let mut changes = Changes::default();
-    let mut trouble = String::new();
+    let mut changes = None;
+    let mut trouble = Notices::default();
     loop {
         match ask(agent).await {
             Ok(found) => {
                 file.update(&found)?;
-                trouble.clear();
+                trouble.set([]);
             }
             Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
                 return Err(failure);
             }
             // Until the agent responds again, the content of the file is the best one available.
-            Err(failure) => {
-                let text = failure.to_string();
-                if text != trouble {
-                    tell(&format!("{text}; the file is not changed"));
-                    trouble = text;
-                }
-            }
+            Err(failure) => trouble.set([format!("{failure}; the file is not changed")]),
         }
         tokio::time::sleep(LOOK_AGAIN_AFTER).await;
         // Check the file after the timeout, even without a change event.
-        let _ = timeout(LOOK_AT_LEAST_EVERY, changes.next(agent)).await;
+        let _ = timeout(LOOK_AT_LEAST_EVERY, next_change(agent, &mut changes)).await;
     }
 }
 
-/// Change events of the agent, which trigger an update.
-#[derive(Default)]
-struct Changes {
-    heard: Option<(Answer, Events)>,
-}
-
-impl Changes {
-    async fn next(&mut self, agent: &Agent) {
-        let Some((answer, events)) = &mut self.heard else {
-            let opened = agent.events("/api/v2/events?topics=changes", None).await;
-            self.heard = opened.ok().map(|answer| (answer, Events::default()));
-            // Changes before the subscription are unknown, so update now.
+/// Returns when the services may have changed.
+async fn next_change(agent: &Agent, changes: &mut Option<Subscription>) {
+    let Some(subscription) = changes else {
+        // Changes before the subscription are unknown, so update now.
+        *changes = agent.changes(None).await.ok();
+        return;
+    };
+    while let Ok(events) = subscription.next().await {
+        if events.iter().any(|event| event.name != "hello") {
             return;
-        };
-        while let Ok(Some(piece)) = answer.next().await {
-            match events.take(&piece) {
-                Ok(events) if events.iter().all(|it| it.name == "hello") => {}
-                Ok(_) => return,
-                Err(_) => break,
-            }
         }
-        self.heard = None;
     }
+    *changes = None;
 }
 
 /// A file with a block of lines that sidecar maintains.
 struct ServicesFile<'a> {
     path: &'a Path,
     in_place: bool,
-    /// Messages that have been printed already.
-    told: BTreeSet<String>,
+    notices: Notices,
 }
 
 impl ServicesFile<'_> {
@@ -166,14 +143,13 @@ impl ServicesFile<'_> {
         for _ in 0..ATTEMPTS {
             let old = read(self.path).map_err(|error| Failure::no(format!("{path}: {error}")))?;
             let others = Others::of(&old).map_err(|bad| Failure::no(format!("{path}: {bad}")))?;
-            let taken = others.names();
-            let (left_out, ports) = (found.ports.clone().into_iter())
-                .partition::<std::collections::BTreeMap<_, _>, _>(|(name, _)| taken.contains(name));
-            let names = left_out.keys();
-            let names = names.map(|name| {
-                format!("{path} already has the name {name} outside the lines of sidecar")
-            });
-            self.tell(found.left_out.iter().cloned().chain(names).collect());
+            let (mut ports, mut left_out) = (found.ports.clone(), found.left_out.clone());
+            for name in others.names() {
+                let text =
+                    || format!("{path} already has the name {name} outside the lines of sidecar");
+                left_out.extend(ports.remove(&name).map(|_| text()));
+            }
+            self.notices.set(left_out);
             let new = others.with(&block(&ports));
             if new == old {
                 return Ok(());
@@ -186,23 +162,14 @@ impl ServicesFile<'_> {
             "cannot update {path}: other programs keep changing it"
         )))
     }
-
-    /// Prints the messages that are new.
-    fn tell(&mut self, lines: BTreeSet<String>) {
-        lines.difference(&self.told).for_each(|line| tell(line));
-        self.told = lines;
-    }
 }
 
 /// Reads the file, and creates an empty one if it is missing.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            fs::write(path, "")?;
-            return Ok(Vec::new());
-        }
-        file => file?,
-    };
+    if !path.try_exists()? {
+        fs::write(path, "")?;
+    }
+    let file = File::open(path)?;
     let mut content = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
     if content.len() as u64 > FILE_BYTES_MAX {
@@ -236,7 +203,13 @@ mod tests {
     async fn names_are_printed_and_written_next_to_other_lines() {
         let (agent, _heads_rx) = scripted::agent(script(ROUTES)).await;
         let mut output = Output::kept();
-        assert_eq!(print(&agent, &mut output).await, Ok(Exit::Ok));
+        let options = Options {
+            file: None,
+            watch: false,
+            in_place: false,
+            connection: scripted::connection(&agent),
+        };
+        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         let printed = output.text();
         assert!(
             printed.contains("\nntp                     10123/tcp\nweb "),
@@ -250,7 +223,7 @@ mod tests {
         let mut file = ServicesFile {
             path: &path,
             in_place: false,
-            told: BTreeSet::new(),
+            notices: Notices::default(),
         };
         file.update(&ask(&agent).await.unwrap()).unwrap();
         let written = fs::read_to_string(&path).unwrap();
@@ -259,7 +232,7 @@ mod tests {
             "{written}"
         );
         assert!(!written.contains("10123"), "{written}");
-        assert_eq!(file.told.len(), 1);
+        assert_eq!(file.notices.0.len(), 1);
         fs::remove_file(&path).unwrap();
         file.update(&ask(&agent).await.unwrap()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), printed);

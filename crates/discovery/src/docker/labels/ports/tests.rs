@@ -178,6 +178,7 @@ fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
             hostname: "node-a",
             advertise_ip: advertise_ip.parse().unwrap(),
             naming: &Naming::default(),
+            rules: &crate::docker::LabelRules::default(),
             network_owner: None,
         };
         let warnings = map_container(&container, context).warnings;

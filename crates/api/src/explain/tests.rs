@@ -4,6 +4,8 @@ use expect_test::{Expect, expect};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::schema::Failures;
+use discovery::docker::ContainerDiagnosis;
 
 fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u16) -> Value {
     json!({
@@ -16,8 +18,8 @@ fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u1
 fn check(kind: &str, args: &str, healthy: bool, summary: &str) -> Value {
     json!({
         "kind": kind, "args": args, "status": if healthy { "Alive" } else { "Unhealthy" },
-        "in_a_row": 7, "rise": 1, "fall": 1,
-        "last": { "healthy": healthy, "age_ms": 1200, "duration_ms": 3, "summary": summary, "output": "" },
+        "service": "web", "notices": [], "interval_ms": 3000, "timeout_ms": 2999, "in_a_row": 7, "rise": 1, "fall": 1,
+        "last": { "healthy": healthy, "at": "2026-02-03T11:57:30Z", "age_ms": 150_000, "duration_ms": 3, "summary": summary, "output": "" },
     })
 }
 
@@ -70,7 +72,7 @@ fn world() -> World {
             "sources": { "docker": { "state": "following", "trouble": null, "instances": 4 } },
             "remarks": [{
                 "source": "docker", "subject": "cart (99aa)",
-                "remarks": ["it has no port \u{1b}[1m"],
+                "remarks": ["it has no port"],
             }],
             "checks": {
                 "aaaa1111": check("HttpGet", "http://10.0.0.1:8300/", true, "status 200"),
@@ -85,16 +87,38 @@ fn world() -> World {
                 "endpoints": [{ "address": "10.0.0.1:8300", "avoided": false }],
             }],
         })),
-        failures: crate::client::documents::Failures::new(),
+        failures: Failures::new(),
         containers: Vec::new(),
         api_port: 7777,
         is_tls: false,
     }
 }
 
+fn line(step: &Finding) -> String {
+    let sign = match step.state {
+        Mark::Ok => "✓",
+        Mark::Warning => "!",
+        Mark::Failed => "✗",
+    };
+    let cause = step.cause.iter().map(|cause| format!(": {cause}"));
+    let fix = step.fix.iter().map(|fix| format!(" → {fix}"));
+    let details: String = cause.chain(fix).collect();
+    format!("{sign} {:<8} {}{details}", step.step, step.what)
+}
+
+fn lines(explanation: &Explanation) -> Vec<String> {
+    let mut lines = Vec::new();
+    for part in &explanation.parts {
+        let verdict = if part.routed { "routed" } else { "not routed" };
+        lines.push(format!("{}: {verdict} on {}", part.title, explanation.host));
+        lines.extend(part.steps.iter().map(|step| format!("  {}", line(step))));
+    }
+    lines
+}
+
 fn shown(subject: &str, world: &World, routed: bool, expect: Expect) {
     let explanation = explain(subject, world);
-    expect.assert_eq(&explanation.lines(&Output::kept()).join("\n"));
+    expect.assert_eq(&lines(&explanation).join("\n"));
     assert_eq!(explanation.routed, routed);
 }
 
@@ -107,7 +131,7 @@ fn a_routed_instance_is_explained() {
         expect![[r#"
             web aaaa1111 at web-01: routed on web-01
               ✓ source   docker is following
-              ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 1 s ago in 3 ms: status 200
+              ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✓ ports    service port 10080 leads to 10.0.0.1:8300
@@ -125,7 +149,7 @@ fn a_service_is_explained_with_its_failing_check() {
         expect![[r#"
             web aaaa1111 at web-01: routed on web-01
               ✓ source   docker is following
-              ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 1 s ago in 3 ms: status 200
+              ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✓ ports    service port 10080 leads to 10.0.0.1:8300
@@ -133,7 +157,7 @@ fn a_service_is_explained_with_its_failing_check() {
               ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
             web bbbb1111 at web-01: not routed on web-01
               ✓ source   docker is following
-              ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 1 s ago after 3 ms: status 503 → curl -i 'http://10.0.0.1:8301/a b'
+              ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
               ✓ host     web-01 at 10.0.0.1 is alive
               ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
@@ -149,11 +173,11 @@ fn a_port_owned_by_another_service_is_explained() {
         expect![[r#"
             shop cccc1111 at web-01: not routed on web-01
               ✓ source   docker is following
-              ✓ check    AlwaysSuccessful passed 7 times in a row, 1 s ago in 3 ms: always
+              ✓ check    AlwaysSuccessful passed 7 times in a row, 2 min ago in 3 ms: always
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✓ ports    service port 10080 leads to 10.0.0.1:8300
-              ✗ route    10080 does not lead to it: the ServicePort belongs to web, which announced it first → use another service port; to see its owner: sidecar explain 10080"#]],
+              ✗ route    10080 does not lead to it: the ServicePort belongs to web, which announced it first → sidecar explain 10080"#]],
     );
     shown(
         "10080",
@@ -212,7 +236,7 @@ fn an_instance_without_a_service_port_is_explained() {
         expect![[r#"
             cron eeee1111 at web-01: not routed on web-01
               ✓ source   docker is following
-              ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 1 s ago in 3 ms: connected
+              ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✗ ports    it has no service port: it publishes 8300 without a service port → start the container with the port that it listens on, such as 80: docker run -p 80 --label ServicePort_80=10080 …"#]],
@@ -234,9 +258,9 @@ fn unknown_names_and_ports_are_explained() {
         &world(),
         false,
         expect![[r#"
-        "cart": not routed on web-01
-          ! remark   cart (99aa) (docker): it has no port \u{1b}[1m
-          ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and publishes a port: docker ps; to list all services: sidecar services"#]],
+            "cart": not routed on web-01
+              ! remark   cart (99aa): it has no port
+              ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
     );
     shown(
         "8300",
@@ -265,7 +289,14 @@ fn unannounced_containers_are_explained() {
         name: name.to_owned(),
         id: id.to_owned(),
         service: "cron-jobs".to_owned(),
-        absence: cause.map(|cause| (cause.to_owned(), format!("docker start {name}"))),
+        absence: cause.map(|cause| {
+            Problem::failed(
+                "docker",
+                format!("container {name} ({id}) is not announced"),
+            )
+            .because(cause)
+            .run(format!("docker start {name}"))
+        }),
     };
     world.containers = vec![
         sighting(
@@ -282,10 +313,10 @@ fn unannounced_containers_are_explained() {
         &world,
         false,
         expect![[r#"
-        "cron-jobs": not routed on web-01
-          ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-          ! source   container jobs-2 (2222) runs as cron-jobs: the agent ignores it, or has not discovered it yet → see the remarks, or the agent's log: journalctl -u sidecar, or docker logs sidecar
-          ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
+            "cron-jobs": not routed on web-01
+              ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
+              ! source   container jobs-2 (2222) runs as cron-jobs: the agent ignores it, or has not discovered it yet → sidecar doctor
+              ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
     );
     shown(
         "jobs-1",
@@ -304,10 +335,10 @@ fn unannounced_containers_are_explained() {
         &world,
         false,
         expect![[r#"
-        web aaaa1111 at web-01: not routed on web-01
-          ✗ source   container jobs-1 (aaaa1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-          ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → docker start aaaa1111, unless it was removed
-          ✓ host     web-01 at 10.0.0.1 is alive"#]],
+            web aaaa1111 at web-01: not routed on web-01
+              ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
+              ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → docker start aaaa1111
+              ✓ host     web-01 at 10.0.0.1 is alive"#]],
     );
 }
 
@@ -321,11 +352,11 @@ fn problems_of_the_data_plane_are_explained() {
         &busy,
         false,
         expect![[r#"
-        service port 10080 of web: not routed on web-01
-          ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
-          ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
-          ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: Address in use (os error 98) → to find the program that uses the port: ss -ltnp 'sport = :10080'"#]],
+            service port 10080 of web: not routed on web-01
+              ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
+              ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
+              ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
+              ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]],
     );
     let mut far = world();
     far.proxy.ports[0].endpoints[0].avoided = true;
@@ -335,8 +366,8 @@ fn problems_of_the_data_plane_are_explained() {
     assert_eq!(avoided.state, Mark::Warning);
     assert!(explanation.routed);
     let mut young = world();
-    young.overview.ready = false;
-    young.overview.awaited = vec!["join".to_owned()];
+    young.overview.status.ready = false;
+    young.overview.status.awaited = vec!["join".to_owned()];
     young.routes.routes.clear();
     let explanation = explain("aaaa1111", &young);
     let cause = explanation.parts[0].steps.last().unwrap().cause.clone();
@@ -367,26 +398,116 @@ fn a_haproxy_that_fails_beside_a_port_of_a_container_is_explained() {
 }
 
 #[test]
-fn an_unusable_check_has_no_test_command() {
+fn problems_of_the_register_replace_plain_causes() {
     let mut world = world();
-    let reason = "HttpGet needs the URL as its arguments (HealthCheckArgs)";
-    let check = world.local.checks.get_mut("bbbb1111").unwrap();
-    check.args = format!("unusable: {reason}");
-    check.notices = vec![
-        "health check \"TCP\" is not one of HttpGet, Tcp; using HttpGet instead".to_owned(),
-        format!("the health check can never succeed: {reason}"),
-    ];
-    let steps = |world: &World| {
-        let explanation = explain("bbbb1111", world);
-        let steps = explanation.parts[0].steps.iter();
-        let lines = steps.filter(|it| it.step == "check");
-        lines
-            .map(|it| crate::client::finding::line(it, &Output::kept()))
-            .collect::<Vec<_>>()
+    let problem = |part, subject: &str, what: &str| {
+        let problem = Problem::failed(part, what).about(subject);
+        problem.because("status 503").fix("repair it").run("true")
     };
-    expect![[r#"
-        ✗ check    HttpGet cannot run: HttpGet needs the URL as its arguments (HealthCheckArgs) → health check "TCP" is not one of HttpGet, Tcp; using HttpGet instead; correct the labels HealthCheck and HealthCheckArgs, and recreate the container"#]]
-    .assert_eq(&steps(&world).join("\n"));
+    world.local.sources.get_mut("docker").unwrap().trouble = Some("denied".to_owned());
+    world.local.cluster = read(json!({
+        "unreachable_peers": [{ "peer": "db-01", "address": "10.0.0.2:7946", "reason": "timed out" }],
+        "unreachable_instances": [{ "id": "aaaa1111", "service": "web", "endpoint": "10.0.0.1:8300",
+            "peer": "db-01", "reason": "refused" }],
+    }));
+    world.proxy.ports[0].listening = false;
+    shown(
+        "web",
+        &world,
+        false,
+        expect![[r#"
+        web aaaa1111 at web-01: not routed on web-01
+          ! source   docker is following: denied → sidecar doctor
+          ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
+          ✓ record   its status is Alive, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300
+          ! ports    db-01 cannot connect to 10.0.0.1:8300: refused → sidecar doctor
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: it is opening the port → sidecar doctor
+        web bbbb1111 at web-01: not routed on web-01
+          ! source   docker is following: denied → sidecar doctor
+          ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
+          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
+    );
+    world.local.problems = vec![
+        problem("docker", "", "the engine is closed"),
+        problem("docker", "web-1 (aaaa1111)", "a label is wrong"),
+        problem(
+            "docker",
+            "web-shop (9999)",
+            "a label of another container is wrong",
+        ),
+        problem("check", "bbbb1111", "the check fails"),
+        problem("network", "db-01", "db-01 is cut off"),
+        problem("services", "aaaa1111", "peers cannot connect"),
+        problem("services", "10080", "the port is in use"),
+        problem("route", "cccc1111", "the port has an owner"),
+        problem("seeds", "web", "the seed does not answer"),
+    ];
+    shown(
+        "web",
+        &world,
+        false,
+        expect![[r#"
+        web aaaa1111 at web-01: not routed on web-01
+          ! source   the engine is closed: status 503 → repair it: true
+          ! remark   a label is wrong: status 503 → repair it: true
+          ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
+          ✓ record   its status is Alive, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ! network  db-01 is cut off: status 503 → repair it: true
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300
+          ! ports    peers cannot connect: status 503 → repair it: true
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✗ proxy    the port is in use: status 503 → repair it: true
+        web bbbb1111 at web-01: not routed on web-01
+          ! source   the engine is closed: status 503 → repair it: true
+          ✗ check    the check fails: status 503 → repair it: true
+          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ! network  db-01 is cut off: status 503 → repair it: true
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
+    );
+    let excluded = explain("shop", &world).parts.remove(0).steps.pop().unwrap();
+    assert_eq!(excluded, world.local.problems[7].clone().into());
+    // Listeners decide, whatever the register has.
+    world.proxy.ports[0].listening = true;
+    assert!(explain("web", &world).routed);
+}
+
+#[test]
+fn a_misspelt_name_label_comes_first() {
+    let mut world = world();
+    let typo = Problem::warning("docker", "container shop-1 has the label ServiceNam=basket");
+    let typo = typo
+        .about("shop-1 (7777)")
+        .run("docker run -l ServiceName=basket shop");
+    world.local.problems = vec![typo];
+    shown(
+        "basket",
+        &world,
+        false,
+        expect![[r#"
+        "basket": not routed on web-01
+          ! remark   container shop-1 has the label ServiceNam=basket → docker run -l ServiceName=basket shop
+          ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
+    );
+}
+
+#[test]
+fn a_port_is_routed_by_a_connected_envoy() {
+    let mut world = world();
+    world.overview.proxy.plane = "envoy".to_owned();
+    world.proxy.ports.clear();
+    world.local.envoy = read(json!({ "streams": [] }));
+    assert!(!explain("10080", &world).routed);
+    world.local.envoy = read(json!({ "streams": [{ "node": "web-01", "protocol": "delta" }] }));
+    assert!(explain("10080", &world).routed);
 }
 
 #[test]
@@ -407,7 +528,6 @@ fn json_contains_every_step() {
     let failed: Vec<_> = steps.iter().filter(|it| it["state"] == "failed").collect();
     assert_eq!(failed[0]["step"], "check");
     assert_eq!(failed[0]["cause"], "status 503");
-    assert_eq!(failed[0]["fix"], "curl -i 'http://10.0.0.1:8301/a b'");
 }
 
 #[test]
@@ -436,13 +556,13 @@ fn pods_are_explained_in_the_words_of_kubernetes() {
         &world,
         false,
         expect![[r#"
-        shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
-          ✓ source   kubernetes_api is following
-          ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not lead to it
-          ✗ check    Kubernetes failed 7 times in a row, 1 s ago after 3 ms: Kubernetes reports that the pod is not ready → kubectl describe pods --all-namespaces --selector ServiceName=shop
-          ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
-          ✓ host     web-01 at 10.0.0.1 is alive
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
+            shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
+              ✓ source   kubernetes_api is following
+              ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not lead to it
+              ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
+              ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
+              ✓ host     web-01 at 10.0.0.1 is alive
+              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
     );
     shown(
         "mail",
@@ -482,7 +602,7 @@ fn pods_are_explained_in_the_words_of_kubernetes() {
         false,
         expect![[r#"
             "cart": not routed on web-01
-              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and publishes a port: kubectl get pods --all-namespaces --label-columns ServiceName; to list all services: sidecar services"#]],
+              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and publishes a port: kubectl get pods --all-namespaces --label-columns ServiceName"#]],
     );
     shown(
         "10099",

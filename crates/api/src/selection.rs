@@ -1,14 +1,14 @@
-//! Selection of instances by a command line argument. Pure.
+//! Selection of instances by a name or an ID that a user has typed. Pure.
 
-use super::documents::Instance;
+use crate::schema::Instance;
 
 /// Minimum length of an ID prefix.
-pub(super) const PREFIX_CHARS_MIN: usize = 4;
+pub const PREFIX_CHARS_MIN: usize = 4;
 /// Maximum number of suggestions for an unknown name.
 const SIMILAR_MAX: usize = 3;
 
 /// Returns the instances with this ID or, if there are none, with this prefix of an ID.
-pub(super) fn by_id<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+pub fn by_id<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let exact: Vec<_> = instances.iter().filter(|it| it.id == word).collect();
     if !exact.is_empty() || word.chars().count() < PREFIX_CHARS_MIN {
         return exact;
@@ -21,7 +21,7 @@ pub(super) fn by_id<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instan
 
 /// Returns the instances of the service with this name. Instances that are gone are returned only if there are no
 /// others.
-pub(super) fn by_name<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+pub fn by_name<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let all: Vec<_> = instances.iter().filter(|it| it.name == word).collect();
     let here: Vec<_> = all.iter().filter(|it| !it.is_gone()).copied().collect();
     if here.is_empty() { all } else { here }
@@ -29,15 +29,20 @@ pub(super) fn by_name<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Inst
 
 /// Returns known names similar to an unknown one: up to a third of the letters may differ. Case and the order of the
 /// parts do not matter.
-pub(super) fn similar<'a>(word: &str, known: &[&'a str]) -> Vec<&'a str> {
+pub fn similar<'a>(word: &str, known: &[&'a str]) -> Vec<&'a str> {
     let wanted = word.to_lowercase();
     let mut close: Vec<(usize, &str)> = known
         .iter()
         .filter_map(|name| {
             let candidate = name.to_lowercase();
-            let distance = strsim::damerau_levenshtein(&wanted, &candidate);
-            let length = wanted.chars().count().max(candidate.chars().count());
-            let contains = wanted.chars().count() >= PREFIX_CHARS_MIN - 1
+            let lengths = [&wanted, &candidate].map(|name| name.chars().count());
+            let (length, excess) = (lengths[0].max(lengths[1]), lengths[0].abs_diff(lengths[1]));
+            // The exact distance takes quadratic time, and the word may come from the network.
+            let distance = match excess * 3 > length {
+                true => excess,
+                false => strsim::damerau_levenshtein(&wanted, &candidate),
+            };
+            let contains = lengths[0] >= PREFIX_CHARS_MIN - 1
                 && (candidate.contains(&wanted) || wanted.contains(&candidate));
             (distance * 3 <= length || contains || words(&wanted) == words(&candidate))
                 .then_some((distance, *name))

@@ -1,0 +1,39 @@
+//! Ages and durations as text for people. Pure.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+/// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if one of them is no timestamp. A future
+/// time, possible with clocks that differ, counts as now.
+pub fn age(then: &str, now: &str) -> String {
+    let (Ok(then), Ok(now)) = (then.parse::<Timestamp>(), now.parse::<Timestamp>()) else {
+        return "-".to_owned();
+    };
+    // The zero time of a Go agent means unset.
+    if then.as_second() <= 0 {
+        return "-".to_owned();
+    }
+    let seconds = now.duration_since(then).as_secs().max(0);
+    span(Duration::from_secs(seconds.unsigned_abs()))
+}
+
+/// Formats a duration in its largest unit, rounded down.
+pub(crate) fn span(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// Formats milliseconds.
+pub fn millis(millis: f64) -> String {
+    if millis < 10_000.0 {
+        format!("{millis:.0} ms")
+    } else {
+        span(Duration::from_secs_f64((millis / 1000.0).min(1e15)))
+    }
+}

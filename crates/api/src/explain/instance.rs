@@ -1,0 +1,337 @@
+//! Explanation of one instance, from its container to its clients.
+
+use catalog::Status;
+use problem::{Finding, Mark, Problem, shell_word};
+
+use super::{DOCTOR, World, has_failed, part, plane, port::title, unknown};
+use crate::{
+    durations::{age, millis, span},
+    schema::{CheckStatus, Endpoint, Instance, Part, Port},
+};
+
+pub(super) fn explain(instance: &Instance, world: &World) -> Part {
+    let mut steps = Vec::new();
+    let is_own = world.is_own(instance);
+    if is_own {
+        steps.extend(sources(instance, world));
+        steps.extend(world.remarks(&[&instance.id, &instance.name]));
+    }
+    steps.extend(check(instance, world));
+    steps.extend([record(instance, world), host(instance, world)]);
+    steps.extend(world.broken_paths(Mark::Failed, |peer| peer == instance.hostname));
+    if !instance.is_gone() {
+        // The clients of those hosts do not reach this instance.
+        steps.extend(world.broken_paths(Mark::Warning, |_| is_own));
+        steps.extend(ports(instance, world));
+    }
+    if !has_failed(&steps) {
+        steps.extend(
+            instance
+                .claims()
+                .flat_map(|claim| route(instance, claim, world)),
+        );
+    }
+    part(title(instance), steps)
+}
+
+/// Reports whether a discovery source of this host lists the instance.
+fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
+    if !instance.is_gone() {
+        let sources = world.local.sources.iter();
+        return sources
+            .flat_map(|(name, source)| world.source(name, source))
+            .collect();
+    }
+    if let Some(container) = world
+        .containers
+        .iter()
+        .find(|container| container.id == instance.id)
+    {
+        return vec![unknown::container(container, &instance.name)];
+    }
+    let unlisted = Problem::failed(
+        "source",
+        "no discovery source of this host lists it any more",
+    )
+    .because("its container stopped, or its entry was removed from the static file")
+    .run(kubectl_get("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()));
+    vec![unlisted.into()]
+}
+
+/// Returns the command that lists the objects of a pod's service; `None` for a container. A record has no namespace.
+fn kubectl_get(objects: &str, instance: &Instance) -> Option<String> {
+    let label = shell_word(&format!("ServiceName={}", instance.name));
+    instance
+        .is_pod()
+        .then(|| format!("kubectl get {objects} --all-namespaces --selector {label}"))
+}
+
+fn check(instance: &Instance, world: &World) -> Vec<Finding> {
+    let Some(check) = world.check(instance) else {
+        if instance.is_gone() || world.is_own(instance) || world.host(&instance.hostname).is_none()
+        {
+            return Vec::new();
+        }
+        let elsewhere = Problem::warning(
+            "check",
+            format!("its health check runs on {}", instance.hostname),
+        );
+        return vec![Finding::from(world.explain_there(instance, elsewhere)).passed()];
+    };
+    let result = last_result(instance, check);
+    let mut steps = world.problems(
+        ("check", &instance.id),
+        "check",
+        result.state.max(Mark::Warning),
+    );
+    let texts = steps
+        .iter()
+        .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
+    let reported: String = texts.flatten().map(String::as_str).collect();
+    let last = check.last.as_ref();
+    if !last
+        .is_some_and(|last| !last.healthy && !steps.is_empty() && reported.contains(&last.summary))
+    {
+        steps.insert(0, result);
+    }
+    let notices = check
+        .notices
+        .iter()
+        .filter(|notice| !reported.contains(*notice));
+    steps.extend(notices.map(|notice| Problem::warning("check", notice).into()));
+    steps
+}
+
+/// Reports the last result of the check and its effect.
+fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
+    let name = format!("{} {}", check.kind, check.args);
+    let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
+    let watch = format!("sidecar watch --service {}", shell_word(&instance.name));
+    let Some(last) = &check.last else {
+        let pending = failed("has no result yet".to_owned())
+            .because("the instance is new, or its check takes long");
+        return pending.run(watch).into();
+    };
+    let (times, ago) = (in_a_row(check.in_a_row), span(last.ended.elapsed()));
+    let took = millis(last.took.as_secs_f64() * 1e3);
+    let evidence = match &*last.output {
+        "" => last.summary.clone(),
+        output => format!("{} ({output})", last.summary),
+    };
+    let passed = failed(format!("passed {times}, {ago} ago in {took}: {evidence}"));
+    let failure = failed(format!("failed {times}, {ago} ago after {took}")).because(evidence);
+    Finding::from(match (&check.damped, last.healthy, check.status) {
+        (Some(damped), ..) => failed("keeps changing its result".to_owned())
+            .because(format!("{}; held back until {}", damped.rule, damped.until))
+            .run(watch),
+        (None, true, Status::Alive) => return Finding::from(passed).passed(),
+        (None, true, _) => passed
+            .because(format!("it must pass {}", in_a_row(check.rise.into())))
+            .run(watch),
+        (None, false, Status::Alive) => failure.demoted(),
+        (None, false, _) => failure,
+    })
+}
+
+fn in_a_row(times: u64) -> String {
+    match times {
+        1 => "once".to_owned(),
+        times => format!("{times} times in a row"),
+    }
+}
+
+/// Reports the record that the instance's host announces.
+fn record(instance: &Instance, world: &World) -> Finding {
+    let Instance {
+        id,
+        hostname,
+        status,
+        ..
+    } = instance;
+    let updated = age(&instance.updated, &world.overview.now);
+    let record = Problem::failed(
+        "record",
+        format!("its status is {status}, updated {updated} ago"),
+    );
+    let is_own = world.is_own(instance);
+    let place = if is_own {
+        String::new()
+    } else {
+        format!("on {hostname}")
+    };
+    let outcome = match &**status {
+        "Alive" => return Finding::from(record).passed(),
+        "Draining" => {
+            let drained = record.because("it was drained by a command").fix(place);
+            return drained
+                .run(format!("sidecar undrain {}", shell_word(id)))
+                .into();
+        }
+        "Tombstone" => return removed(instance, record.fix(place), world).into(),
+        "Unhealthy" => match world.failures.get(&(hostname.clone(), id.clone())) {
+            Some(failure) => format!("fails: {failure}"),
+            None => "fails".to_owned(),
+        },
+        _ => "has no final result yet".to_owned(),
+    };
+    Finding::from(match is_own {
+        true => record.because(format!("its check {outcome}")),
+        false => world.explain_there(
+            instance,
+            record.because(format!("its check at {hostname} {outcome}")),
+        ),
+    })
+}
+
+/// Adds the reason for a tombstone.
+fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
+    let cause = match world.host(&instance.hostname).map(|host| &*host.state) {
+        Some("alive") => {
+            let start = format!("docker start {}", shell_word(&instance.id));
+            return record
+                .because("it was stopped or removed; its tombstone is kept for 3 h")
+                .run(kubectl_get("pods", instance).unwrap_or(start));
+        }
+        Some("left") => "its host has left the cluster".to_owned(),
+        Some(state) => format!("its host is {state}"),
+        None => "its host is not a member of the cluster".to_owned(),
+    };
+    record.because(cause).fix("")
+}
+
+fn host(instance: &Instance, world: &World) -> Finding {
+    let name = &instance.hostname;
+    let examine = |problem: Problem| {
+        problem
+            .fix(format!("check that the machine is running; on {name}"))
+            .run(DOCTOR)
+    };
+    let Some(host) = world.host(name) else {
+        let what = format!("{name} is not a member of the cluster");
+        // A static file may announce services at addresses without an agent, and an agent the pods of all nodes.
+        return if world.is_own(instance) {
+            Finding::ok("host", what + "; this host announces its services")
+        } else if instance.is_pod() && !instance.is_gone() {
+            Finding::ok("host", what + "; another host announces its pods")
+        } else {
+            examine(Problem::failed("host", what).because("its agent left, or died long ago"))
+                .into()
+        };
+    };
+    let address = host.address.as_deref().unwrap_or("an unknown address");
+    let mut what = format!("{name} at {address} is {}", host.state);
+    if let Some(time) = host.last_updated.as_ref().filter(|_| !host.own) {
+        what.push_str(&format!(
+            ", last heard {} ago",
+            age(time, &world.overview.now)
+        ));
+    }
+    Finding::from(examine(match &*host.state {
+        "alive" => return Finding::ok("host", what),
+        "suspect" => Problem::warning("host", what).because("it did not answer the last probes"),
+        _ => Problem::failed("host", what)
+            .because("it left the cluster, or did not answer within the suspicion timeout"),
+    }))
+}
+
+/// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
+fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
+    let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
+    if steps.is_empty() {
+        let real: Vec<String> = instance
+            .ports
+            .iter()
+            .map(|real| real.port.to_string())
+            .collect();
+        let unported =
+            Problem::failed("ports", "it has no service port").because(match real.as_slice() {
+                [] => "it publishes no port".to_owned(),
+                ports => format!("it publishes {} without a service port", ports.join(", ")),
+            });
+        steps.push(Finding::from(match kubectl_get("services", instance) {
+            Some(command) => unported.run(command),
+            None => unported.fix(
+                "start the container with the port that it listens on, such as 80: \
+                 docker run -p 80 --label ServicePort_80=10080 …",
+            ),
+        }));
+    }
+    let reports = world
+        .local
+        .cluster
+        .iter()
+        .flat_map(|cluster| &cluster.unreachable_instances);
+    for report in reports.filter(|report| report.id == instance.id) {
+        let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
+        let plain = Problem::warning("ports", what).because(&report.reason);
+        steps.extend(world.fault("services", &instance.id, plain.run(DOCTOR)));
+    }
+    steps
+}
+
+fn claim(claim: &Port) -> Finding {
+    let Port {
+        kind,
+        port,
+        service_port,
+        ip,
+    } = claim;
+    let what = format!("service port {service_port} leads to {ip}:{port}");
+    match &**kind {
+        "tcp" | "" => Finding::ok("ports", what),
+        "udp" => Finding::ok("ports", format!("UDP {what}")),
+        _ => Problem::warning(
+            "ports",
+            format!("service port {service_port} is of type {kind}"),
+        )
+        .because("only tcp and udp are routed")
+        .into(),
+    }
+}
+
+/// Reports whether this host routes a service port to the instance.
+fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
+    let port = claim.service_port;
+    let routes = match &*claim.kind {
+        "udp" => &world.routes.udp_routes,
+        _ => &world.routes.routes,
+    };
+    let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
+    let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
+    if let Some(route) = routes.iter().find(|route| route.service_port == port) {
+        if let Some(Endpoint { address, .. }) = route.endpoints.iter().find(is_endpoint) {
+            let (total, mode) = (route.endpoints.len(), &route.mode);
+            let what = format!("{port} leads to {address}, 1 of {total} endpoints, mode {mode}");
+            let mut steps = vec![Finding::ok("route", what)];
+            steps.extend(plane::serving(route, world));
+            steps.extend(plane::avoided(route, address, world));
+            return steps;
+        }
+        if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
+            let what = format!("{port} leads to nearer instances; this one is in reserve");
+            return vec![Finding::ok("route", what)];
+        }
+    }
+    let unrouted = Problem::failed("route", format!("{port} does not lead to it"))
+        .run(format!("sidecar explain {port}"));
+    let mut excluded = world
+        .routes
+        .excluded
+        .iter()
+        .filter(|exclusion| exclusion.service_port == port);
+    if let Some(exclusion) =
+        excluded.find(|exclusion| is_instance(&exclusion.hostname, &exclusion.id))
+    {
+        return world.fault(
+            "route",
+            &instance.id,
+            unrouted.because(&exclusion.explanation),
+        );
+    }
+    vec![Finding::from(match world.starting() {
+        Some(cause) => unrouted.because(cause).run(DOCTOR),
+        None => {
+            unrouted.because("the instance has just changed, and the agent has not routed it yet")
+        }
+    })]
+}

@@ -1,0 +1,90 @@
+//! Explains why a service is routed on a host or not, in steps from the container to the client: source, check, record,
+//! host, ports, route, data plane. Pure: the agent and `sidecar explain` pass the same [`World`].
+//!
+//! Records, routes and listeners decide whether a step has failed. The texts of a fault are those of the register of
+//! problems; an agent without one provides a plain cause.
+
+mod instance;
+mod plane;
+mod port;
+#[cfg(test)]
+mod tests;
+mod unknown;
+mod world;
+
+use std::collections::BTreeSet;
+
+use problem::{Finding, Mark, Problem};
+
+pub use self::world::{Engine, World};
+use crate::schema::{Explanation, Part};
+
+/// Maximum number of instances to explain for one service; only the number of the others is shown.
+const INSTANCES_MAX: usize = 50;
+/// Maximum number of endpoints, claims or problems in one list.
+const LISTED_MAX: usize = 16;
+/// The command that examines a host.
+const DOCTOR: &str = "sidecar doctor";
+
+/// Explains the instances or the port that the subject selects.
+pub fn explain(subject: &str, world: &World) -> Explanation {
+    let selected = world.select(subject);
+    let mut parts = match (selected.as_slice(), port_of(subject)) {
+        ([], Some(port)) => vec![port::explain(port, world)],
+        ([], None) => vec![unknown::explain(subject, world)],
+        (selected, _) => {
+            let first = selected.iter().take(INSTANCES_MAX);
+            first
+                .map(|selected| instance::explain(selected, world))
+                .collect()
+        }
+    };
+    if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
+        let omitted = Problem::warning("more", format!("{more} instances are not explained"))
+            .fix("specify one by its ID; to list the IDs")
+            .run(format!(
+                "sidecar services {}",
+                problem::shell_word(&selected[0].name)
+            ));
+        parts.push(Part {
+            title: format!("{more} more"),
+            routed: false,
+            steps: vec![omitted.into()],
+        });
+    }
+    Explanation {
+        subject: subject.to_owned(),
+        host: world.overview.hostname.clone(),
+        routed: parts.iter().any(|part| part.routed),
+        parts,
+    }
+}
+
+fn port_of(subject: &str) -> Option<u16> {
+    subject.parse().ok().filter(|port| *port != 0)
+}
+
+/// Returns a part that is routed if none of its steps has failed. A problem that concerns several steps is shown once.
+fn part(title: String, mut steps: Vec<Finding>) -> Part {
+    let routed = !has_failed(&steps);
+    let mut seen = BTreeSet::new();
+    steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));
+    Part {
+        title,
+        routed,
+        steps,
+    }
+}
+
+fn has_failed(steps: &[Finding]) -> bool {
+    steps.iter().any(|step| step.state == Mark::Failed)
+}
+
+/// Returns a problem of the register as a step.
+fn as_step(step: &str, state: Mark, problem: &Problem) -> Finding {
+    Finding {
+        step: step.to_owned(),
+        state,
+        ..problem.clone().into()
+    }
+}

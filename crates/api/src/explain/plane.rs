@@ -1,0 +1,160 @@
+//! Steps about the data plane that serves a route.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use problem::{Finding, Mark, Problem, shell_word};
+use proxy::kernel::KernelState;
+
+use super::{DOCTOR, World};
+use crate::schema::{ProxyPort, Route};
+
+/// Reports whether the data plane of this host serves a route.
+pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
+    let (name, port) = (&*world.overview.proxy.plane, route.service_port);
+    let ip = world.overview.proxy.bind_ip;
+    let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
+    // The built-in proxy serves UDP, and the ports that another data plane leaves to it.
+    let other = other_trouble(name, world).filter(|_| route.mode != "udp");
+    let mut steps = match (listener(route, world), other) {
+        _ if name == "none" => {
+            let absent = Problem::warning("proxy", "this host has no data plane")
+                .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
+                .fix("to serve it here, restart the agent with");
+            vec![absent.run("SIDECAR_PROXY=builtin").into()]
+        }
+        (Some(listener), _) if listener.listening => {
+            vec![Finding::ok(
+                "proxy",
+                format!("the built-in proxy listens at {at}"),
+            )]
+        }
+        (Some(listener), _) => {
+            let cause = listener
+                .trouble
+                .as_deref()
+                .unwrap_or("it is opening the port");
+            let plain = Problem::failed(
+                "proxy",
+                format!("the built-in proxy does not listen at {at}"),
+            );
+            world.fault(
+                "services",
+                &port.to_string(),
+                plain.because(cause).run(DOCTOR),
+            )
+        }
+        (None, Some(None)) => vec![Finding::ok("proxy", format!("{name} serves {at}"))],
+        (None, Some(Some(trouble))) => {
+            let plain = Problem::failed("proxy", format!("{name} does not serve {at} correctly"));
+            world.fault(name, "", plain.because(trouble).run(DOCTOR))
+        }
+        (None, None) => {
+            let plain = Problem::failed("proxy", format!("no data plane listens at {at}"))
+                .because("the data plane has not applied the route yet")
+                .fix("try again in a few seconds; if the problem remains");
+            world.fault("proxy", "", plain.run(DOCTOR))
+        }
+    };
+    if ["tcp", "udp"].contains(&&*route.mode) {
+        steps.extend(kernel_fault(world));
+    }
+    steps
+}
+
+/// Returns the trouble of a data plane other than the built-in proxy; `None` if it serves nothing.
+fn other_trouble<'a>(name: &str, world: &'a World) -> Option<Option<&'a str>> {
+    let local = &world.local;
+    match (name, &local.haproxy, &local.kernel, &local.envoy) {
+        ("haproxy", Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
+        ("kernel", _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
+            Some(kernel.trouble.as_deref())
+        }
+        ("envoy", .., Some(envoy)) => {
+            let absent = envoy.streams.is_empty().then_some("no Envoy is connected");
+            Some(envoy.trouble.as_deref().or(absent))
+        }
+        _ => None,
+    }
+}
+
+fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
+    let ports = match &*route.mode {
+        "udp" => &world.proxy.udp_ports,
+        _ => &world.proxy.ports,
+    };
+    ports
+        .iter()
+        .find(|port| port.service_port == route.service_port)
+}
+
+/// Reports a fault of the kernel data plane. The port works nevertheless.
+fn kernel_fault(world: &World) -> Vec<Finding> {
+    let Some(trouble) = world
+        .local
+        .kernel
+        .as_ref()
+        .and_then(|kernel| kernel.trouble.as_ref())
+    else {
+        return world.problems(("kernel", ""), "kernel", Mark::Warning);
+    };
+    let plain = Problem::warning("kernel", "the built-in proxy serves in place of the kernel");
+    world.fault("kernel", "", plain.because(trouble).run(DOCTOR))
+}
+
+/// Reports the connections that the kernel leads to each endpoint, and a HAProxy that fails beside the built-in proxy,
+/// possibly because its template opens the same port.
+pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
+    let port = route.service_port;
+    let mut steps = Vec::new();
+    let in_kernel = world
+        .local
+        .kernel
+        .as_ref()
+        .and_then(|kernel| match &*route.mode {
+            "udp" => kernel.udp_ports.get(&port),
+            _ => kernel.ports.get(&port),
+        });
+    if let Some(served) = in_kernel.filter(|served| !served.endpoints.is_empty()) {
+        let endpoints = served.endpoints.iter();
+        let counts =
+            endpoints.map(|endpoint| format!("{} to {}", endpoint.connections, endpoint.address));
+        let mut what = format!(
+            "connections by the kernel: {}",
+            counts.collect::<Vec<_>>().join(", ")
+        );
+        if served.host_only {
+            what.push_str("; the built-in proxy serves containers");
+        }
+        steps.push(Finding::ok("kernel", what));
+    }
+    if let (Some(Some(trouble)), Some(_)) =
+        (other_trouble("haproxy", world), listener(route, world))
+    {
+        let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
+        let conflict = Problem::warning("haproxy", what).because(trouble);
+        steps.push(
+            conflict
+                .fix(format!("if your template has {port}, remove it there"))
+                .into(),
+        );
+    }
+    steps
+}
+
+/// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to it failed.
+pub(super) fn avoided(route: &Route, address: &str, world: &World) -> Option<Finding> {
+    let mut endpoints = listener(route, world)
+        .filter(|_| route.mode != "udp")?
+        .endpoints
+        .iter();
+    let endpoint = endpoints.find(|endpoint| endpoint.address == address && endpoint.avoided)?;
+    let (host, port) = address.rsplit_once(':')?;
+    let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_word);
+    let avoided = Problem::warning("proxy", format!("{address} is used only as a last resort"))
+        .because(format!(
+            "{} connections to it failed",
+            endpoint.connect_failures
+        ))
+        .fix("to test, on this host");
+    Some(avoided.run(format!("nc -vz {host} {port}")).into())
+}

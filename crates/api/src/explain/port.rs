@@ -1,0 +1,143 @@
+//! Explanation of a service port: its claims and its route.
+
+use problem::{Finding, Mark, Problem, shell_word};
+
+use super::{LISTED_MAX, World, part, plane};
+use crate::schema::{Endpoint, Exclusion, Instance, Part, Route};
+
+/// Maximum number of endpoints to name.
+const ENDPOINTS_MAX: usize = 8;
+
+pub(super) fn explain(port: u16, world: &World) -> Part {
+    let mut routes = world.routes.routes.iter().chain(&world.routes.udp_routes);
+    let route = routes.find(|route| route.service_port == port);
+    let mut steps = route
+        .map(|route| endpoints(route, world))
+        .unwrap_or_default();
+    let details = |id: &str| format!("sidecar explain {}", shell_word(id));
+    let excluded = world.routes.excluded.iter();
+    let excluded: Vec<_> = excluded
+        .filter(|exclusion| exclusion.service_port == port)
+        .collect();
+    for Exclusion {
+        service,
+        id,
+        hostname,
+        explanation,
+        ..
+    } in excluded.iter().take(LISTED_MAX)
+    {
+        let what = format!("{service} {id} at {hostname} is excluded");
+        let plain = Problem::warning("excluded", what).because(explanation);
+        steps.extend(world.fault("route", id, plain.run(details(id))));
+    }
+    let claims = world.instances.iter().filter(|instance| {
+        instance.claims().any(|claim| claim.service_port == port)
+            && instance.status != "Alive"
+            && (!instance.is_gone() || route.is_none())
+    });
+    let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
+    for instance in &claims {
+        let what = format!("{} is {}", title(instance), instance.status);
+        steps.push(
+            Problem::warning("claim", what)
+                .run(details(&instance.id))
+                .into(),
+        );
+    }
+    if let Some(route) = route {
+        steps.extend(plane::serving(route, world));
+        steps.extend(plane::details(route, world));
+        return part(format!("service port {port} of {}", route.service), steps);
+    }
+    let no_route = Problem::failed("route", format!("{port} has no route"));
+    let no_route = match world.starting().filter(|_| world.routes.routes.is_empty()) {
+        Some(cause) => no_route.because(cause),
+        None if !excluded.is_empty() => no_route
+            .because("the service that owns it has no healthy instance, so clients get 503")
+            .fix("repair or remove the instances of the owner"),
+        None if !claims.is_empty() => {
+            no_route.because("no instance with this service port is Alive")
+        }
+        None => {
+            steps.extend(real_port(port, world));
+            let claim = match world.has_pods() {
+                true => "create a Service of type NodePort with the label ServiceName and port ",
+                false => "start a container with the label ServicePort_<its port>=",
+            };
+            no_route
+                .because("no instance in the cluster has this service port")
+                .fix(format!("{claim}{port}; to list all services"))
+                .run("sidecar services")
+        }
+    };
+    steps.push(no_route.into());
+    part(format!("service port {port}"), steps)
+}
+
+/// Names an instance.
+pub(super) fn title(instance: &Instance) -> String {
+    format!("{} {} at {}", instance.name, instance.id, instance.hostname)
+}
+
+/// Reports the endpoints of a route, and which of them the clients of this host use.
+fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
+    let Route {
+        service_port,
+        service,
+        mode,
+        endpoints,
+        reserve,
+    } = route;
+    let name = |Endpoint {
+                    address,
+                    id,
+                    hostname,
+                    ..
+                }: &Endpoint| format!("{address} ({id} at {hostname})");
+    let named: Vec<String> = endpoints.iter().take(ENDPOINTS_MAX).map(name).collect();
+    let mut what = format!(
+        "{service_port} leads to {service} in mode {mode}: {}",
+        named.join(", ")
+    );
+    if let more @ 1.. = endpoints.len() - named.len() {
+        what.push_str(&format!(" and {more} more"));
+    }
+    let mut steps = vec![Finding::ok("route", what)];
+    let has_endpoint = |peer: &str| {
+        endpoints
+            .iter()
+            .chain(reserve)
+            .any(|endpoint| endpoint.hostname == peer)
+    };
+    steps.extend(world.broken_paths(Mark::Warning, has_endpoint));
+    if steps.len() == 1 && !reserve.is_empty() {
+        let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
+        let what = format!("clients of this host use the nearest {used} of {all} instances");
+        let locality = Problem::warning("locality", what)
+            .because("the others are in reserve until none of these answers");
+        steps.push(Finding::from(locality).passed());
+    }
+    steps
+}
+
+/// Reports an instance that listens at this port, which users mistake for its service port.
+fn real_port(port: u16, world: &World) -> Option<Finding> {
+    let mut instances = world
+        .instances
+        .iter()
+        .filter(|instance| !instance.is_gone());
+    let instance =
+        instances.find(|instance| instance.ports.iter().any(|real| real.port == port))?;
+    let ports: Vec<String> = instance
+        .service_ports()
+        .iter()
+        .map(u16::to_string)
+        .collect();
+    let known_as = match ports.as_slice() {
+        [] => "it has no service port".to_owned(),
+        ports => format!("its service port is {}", ports.join(", ")),
+    };
+    let what = format!("{port} is the real port of {}", title(instance));
+    Some(Problem::warning("port", what).because(known_as).into())
+}

@@ -1,0 +1,83 @@
+//! Explanation of a subject that matches nothing in the cluster: related containers and problems of this host, and
+//! similar names.
+
+use discovery::docker::ContainerDiagnosis;
+use problem::{Finding, Mark, Problem, shell_word};
+
+use super::{DOCTOR, LISTED_MAX, World, as_step, part};
+use crate::{schema::Part, selection::similar};
+
+pub(super) fn explain(subject: &str, world: &World) -> Part {
+    let is_meant = |candidate: &&ContainerDiagnosis| {
+        [&candidate.name, &candidate.service, &candidate.id]
+            .into_iter()
+            .any(|name| name == subject)
+    };
+    let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
+    let mut steps = world.remarks(&[subject]);
+    // The reason for an absence comes first. Of a container that should be announced, the remarks say more.
+    let (absent, present): (Vec<_>, Vec<_>) = containers
+        .map(|related| container(related, subject))
+        .partition(|step| step.state == Mark::Failed);
+    let is_container = !absent.is_empty() || !present.is_empty();
+    steps.splice(0..0, absent);
+    steps.extend(present);
+    let is_explained = !steps.is_empty();
+    let sources = world
+        .local
+        .sources
+        .iter()
+        .filter(|(_, source)| source.trouble.is_some());
+    steps.extend(sources.flat_map(|(name, source)| world.source(name, source)));
+    let mut names: Vec<&str> = world
+        .instances
+        .iter()
+        .map(|instance| &*instance.name)
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    let record = Problem::failed("record", "no host in the cluster announces it");
+    let record = match similar(subject, &names).as_slice() {
+        similar if is_container || (is_explained && similar.is_empty()) => {
+            record.because("no service has exactly this name")
+        }
+        [] if world.local.sources.is_empty() => record
+            .because("no service has a similar name, and this host has no discovery source")
+            .run(DOCTOR),
+        [] => record
+            .because("no service has a similar name")
+            .fix("check that the container runs and publishes a port")
+            .run(match world.has_pods() {
+                true => "kubectl get pods --all-namespaces --label-columns ServiceName",
+                false => "docker ps",
+            }),
+        similar => record
+            .because(format!("similar names: {}", similar.join(", ")))
+            .run(format!("sidecar explain {}", shell_word(similar[0]))),
+    };
+    steps.push(record.into());
+    part(format!("{subject:?}"), steps)
+}
+
+/// Explains why a container of this host is not announced under the expected name.
+pub(super) fn container(container: &ContainerDiagnosis, expected: &str) -> Finding {
+    let ContainerDiagnosis {
+        name,
+        id,
+        service,
+        absence,
+    } = container;
+    if let Some(absence) = absence {
+        return as_step("source", Mark::Failed, absence);
+    }
+    let running = Problem::warning(
+        "source",
+        format!("container {name} ({id}) runs as {service}"),
+    );
+    Finding::from(match service == expected {
+        true => running
+            .because("the agent ignores it, or has not discovered it yet")
+            .run(DOCTOR),
+        false => running.run(format!("sidecar explain {}", shell_word(service))),
+    })
+}

@@ -1,0 +1,242 @@
+//! The documents that an explanation is made from.
+
+use std::{net::SocketAddr, time::Duration};
+
+use discovery::docker::{ContainerDiagnosis, Endpoint, Naming, diagnose_containers};
+use net::resolver::Resolver;
+use problem::{Finding, Mark, Problem, shell_word};
+
+use super::{DOCTOR, LISTED_MAX, as_step, port_of};
+use crate::{
+    schema::{
+        CheckStatus, Failures, Host, Instance, Local, Overview, Proxy, Remarked, Routes,
+        SourceStatus,
+    },
+    selection::{by_id, by_name},
+};
+
+/// Timeout for listing the containers of the engine.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Documents of one agent. They are read one after the other, so they may differ by a moment.
+#[derive(Debug, Default)]
+pub struct World {
+    pub overview: Overview,
+    pub instances: Vec<Instance>,
+    pub hosts: Vec<Host>,
+    pub routes: Routes,
+    pub local: Local,
+    pub proxy: Proxy,
+    /// Evidence of the failed checks of [`World::selected_elsewhere`].
+    pub failures: Failures,
+    /// Containers of this host; needed only if the subject [`World::is_missing`].
+    pub containers: Vec<ContainerDiagnosis>,
+    /// API port of this agent, which other agents most likely use, too.
+    pub api_port: u16,
+    /// Whether the API uses TLS.
+    pub is_tls: bool,
+}
+
+/// The container engine of a host.
+#[derive(Debug, Clone)]
+pub struct Engine {
+    pub endpoint: Endpoint,
+    pub naming: Naming,
+    pub resolver: Resolver,
+}
+
+impl Engine {
+    /// Lists all containers; none if the engine does not answer, which is a problem of its source.
+    pub async fn containers(&self) -> Vec<ContainerDiagnosis> {
+        let listing =
+            diagnose_containers(&self.endpoint, &self.naming, &self.resolver, ENGINE_TIMEOUT);
+        listing.await.unwrap_or_default()
+    }
+}
+
+impl World {
+    /// Returns the instances that a subject selects. Names take precedence over ports, and ports over prefixes of IDs.
+    pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
+        let is_id = self.instances.iter().any(|instance| instance.id == subject);
+        let named = by_name(subject, &self.instances);
+        if is_id || (named.is_empty() && port_of(subject).is_none()) {
+            return by_id(subject, &self.instances);
+        }
+        named
+    }
+
+    /// Returns the selected instances that other hosts check.
+    pub fn selected_elsewhere(&self, subject: &str) -> Vec<&Instance> {
+        let mut selected = self.select(subject);
+        selected.retain(|instance| !self.is_own(instance));
+        selected
+    }
+
+    /// Returns whether the subject is a name or an ID that no existing instance has.
+    pub fn is_missing(&self, subject: &str) -> bool {
+        port_of(subject).is_none()
+            && self
+                .select(subject)
+                .iter()
+                .all(|instance| instance.is_gone())
+    }
+
+    /// Returns whether the agent itself announces the instance. A static file may name hosts that have no agent.
+    pub(super) fn is_own(&self, instance: &Instance) -> bool {
+        instance.hostname == self.overview.hostname || self.check(instance).is_some()
+    }
+
+    /// Returns whether the agent announces pods, and no containers.
+    pub(super) fn has_pods(&self) -> bool {
+        let has = |source: &str| self.local.sources.contains_key(source);
+        has("kubernetes_api") && !has("docker")
+    }
+
+    /// Returns the agent's health check of the instance, if the agent checks it.
+    pub(super) fn check(&self, instance: &Instance) -> Option<&CheckStatus> {
+        let check = self.local.checks.get(&instance.id);
+        check.filter(|_| !instance.is_gone())
+    }
+
+    pub(super) fn host(&self, name: &str) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// Returns why the agent has no routes yet, if it is not ready.
+    pub(super) fn starting(&self) -> Option<String> {
+        let status = &self.overview.status;
+        let awaited = status.awaited.join(", ");
+        (!status.ready).then(|| format!("the agent has just started and waits for: {awaited}"))
+    }
+
+    /// Adds the command that explains an instance on its own host.
+    pub(super) fn explain_there(&self, instance: &Instance, problem: Problem) -> Problem {
+        let command = format!("sidecar explain {}", shell_word(&instance.id));
+        let Some(ip) = self.host(&instance.hostname).and_then(Host::ip) else {
+            return problem
+                .fix(format!("on {}", instance.hostname))
+                .run(command);
+        };
+        let address = SocketAddr::new(ip, self.api_port);
+        let scheme = if self.is_tls { "https://" } else { "" };
+        problem.run(format!(
+            "{command} --addr {}",
+            shell_word(&format!("{scheme}{address}"))
+        ))
+    }
+
+    /// Returns the problems of the register about a subject of a part, as steps.
+    pub(super) fn problems(
+        &self,
+        (part, subject): (&str, &str),
+        step: &str,
+        state: Mark,
+    ) -> Vec<Finding> {
+        let problems = self.local.problems.iter();
+        let problems =
+            problems.filter(|problem| problem.part == part && problem.subject == subject);
+        problems
+            .take(LISTED_MAX)
+            .map(|problem| as_step(step, state, problem))
+            .collect()
+    }
+
+    /// Returns a fault in the words of the register, or as `plain` if it is not there. `plain` sets step and result.
+    pub(super) fn fault(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
+        let plain = Finding::from(plain);
+        let problems = self.problems((part, subject), &plain.step, plain.state);
+        if problems.is_empty() {
+            vec![plain]
+        } else {
+            problems
+        }
+    }
+
+    /// Reports a discovery source.
+    pub(super) fn source(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
+        let what = format!("{name} is {}", source.state);
+        let Some(trouble) = &source.trouble else {
+            return vec![Finding::ok("source", what)];
+        };
+        let part = name.replace("kubernetes_api", "pods");
+        self.fault(
+            &part,
+            "",
+            Problem::warning("source", what)
+                .because(trouble)
+                .run(DOCTOR),
+        )
+    }
+
+    /// Reports the hosts among these to which the agent's host cannot connect.
+    pub(super) fn broken_paths(
+        &self,
+        state: Mark,
+        is_concerned: impl Fn(&str) -> bool,
+    ) -> Vec<Finding> {
+        let paths = self
+            .local
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.unreachable_peers);
+        let steps = paths
+            .filter(|path| is_concerned(&path.peer))
+            .flat_map(|path| {
+                let (own, peer) = (&self.overview.hostname, &path.peer);
+                let what = format!("{own} cannot connect to {peer} at {}", path.address);
+                self.fault(
+                    "network",
+                    peer,
+                    Problem::failed("network", what)
+                        .because(&path.reason)
+                        .run(DOCTOR),
+                )
+            });
+        steps.map(|step| Finding { state, ..step }).collect()
+    }
+
+    /// Reports the containers, pods and files of this host whose problems or remarks mention one of these names.
+    pub(super) fn remarks(&self, names: &[&str]) -> Vec<Finding> {
+        let is_named = |text: &str| names.iter().any(|name| mentions(text, name));
+        let problems = self.local.problems.iter().filter(|problem| {
+            let texts = [&problem.subject, &problem.what, &problem.cause];
+            ["docker", "pods", "static"].contains(&&*problem.part)
+                && !problem.subject.is_empty()
+                && texts.into_iter().any(|text| is_named(text))
+        });
+        let mut steps: Vec<Finding> = problems
+            .map(|problem| as_step("remark", Mark::Warning, problem))
+            .collect();
+        let is_registered = |subject: &str| {
+            self.local
+                .problems
+                .iter()
+                .any(|problem| problem.subject == subject)
+        };
+        for Remarked {
+            subject, remarks, ..
+        } in &self.local.remarks
+        {
+            let remarks = remarks
+                .iter()
+                .filter(|remark| is_named(subject) || is_named(remark));
+            let remarks = remarks.filter(|_| !is_registered(subject));
+            steps.extend(
+                remarks.map(|remark| Problem::warning("remark", subject).because(remark).into()),
+            );
+        }
+        steps.truncate(LISTED_MAX);
+        steps
+    }
+}
+
+/// Returns whether a text contains the name, not as a part of a longer one.
+fn mentions(text: &str, word: &str) -> bool {
+    let is_part = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.');
+    !word.is_empty()
+        && text.match_indices(word).any(|(at, _)| {
+            let before = text[..at].chars().next_back();
+            let after = text[at + word.len()..].chars().next();
+            !before.is_some_and(is_part) && !after.is_some_and(is_part)
+        })
+}

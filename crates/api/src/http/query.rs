@@ -1,0 +1,64 @@
+//! Query parameters. Unknown names are rejected: a misspelt filter would otherwise match
+//! everything.
+
+use std::time::Duration;
+
+use axum::{
+    extract,
+    http::{StatusCode, request::Parts},
+};
+use gotemplate::values::parse_duration;
+
+use super::response::{Outcome, Rejection, reject};
+
+/// The parameters of a request.
+#[derive(Debug)]
+pub(super) struct Query(Vec<(String, String)>);
+
+/// Rejects the value of a parameter.
+pub(super) fn invalid(name: &str, value: &str, expected: &str) -> Rejection {
+    let message = format!("{name}={value:?} is invalid: expected {expected}");
+    Rejection(StatusCode::BAD_REQUEST, message)
+}
+
+impl Query {
+    /// Parses the query, which may contain only parameters with these names.
+    pub(super) fn of(head: &Parts, names: &[&str]) -> Outcome<Self> {
+        let pairs = extract::Query::<Vec<(String, String)>>::try_from_uri(&head.uri);
+        let pairs = pairs
+            .or_else(|error| reject(StatusCode::BAD_REQUEST, error))?
+            .0;
+        if let Some((name, _)) = pairs.iter().find(|(name, _)| !names.contains(&&**name)) {
+            let message = format!("unknown parameter {name:?}: expected {}", names.join(", "));
+            return reject(StatusCode::BAD_REQUEST, message);
+        }
+        Ok(Self(pairs))
+    }
+
+    /// Returns all values of a parameter, empty ones included.
+    pub(super) fn all(&self, name: &str) -> Vec<&str> {
+        let pairs = self.0.iter().filter(|(other, _)| other == name);
+        pairs.map(|(_, value)| value.as_str()).collect()
+    }
+
+    /// Returns the value of a parameter; `None` if it is missing or empty.
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        let first = self.all(name).into_iter().next();
+        first.filter(|value| !value.is_empty())
+    }
+
+    /// Returns a duration of at most `longest`; `None` if it is missing or empty.
+    pub(super) fn duration(
+        &self,
+        name: &str,
+        longest: Duration,
+        expected: &str,
+    ) -> Outcome<Option<Duration>> {
+        let Some(text) = self.get(name) else {
+            return Ok(None);
+        };
+        let duration = parse_duration(text).filter(|it| *it <= longest);
+        let duration = duration.ok_or_else(|| invalid(name, text, expected));
+        duration.map(Some)
+    }
+}

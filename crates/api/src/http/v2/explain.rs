@@ -1,0 +1,75 @@
+//! `/api/v2/explain/SUBJECT`: collects the documents of this agent, and explains the subject from them.
+
+use std::time::Duration;
+
+use axum::http::{StatusCode, request::Parts};
+use tokio::task::spawn_blocking;
+
+use super::{overview, uncached_json};
+use crate::{
+    explain::{World, explain},
+    http::{
+        Api,
+        access::ClientAddresses,
+        documents::CachedDocuments,
+        handlers::RequestHandler,
+        proxy_document,
+        response::{Outcome, reject},
+        routes_document,
+    },
+    schema::encode,
+};
+
+/// Longest wait for the end of another explanation.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl RequestHandler {
+    /// Answers a request for an explanation. Like `/api/v2/local`, it is not open to pages of other origins.
+    pub(super) async fn explain(&self, subject: String, head: &Parts) -> Outcome {
+        let turn = self.explanations.clone().acquire_owned();
+        let Ok(Ok(permit)) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
+            let text = "too many explanations at once; try again later";
+            return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+        };
+        let (api, documents) = (self.api.clone(), self.document_cache.latest());
+        let client = head.extensions.get::<ClientAddresses>().copied();
+        let api_port = client.map_or(0, |client| client.local.port());
+        // A task of its own keeps the permit until the work is done, even if the client disconnects.
+        let explaining = tokio::spawn(async move {
+            let (_permit, sources) = (permit, (api.clone(), documents.clone()));
+            let mut world = spawn_blocking(move || world(&sources.0, &sources.1, api_port)).await?;
+            let snapshot = &documents.snapshot;
+            let elsewhere = world.selected_elsewhere(&subject).into_iter();
+            let elsewhere =
+                elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
+            let elsewhere = elsewhere.collect();
+            world.failures = api.failures(snapshot, elsewhere).await;
+            if let Some(engine) = api.engine.as_ref().filter(|_| world.is_missing(&subject)) {
+                world.containers = engine.containers().await;
+            }
+            spawn_blocking(move || encode(&explain(&subject, &world))).await
+        });
+        match explaining.await.flatten() {
+            Ok(document) => Ok(uncached_json(document)),
+            Err(error) => reject(StatusCode::INTERNAL_SERVER_ERROR, error),
+        }
+    }
+}
+
+fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
+    let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
+    World {
+        overview: overview::document(api, snapshot, documents.counts()),
+        instances: snapshot
+            .services()
+            .map(|service| (&**service).into())
+            .collect(),
+        hosts: api.hosts.document().list.hosts.clone(),
+        routes: routes_document::document(&routes),
+        local: api.local.document(),
+        proxy: proxy_document::document(&api.local.proxy()),
+        api_port,
+        is_tls: api.tls.is_some(),
+        ..World::default()
+    }
+}

@@ -1,0 +1,128 @@
+//! Status and settings of one agent.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use catalog::Timestamp;
+use problem::Problem;
+use proxy::{envoy::EnvoyStatus, haproxy::HaproxyStatus, kernel::KernelStatus};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{CheckStatus, ClusterStatus, Counts, HostCounts, Remarked, SourceStatus};
+use crate::webhooks::ListenerStatus;
+
+/// Summary of an agent and its cluster.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Overview {
+    pub agent_version: String,
+    pub hostname: String,
+    pub cluster_name: String,
+    #[schemars(with = "Timestamp")]
+    pub started: String,
+    /// The agent's clock.
+    #[schemars(with = "Timestamp")]
+    pub now: String,
+    /// Number of changes that this agent has seen.
+    pub version: u64,
+    #[serde(flatten)]
+    pub status: AgentStatus,
+    pub proxy: Plane,
+    pub hosts: HostCounts,
+    pub instances: Counts,
+    /// Services with at least one instance that is not removed.
+    pub services: usize,
+}
+
+/// Status of an agent. Without `ready`, a document is not that of an agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AgentStatus {
+    pub ready: bool,
+    /// The parts that are not ready yet.
+    #[serde(default)]
+    pub awaited: Vec<String>,
+    /// Whether gossip is encrypted. Older agents do not report it.
+    pub encrypted: Option<bool>,
+    #[serde(default)]
+    pub sources: BTreeMap<String, SourceStatus>,
+    /// Current problems of this agent, one sentence each.
+    #[serde(default)]
+    pub trouble: Vec<String>,
+    /// Number of the problems in `/api/v2/local`; missing for an agent without that list.
+    pub problems: Option<usize>,
+}
+
+/// The data plane of a host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Plane {
+    #[schemars(extend("enum" = Vec::from_iter(proxy::kinds::KINDS.iter().map(|kind| kind.name))))]
+    pub plane: String,
+    /// Address of the services on this host; null without a data plane.
+    pub bind_ip: Option<IpAddr>,
+}
+
+/// Status of each part of an agent.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Local {
+    /// Current problems, failures first.
+    pub problems: Vec<Problem>,
+    pub sources: BTreeMap<String, SourceStatus>,
+    pub remarks: Vec<Remarked>,
+    /// Health checks, by ID of the instance.
+    pub checks: BTreeMap<String, CheckStatus>,
+    /// Webhooks, by name.
+    pub listeners: BTreeMap<String, ListenerStatus>,
+    /// Membership of this host in its cluster. Older agents do not report it.
+    pub cluster: Option<ClusterStatus>,
+    /// Present while the agent serves xDS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub envoy: Option<EnvoyStatus>,
+    /// Present while the agent controls a HAProxy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub haproxy: Option<HaproxyStatus>,
+    /// Present while the kernel data plane is in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<KernelStatus>,
+    /// Present while the DNS server runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns: Option<dns::DnsStatus>,
+}
+
+/// The settings of an agent, without secrets.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Settings {
+    pub settings: Vec<Setting>,
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Working directory, the base of relative paths.
+    pub directory: Option<String>,
+    /// Network namespace, on Linux.
+    pub network: Option<String>,
+}
+
+/// One setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Setting {
+    /// Name of the variable.
+    pub name: String,
+    /// Effective value; `(hidden)` for keys, tokens and shell commands.
+    pub value: String,
+    /// Source of the value: default, environment, or the flag.
+    pub source: String,
+}
+
+/// Readiness of an agent.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "status", rename_all = "lowercase")]
+pub enum Ready {
+    Ready,
+    Waiting {
+        /// The parts that are not ready yet.
+        awaited: Vec<String>,
+        /// Reason why the data plane does not apply new routes.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        trouble: Option<String>,
+    },
+}

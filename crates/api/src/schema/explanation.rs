@@ -1,0 +1,26 @@
+//! The answer of `explain`.
+
+use problem::Finding;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Explanation of why a service, an instance or a port is routed on a host or not.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Explanation {
+    /// The name, ID or port of the request.
+    pub subject: String,
+    /// Name of the host with these routes.
+    pub host: String,
+    /// Whether traffic reaches it: the port, or at least one of the instances.
+    pub routed: bool,
+    pub parts: Vec<Part>,
+}
+
+/// Explanation of one instance, or of one port.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Part {
+    pub title: String,
+    pub routed: bool,
+    /// From the container to the client.
+    pub steps: Vec<Finding>,
+}

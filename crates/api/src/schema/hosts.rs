@@ -1,0 +1,64 @@
+//! Hosts of the cluster.
+
+use std::net::{IpAddr, SocketAddr};
+
+use catalog::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Counts;
+
+/// All hosts that an agent knows, sorted by name.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Hosts {
+    /// Number of changes that this agent has seen.
+    #[serde(default)]
+    pub version: u64,
+    pub hosts: Vec<Host>,
+}
+
+/// A member of the cluster, or a name under which instances are announced.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Host {
+    pub name: String,
+    /// IP and port of the host's gossip; null for a name that was never a member.
+    pub address: Option<String>,
+    /// Whether it is the host of this agent.
+    pub own: bool,
+    /// `alive`: it answers probes, or other hosts announce its instances. `suspect`: it did not answer a probe. `dead`: it
+    /// has vanished without leaving. `left`: it has left the cluster.
+    #[schemars(extend("enum" = ["alive", "suspect", "dead", "left"]))]
+    pub state: String,
+    #[schemars(extend("enum" = ["sidecar", "go-sidecar", "foreign"]))]
+    pub kind: String,
+    /// Missing if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    /// Missing if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub region: String,
+    /// Latest timestamp of the host's records; null if it has none.
+    #[schemars(with = "Option<Timestamp>")]
+    pub last_updated: Option<String>,
+    /// Latest change of the host's records; null if there was none.
+    pub last_changed: Option<Timestamp>,
+    pub instances: Counts,
+}
+
+impl Host {
+    /// Returns the IP address. Only this is accepted, since users paste it as part of a command.
+    pub fn ip(&self) -> Option<IpAddr> {
+        let address = self.address.as_ref()?;
+        let ip = address.parse().ok();
+        ip.or_else(|| Some(address.parse::<SocketAddr>().ok()?.ip()))
+    }
+}
+
+/// Number of hosts by state, without those that have left.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+pub struct HostCounts {
+    pub alive: usize,
+    pub suspect: usize,
+    pub dead: usize,
+}

@@ -1,0 +1,220 @@
+//! Services and their instances.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catalog::{Service, Status, Timestamp};
+use health::CheckStatus;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Number of instances by status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename = "ByStatus")]
+pub struct Counts {
+    pub alive: u64,
+    pub unhealthy: u64,
+    pub unknown: u64,
+    pub draining: u64,
+    pub tombstone: u64,
+}
+
+impl Counts {
+    /// Headings of [`Counts::cells`].
+    pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
+
+    /// Counts the instances.
+    pub(crate) fn of<'a>(services: impl Iterator<Item = &'a std::sync::Arc<Service>>) -> Self {
+        let mut counts = Self::default();
+        for service in services {
+            *match service.status {
+                Status::Alive => &mut counts.alive,
+                Status::Unhealthy => &mut counts.unhealthy,
+                Status::Unknown => &mut counts.unknown,
+                Status::Draining => &mut counts.draining,
+                Status::Tombstone => &mut counts.tombstone,
+            } += 1;
+        }
+        counts
+    }
+
+    /// Whether there were instances, and all of them are removed.
+    pub fn are_removed(self) -> bool {
+        self.tombstone > 0 && self.alive + self.unhealthy + self.unknown + self.draining == 0
+    }
+
+    /// Returns the numbers as cells of a table.
+    pub fn cells(self) -> [String; 5] {
+        [
+            self.alive,
+            self.unhealthy,
+            self.unknown,
+            self.draining,
+            self.tombstone,
+        ]
+        .map(|count| count.to_string())
+    }
+}
+
+/// All services, sorted by name.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Services {
+    /// Number of changes that this agent has seen. Of two documents from one agent, the one with the greater number is newer.
+    #[serde(default)]
+    pub version: u64,
+    pub services: Vec<ServiceSummary>,
+}
+
+/// Summary of a service.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ServiceSummary {
+    pub name: String,
+    pub instances: Counts,
+    /// Hosts with at least one instance that is not removed.
+    pub hosts: usize,
+    pub service_ports: BTreeSet<u16>,
+    /// Mode of the oldest instance, which applies to all.
+    pub mode: String,
+}
+
+/// Instances, sorted by host and ID.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Instances<I = Instance> {
+    /// Number of changes that this agent has seen.
+    #[serde(default)]
+    pub version: u64,
+    /// Name of the service; only in the document of one service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    pub instances: Vec<I>,
+}
+
+/// One running copy of a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Instance {
+    pub id: String,
+    /// Name of the service.
+    pub name: String,
+    pub image: String,
+    /// Part of the image reference after its last colon; empty if there is none.
+    pub version: String,
+    pub hostname: String,
+    #[schemars(with = "Status")]
+    pub status: String,
+    #[schemars(with = "Timestamp")]
+    pub created: String,
+    /// Timestamp of the record, by the clock of its host.
+    #[schemars(with = "Timestamp")]
+    pub updated: String,
+    /// `http`, `tcp` or `ws`. Other values in a record are returned unchanged, but not routed.
+    pub mode: String,
+    #[schemars(range(min = 1))]
+    pub weight: u8,
+    pub ports: Vec<Port>,
+}
+
+/// A port of an instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Port {
+    /// `tcp` or `udp`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub port: u16,
+    /// 0 if the port is not served by the proxy.
+    pub service_port: u16,
+    pub ip: String,
+}
+
+impl From<&Service> for Instance {
+    fn from(service: &Service) -> Self {
+        // A colon before the last slash belongs to the port of a registry.
+        let tag = service.image.rsplit_once(':').map(|(_, tag)| tag);
+        let version = tag.filter(|tag| !tag.contains('/')).unwrap_or_default();
+        let ports = service.port_list().iter().map(|port| Port {
+            kind: port.kind.clone(),
+            port: port.port,
+            service_port: port.service_port,
+            ip: port.ip.clone(),
+        });
+        Self {
+            id: service.id.clone(),
+            name: service.name.clone(),
+            image: service.image.clone(),
+            version: version.to_owned(),
+            hostname: service.hostname.clone(),
+            status: service.status.to_string(),
+            created: service.created.to_string(),
+            updated: service.updated.to_string(),
+            mode: mode_of(service),
+            weight: service.weight(),
+            ports: ports.collect(),
+        }
+    }
+}
+
+/// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
+pub(crate) fn mode_of(service: &Service) -> String {
+    let known = service.mode().map(catalog::ProxyMode::as_str);
+    known.unwrap_or(&service.proxy_mode).to_owned()
+}
+
+impl Instance {
+    /// Returns whether the instance is gone and only its tombstone is left.
+    pub fn is_gone(&self) -> bool {
+        self.status == "Tombstone"
+    }
+
+    /// Returns whether its check fails, or its container has crashed.
+    pub fn is_unhealthy(&self) -> bool {
+        self.status == "Unhealthy"
+    }
+
+    /// Returns whether the instance is a pod of Kubernetes: only these have a UUID as their ID.
+    pub fn is_pod(&self) -> bool {
+        let groups = self.id.split('-').map(str::len);
+        groups.eq([8, 4, 4, 4, 12])
+    }
+
+    /// Returns the ports that claim a service port.
+    pub fn claims(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().filter(|port| port.service_port != 0)
+    }
+
+    /// Returns the claimed service ports.
+    pub fn service_ports(&self) -> BTreeSet<u16> {
+        self.claims().map(|port| port.service_port).collect()
+    }
+}
+
+/// All that an agent knows about one instance.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct InstanceDetail {
+    /// Number of changes that this agent has seen.
+    pub version: u64,
+    pub instance: Instance,
+    /// Its health check; known only to the agent of its own host.
+    pub check: Option<CheckStatus>,
+    /// Whether this agent runs on the instance's host. If not, `check` is null; request it from that host's agent.
+    pub check_at_host: bool,
+    /// Evidence of the last failed check of an unhealthy instance, also from another host. Null if its host does not answer.
+    pub failure: Option<String>,
+    /// Whether this agent routes to the instance, for each ServicePort.
+    pub routes: Vec<InstanceRoute>,
+}
+
+/// Whether a ServicePort leads to an instance.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct InstanceRoute {
+    pub service_port: u16,
+    pub routed: bool,
+    /// `not-alive`, `reserve`, `pending`, or the reason of an exclusion; null if the instance is routed.
+    pub reason: Option<String>,
+    /// The same reason as a sentence.
+    pub explanation: Option<String>,
+}
+
+/// Evidence of failed checks, by host and ID of the instance.
+pub type Failures = BTreeMap<(String, String), String>;

@@ -1,0 +1,35 @@
+//! Types of the documents of `/api/v2`. The agent writes them, the commands read them, and `openapi.json` is generated
+//! from them, with the comments as descriptions.
+//!
+//! Keys are a contract with programs: they may be added, but never changed. A reader may meet an agent of another
+//! version, so missing keys take their defaults, unknown keys are ignored, and most words are plain strings.
+
+mod agent;
+mod commands;
+mod explanation;
+mod hosts;
+mod instances;
+mod news;
+mod routing;
+
+pub use cluster::status::{
+    ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
+    UnreachablePeer,
+};
+pub use discovery::{Remarked, SourceStatus};
+pub use health::CheckStatus;
+
+pub use self::{
+    agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*, routing::*,
+};
+
+/// Encodes a document as JSON.
+pub fn encode(document: &impl serde::Serialize) -> String {
+    serde_json::to_string(document).expect("invariant: documents have only plain keys and values")
+}
+
+/// Encodes a document that people read, too, as indented JSON.
+pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {
+    serde_json::to_string_pretty(document)
+        .expect("invariant: documents have only plain keys and values")
+}

@@ -1,0 +1,99 @@
+//! Changes, the other events of the stream, and the history.
+
+use catalog::{Status, Timestamp};
+use history::merge::ClusterEvent;
+use proxy::traffic::PortTraffic;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{AgentStatus, Instance};
+
+/// A change of an instance.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Change {
+    /// Start of the agent, and the number of the change since then, such as `62fb1a04d8f2e-17`.
+    #[serde(default)]
+    pub id: String,
+    /// Time at which this agent received the change.
+    #[schemars(with = "Timestamp")]
+    pub at: String,
+    /// Time from the record's timestamp, by its host's clock, until then; null if this agent inferred the change.
+    pub latency_ms: Option<f64>,
+    /// Whether this agent inferred the change, for example from the death of a host.
+    #[serde(default)]
+    pub derived: bool,
+    /// Previous status; `Unknown` for a new instance.
+    #[schemars(with = "Status")]
+    pub previous: Option<String>,
+    pub instance: Instance,
+}
+
+/// The latest changes, oldest first.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Changes<C = Change> {
+    /// ID of the oldest change that the agent still has.
+    pub first: Option<String>,
+    /// ID of the latest change.
+    pub last: String,
+    /// Whether the list has all changes after `since`.
+    pub complete: bool,
+    pub changes: Vec<C>,
+}
+
+/// The first event of a stream.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Hello {
+    /// Start of the agent: the first part of each ID.
+    pub epoch: String,
+    /// ID of the latest change.
+    pub last: String,
+    /// Number of changes that this agent has seen.
+    pub version: u64,
+    pub agent_version: String,
+    pub hostname: String,
+    pub cluster_name: String,
+}
+
+/// The event after which a client has missed changes.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Reset {
+    /// ID of the change after which the stream continues.
+    pub last: String,
+}
+
+/// The event with the status of the agent.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(rename = "Agent")]
+pub struct AgentEvent {
+    pub now: Timestamp,
+    #[serde(flatten)]
+    pub status: AgentStatus,
+}
+
+/// Traffic of this host's data plane, as counters since its start. The difference of two values gives a rate.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Traffic {
+    pub at: Timestamp,
+    /// Reason why there are no figures; otherwise null.
+    pub trouble: Option<String>,
+    pub ports: Vec<TrafficPort>,
+}
+
+/// Traffic of a ServicePort. Values that a data plane does not provide are null.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct TrafficPort {
+    pub service_port: u16,
+    #[serde(flatten)]
+    pub traffic: PortTraffic,
+}
+
+/// Events of all hosts.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct History {
+    pub since: Timestamp,
+    /// Agents that have answered.
+    pub hosts: Vec<String>,
+    /// Members without an answer: they are not reachable, or not agents of this version.
+    pub unanswered: Vec<String>,
+    pub events: Vec<ClusterEvent>,
+}

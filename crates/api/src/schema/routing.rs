@@ -1,0 +1,137 @@
+//! Routes of a host, and the traffic of its built-in proxy.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The routes of a host, and the address at which it serves them.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+#[serde(rename = "Routes")]
+pub struct ServedRoutes {
+    /// The routes include at least this many changes.
+    pub version: u64,
+    /// Address of the services on this host.
+    pub bind_ip: Option<IpAddr>,
+    #[serde(flatten)]
+    pub routes: Routes,
+}
+
+/// The routes with an endpoint, and the alive instances that are excluded.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename = "Routing")]
+pub struct Routes {
+    pub routes: Vec<Route>,
+    #[serde(default)]
+    pub udp_routes: Vec<Route>,
+    #[serde(default)]
+    pub excluded: Vec<Exclusion>,
+}
+
+/// The instances that a ServicePort leads to.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Route {
+    pub service_port: u16,
+    pub service: String,
+    #[schemars(extend("enum" = ["http", "tcp", "ws", "udp"]))]
+    pub mode: String,
+    #[schemars(length(min = 1))]
+    pub endpoints: Vec<Endpoint>,
+    /// Instances that are used when none of the endpoints answers; missing if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reserve: Vec<Endpoint>,
+}
+
+/// An instance in a route.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Endpoint {
+    pub hostname: String,
+    pub id: String,
+    pub address: String,
+    pub weight: u8,
+}
+
+/// An alive instance that is left out of a route.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Exclusion {
+    pub service_port: u16,
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    pub service: String,
+    pub hostname: String,
+    pub id: String,
+    #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port"]))]
+    pub reason: String,
+    /// The reason as a sentence.
+    pub explanation: String,
+}
+
+/// Ports and endpoints of the built-in proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Proxy {
+    pub connections_open: usize,
+    pub connections_max: usize,
+    pub accept_failures: u64,
+    pub access_lines_dropped: u64,
+    pub ports: Vec<ProxyPort>,
+    /// A connection of a UDP port is a session of one client.
+    pub udp_ports: Vec<ProxyPort>,
+}
+
+/// A ServicePort of the built-in proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProxyPort {
+    pub service_port: u16,
+    pub service: String,
+    #[schemars(extend("enum" = ["http", "tcp", "ws", "udp"]))]
+    pub mode: String,
+    pub listening: bool,
+    /// Reason why the port is not open.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
+    pub connections_open: u64,
+    pub connections_total: u64,
+    pub connections_unserved: u64,
+    pub connect_failures: u64,
+    pub to_endpoints_bytes: u64,
+    pub to_clients_bytes: u64,
+    pub requests_total: u64,
+    pub retries_total: u64,
+    /// Responses that the proxy generated itself, by status.
+    pub own_answers: BTreeMap<u16, u64>,
+    pub endpoints: Vec<ProxyEndpoint>,
+}
+
+/// An endpoint of the built-in proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProxyEndpoint {
+    pub address: String,
+    /// Open connections; requests in http and ws mode.
+    pub in_flight: u64,
+    pub connections_total: u64,
+    pub connect_failures: u64,
+    /// Whether it is selected last because it does not respond.
+    pub avoided: bool,
+    pub ejections: u64,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requests: Option<Requests>,
+}
+
+/// The requests to an endpoint. A quantile is the upper bound of the bucket that contains it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Requests {
+    pub by_class: BTreeMap<String, u64>,
+    pub failed: u64,
+    pub mean_ms: Option<f64>,
+    pub p50_ms: Option<f64>,
+    pub p99_ms: Option<f64>,
+}

@@ -1,0 +1,131 @@
+//! Problems of this host's place in its cluster: its address, and the paths to its peers.
+
+use std::net::SocketAddr;
+
+use net::bind_address;
+use problem::{Problem, Reporter, shell_word};
+use tokio::sync::watch;
+
+use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
+
+/// Maximum number of peers in one cause.
+const PEERS_MAX: usize = 4;
+
+/// Reports the problems of each status of the host `own`.
+pub async fn report(own: String, mut status_rx: watch::Receiver<ClusterStatus>) {
+    let mut reporter = Reporter::default();
+    while status_rx.changed().await.is_ok() {
+        let problems = problems(&own, &status_rx.borrow_and_update());
+        reporter.set(problems);
+    }
+}
+
+fn problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
+    let peers = status.unreachable_peers.iter();
+    let closed = ["from_peer", "to_peer"].map(|direction| udp(&status.udp_closed, direction));
+    (status.reachability.problem.clone().into_iter())
+        .chain(peers.map(|peer| broken_path(own, peer)))
+        .chain(closed.into_iter().flatten())
+        .chain(status.unreachable_instances.iter().map(instance))
+        .collect()
+}
+
+/// Returns the problem of a gossip address to which no peer can connect.
+pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem {
+    let (ip, port) = (address.ip(), address.port());
+    let what = format!("other hosts cannot connect to {address}");
+    let problem = Problem::failed("address", what).because(reason);
+    let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
+    if bind_address::is_present(ip) {
+        return problem.fix(format!(
+            "{firewall}, or set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
+        ));
+    }
+    let remedy = format!(
+        "no interface has this address: behind NAT, {firewall}; otherwise let the agent choose its address"
+    );
+    problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
+}
+
+fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
+    let (peer, address, reason) = (&path.peer, path.address, &path.reason);
+    Problem::failed(
+        "network",
+        format!("{own} cannot connect to {peer} at {address}"),
+    )
+    .about(peer)
+    .because(format!(
+        "{reason}; other hosts reach {peer}, and requests use other instances if there are any"
+    ))
+    .fix("check the firewalls between the two hosts, and the route")
+    .run(format!("ip route get {}", address.ip()))
+}
+
+/// Returns one problem for all peers with which datagrams are lost in this direction.
+fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
+    let closed = closed.iter().filter(|path| path.direction == direction);
+    let port = closed.clone().next()?.address.port();
+    let names = closed.clone().take(PEERS_MAX).map(|path| &*path.peer);
+    let mut peers = names.collect::<Vec<_>>().join(", ");
+    if let Some(more) = closed.count().checked_sub(PEERS_MAX + 1) {
+        peers.push_str(&format!(" and {} more", more + 1));
+    }
+    let (what, host) = match direction {
+        "to_peer" => (
+            "UDP from this host does not reach some peers",
+            "these hosts",
+        ),
+        _ => ("UDP from some peers does not reach this host", "this host"),
+    };
+    let cause = format!("gossip with {peers} uses TCP instead, which is slower");
+    Some(Problem::warning("gossip", what).because(cause).fix(format!(
+        "allow UDP port {port} in the firewall of {host} and in all firewalls between the hosts"
+    )))
+}
+
+/// The peer that has tried differs from round to round, so only the cause names it.
+fn instance(instance: &UnreachableInstance) -> Problem {
+    let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
+    let (ip, port) = (shell_word(&endpoint.ip().to_string()), endpoint.port());
+    let what = format!("{service} {id}: other hosts cannot connect to {endpoint}");
+    Problem::failed("services", what)
+        .about(id)
+        .because(format!("{}: {}", instance.peer, instance.reason))
+        .fix(format!(
+            "make the service listen on all addresses, and allow TCP port {port} in the firewall; to test, on another host"
+        ))
+        .run(format!("nc -vz {ip} {port}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_udp_paths_are_one_problem_for_each_direction() {
+        let path = |number, direction: &str| ClosedPath {
+            peer: format!("n{number}"),
+            address: "10.0.0.2:7946".parse().unwrap(),
+            direction: direction.to_owned(),
+        };
+        let mut udp_closed: Vec<_> = (1..=6).map(|number| path(number, "from_peer")).collect();
+        udp_closed.push(path(7, "to_peer"));
+        let status = ClusterStatus {
+            udp_closed,
+            ..ClusterStatus::default()
+        };
+        let [from, to] = &problems("here", &status)[..] else {
+            panic!("expected two problems");
+        };
+        assert!(from.cause.contains("n1, n2, n3, n4 and 2 more"), "{from}");
+        assert!(from.remedy.contains("7946 in the firewall of this host"));
+        assert!(to.cause.contains("with n7 uses") && to.remedy.contains("of these hosts"));
+    }
+
+    #[test]
+    fn only_an_address_of_no_interface_is_given_up() {
+        let command = |address: &str| unreachable_address(address.parse().unwrap(), "").command;
+        assert_eq!(command("192.0.2.1:7946"), "SIDECAR_ADVERTISE_IP=");
+        assert_eq!(command("127.0.0.1:7946"), "");
+    }
+}

@@ -1,0 +1,182 @@
+//! Configured seeds, and the problems of joining them. Pure.
+
+use std::fmt;
+
+use problem::{Problem, shell_word};
+
+/// The default ports of gossip and of the API.
+const GOSSIP_PORT: u16 = 7946;
+const API_PORT: u16 = 7777;
+/// Kind of the error of a seed whose name has no address. Other kinds are those of `memberlist::JoinError`.
+pub const UNRESOLVED: &str = "resolve";
+/// Kind of the error of a seed that accepts no connection.
+pub const UNREACHABLE: &str = "stream_io";
+
+/// A host to join.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Seed {
+    /// Name or address text.
+    pub host: String,
+    /// Gossip port.
+    pub port: u16,
+}
+
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// The seeds, with the settings that remedies refer to.
+#[derive(Debug, Clone)]
+pub struct Seeds {
+    /// The configured seeds.
+    pub list: Vec<Seed>,
+    /// Whether this host has a join line, so that remedies speak of that.
+    pub has_join_line: bool,
+    /// Name of the cluster.
+    pub cluster_name: String,
+    /// Gossip port of this host.
+    pub gossip_port: u16,
+    /// API port of this host, which is often mistaken for the gossip port.
+    pub api_port: u16,
+}
+
+impl Seeds {
+    /// Whether a seed has the port of an API, where connections succeed but gossip fails.
+    pub fn has_api_port(&self, seed: &Seed) -> bool {
+        [self.api_port, API_PORT].contains(&seed.port) && seed.port != self.gossip_port
+    }
+
+    /// Returns the problem of a seed that has failed with an error of this kind.
+    pub fn problem(&self, seed: &Seed, kind: &str, reason: impl ToString) -> Problem {
+        let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
+        let problem = Problem::failed("seeds", format!("cannot join seed {seed}"));
+        let problem = problem.about(seed).because(reason);
+        let (variable, correct) = match self.has_join_line {
+            true => (
+                "SIDECAR_JOIN",
+                "use the line of `sidecar join-token` from a running host",
+            ),
+            false => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
+        };
+        match kind {
+            _ if self.has_api_port(seed) && !self.has_join_line => problem
+                .fix(format!(
+                    "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} unless \
+                     SIDECAR_BIND_PORT is set there; restart the agent with"
+                ))
+                .run(self.without_api_ports()),
+            UNRESOLVED => problem
+                .fix(format!("{correct}, or add the name to DNS; to test"))
+                .run(format!("getent hosts {}", shell_word(host))),
+            UNREACHABLE | "stream_timeout" => problem.fix(format!(
+                "start an agent there, {correct}, or open the firewall for TCP and UDP port {port}"
+            )),
+            // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW unread.
+            "stream_reset" => problem.fix("add this host to SIDECAR_GOSSIP_ALLOW there"),
+            "label" => problem.fix("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
+            "other_cluster" => problem.fix(format!(
+                "to move this host there, name only hosts of that cluster in {variable} and restart the agent; \
+                 otherwise {correct}"
+            )),
+            _ if self.has_join_line => problem
+                .fix(format!("run this on {host}, and restart this agent with the line that it prints"))
+                .run("sudo sidecar join-token"),
+            // A host of another cluster gets no answer.
+            "stream_no_answer" | "cluster" => problem.fix(format!(
+                "set the same SIDECAR_CLUSTER_NAME, here {cluster_name:?}, and SIDECAR_GOSSIP_LABEL on both \
+                 hosts; add this host to SIDECAR_GOSSIP_ALLOW there"
+            )),
+            "encryption" | "plaintext" | "stream_refused" => problem.fix(
+                "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts",
+            ),
+            _ => problem.fix("run `sidecar doctor` on that host"),
+        }
+    }
+
+    /// Returns the problem of a host without peers whose only seed is itself.
+    pub(crate) fn alone(&self) -> Problem {
+        let problem = Problem::failed("seeds", "this host is alone");
+        if !self.has_join_line {
+            return problem
+                .because("SIDECAR_SEEDS names only this host, and no other host has joined it")
+                .fix("add another host to SIDECAR_SEEDS, or start the next host with this one as its seed");
+        }
+        problem
+            .because("its join line was made on this host, and no other host has joined with it")
+            .fix(
+                "start the next host with the same line; or, if other hosts have a line of their own, run this \
+                 on one of them, and restart this agent with the line that it prints",
+            )
+            .run("sudo sidecar join-token")
+    }
+
+    fn without_api_ports(&self) -> String {
+        let seeds = self.list.iter().map(|seed| match self.has_api_port(seed) {
+            true => Seed {
+                port: self.gossip_port,
+                ..seed.clone()
+            }
+            .to_string(),
+            false => seed.to_string(),
+        });
+        format!(
+            "SIDECAR_SEEDS={}",
+            shell_word(&seeds.collect::<Vec<_>>().join(","))
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seeds(has_join_line: bool) -> Seeds {
+        let seed = |host: &str, port| Seed {
+            host: host.to_owned(),
+            port,
+        };
+        Seeds {
+            list: vec![seed("a", 7000), seed("fd00::1", 7777), seed("c", 8080)],
+            has_join_line,
+            cluster_name: "lab".to_owned(),
+            gossip_port: 7946,
+            api_port: 8080,
+        }
+    }
+
+    #[test]
+    fn remedy_for_an_api_port_corrects_all_seeds() {
+        let seeds = seeds(false);
+        assert_eq!(
+            seeds.problem(&seeds.list[1], UNREACHABLE, "").command,
+            "SIDECAR_SEEDS='a:7000,[fd00::1]:7946,c:7946'"
+        );
+    }
+
+    #[test]
+    fn host_with_a_join_line_reads_nothing_about_seeds_or_keys() {
+        let seeds = seeds(true);
+        let kinds = [
+            UNRESOLVED,
+            UNREACHABLE,
+            "other_cluster",
+            "cluster",
+            "encryption",
+        ];
+        let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
+        for problem in problems.into_iter().chain([seeds.alone()]) {
+            let text = problem.to_string();
+            assert!(text.contains("sidecar join-token"), "{text}");
+            assert!(
+                !text.contains("SIDECAR_SEEDS") && !text.contains("GOSSIP_KEY"),
+                "{text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The changes that correct all mistakes of a container. Pure.
+//!
+//! One mistake may hide another: a misspelt `HealthCheck` has no arguments yet, and these need the ServicePort of a label
+//! that is wrong, too. So the mistakes of a copy are corrected one by one, those of its check last.
+
+use std::{collections::BTreeMap, fmt};
+
+use problem::shell_word;
+
+use super::{
+    labels::{self, MappingContext, SWARM_SERVICE},
+    types::Container,
+};
+use crate::{Edit, EngineHealth, Remark};
+
+/// Maximum number of mistakes that are corrected.
+const STEPS_MAX: usize = 32;
+/// Labels of containers that another program creates, and the place of their settings.
+const SCHEDULERS: [(&str, &str); 4] = [
+    ("com.docker.compose.container-number", "Compose file"),
+    ("com.hashicorp.nomad.alloc_id", "Nomad job"),
+    ("MESOS_TASK_ID", "Mesos task"),
+    ("PODMAN_SYSTEMD_UNIT", "systemd unit"),
+];
+
+/// The changes of one container.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Correction {
+    /// New values of labels; `None` for those to remove.
+    pub(super) labels: BTreeMap<String, Option<String>>,
+    /// Values of additional `-p` options, by the port in the container.
+    pub(super) ports: BTreeMap<u16, String>,
+}
+
+impl Correction {
+    /// Finds the changes for a container with this result of the engine's check. Starts with the `known` ones.
+    pub(super) fn find(
+        container: &Container,
+        context: MappingContext<'_>,
+        health: Option<&EngineHealth>,
+        known: Vec<Edit>,
+    ) -> Self {
+        let (mut copy, mut edits, mut correction) = (container.clone(), known, Self::default());
+        for _ in 0..STEPS_MAX {
+            for edit in edits {
+                copy.apply(&edit);
+                match edit {
+                    Edit::Label(label, value) => drop(correction.labels.insert(label, value)),
+                    Edit::Publish(port, option) => drop(correction.ports.insert(port, option)),
+                }
+            }
+            let mut mapped = labels::map_container(&copy, context);
+            if let Some(mut instance) = mapped.instance {
+                instance.engine_health = health.cloned();
+                let remarks = (context.rules.check_remarks)(&instance, context.advertise_ip);
+                mapped.warnings.extend(remarks);
+            }
+            let is_open = |remark: &Remark| remark.edits.iter().any(|edit| !correction.has(edit));
+            let Some(remark) = mapped.warnings.into_iter().find(is_open) else {
+                break;
+            };
+            edits = remark.edits;
+        }
+        let labels = &mut correction.labels;
+        labels.retain(|label, value| container.label(label) != value.as_deref());
+        correction
+    }
+
+    fn has(&self, edit: &Edit) -> bool {
+        match edit {
+            Edit::Label(label, value) => self.labels.get(label) == Some(value),
+            Edit::Publish(port, _) => self.ports.contains_key(port),
+        }
+    }
+
+    /// Remedy and command for a container of a scheduler, which would undo any other replacement.
+    pub(super) fn by_scheduler(&self, container: &Container) -> Option<(String, String)> {
+        let Some(service) = container.label(SWARM_SERVICE) else {
+            let mut schedulers = SCHEDULERS.iter();
+            let (_, place) = schedulers.find(|(label, _)| container.label(label).is_some())?;
+            let remedy = format!("in its {place}, describe it {self}, and deploy it again");
+            return Some((remedy, String::new()));
+        };
+        let labels = self.labels.iter().map(|(label, value)| match value {
+            Some(value) => format!("--container-label-add {} ", assignment(label, value)),
+            None => format!("--container-label-rm {} ", shell_word(label)),
+        });
+        let publish = |port| format!("--publish-rm {port} --publish-add mode=host,target={port} ");
+        let options: String = labels.chain(self.ports.keys().map(publish)).collect();
+        let mut values = self.labels.values().flatten();
+        let is_complete = values.all(|value| labels::shown(value) == *value);
+        let command = format!("docker service update {options}{}", shell_word(service));
+        let command = if is_complete { command } else { String::new() };
+        Some((format!("update its swarm service, {self}"), command))
+    }
+}
+
+/// The changes, as the end of a sentence about the container.
+impl fmt::Display for Correction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let labels = self.labels.iter().map(|(label, value)| match value {
+            Some(value) => format!("with the label {}", assignment(label, value)),
+            None => format!("without the label {}", labels::shown(label)),
+        });
+        let ports = self
+            .ports
+            .values()
+            .map(|port| format!("with the published port {port}"));
+        f.write_str(&labels.chain(ports).collect::<Vec<_>>().join(", "))
+    }
+}
+
+fn assignment(label: &str, value: &str) -> String {
+    shell_word(&format!("{label}={}", labels::shown(value)))
+}

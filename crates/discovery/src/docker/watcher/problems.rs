@@ -1,0 +1,153 @@
+//! Problems of containers: mistakes in their labels with the command that corrects them, crashes and restart loops.
+
+use std::time::Duration;
+
+use problem::{Problem, shell_word};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    super::{
+        correction::Correction,
+        run_line,
+        types::{Container, Listing, short_id},
+    },
+    DockerWatcher,
+};
+use crate::Remark;
+
+/// Time for which a container has to run until its restart loop is over. Docker pauses this long at most.
+const LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
+/// Maximum number of mistakes in the problem of a container, and their maximum length in characters.
+const MISTAKES_MAX: usize = 8;
+const MISTAKE_CHARS_MAX: usize = 400;
+
+/// Subject and changes of a container, and remedy and command for them.
+pub(super) type KnownAdvice = ((String, String), (String, String));
+
+impl DockerWatcher {
+    /// Remedy and command for the mistakes of a container. `has_users` is whether others use its network.
+    pub(super) async fn advice(
+        &mut self,
+        container: &Container,
+        correction: &Correction,
+        has_users: bool,
+    ) -> (String, String) {
+        let remedy = format!("recreate it {correction}");
+        if *correction == Correction::default() {
+            return (
+                "recreate the container accordingly".to_owned(),
+                String::new(),
+            );
+        } else if let Some(advice) = correction.by_scheduler(container) {
+            return advice;
+        } else if has_users {
+            return (
+                format!("{remedy}, and then the containers that use its network"),
+                String::new(),
+            );
+        }
+        let key = (container.subject(), remedy.clone());
+        if let Some((_, advice)) = self
+            .advice
+            .get(&container.id)
+            .filter(|(known, _)| *known == key)
+        {
+            return advice.clone();
+        }
+        let described = timeout_at(self.describe_until, self.client.describe(&container.id)).await;
+        // The next listing asks again.
+        let Ok(Ok((old, image))) = described else {
+            return (remedy, String::new());
+        };
+        let advice =
+            match run_line::replacement(&old, &image, correction, self.config.naming.label()) {
+                Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
+                Err(setting) => (
+                    format!("{remedy}, and mind this setting: {setting}"),
+                    String::new(),
+                ),
+            };
+        self.advice
+            .insert(container.id.clone(), (key, advice.clone()));
+        advice
+    }
+
+    /// Notes a restart by the engine. The end of a container does not tell that: the engine decides on it later.
+    pub(super) async fn note_start(&mut self, id: &str) {
+        let crash = self
+            .known_crash(short_id(id))
+            .and_then(|instance| instance.crash.as_ref());
+        let code = crash.map(|crash| crash.exit_code);
+        if let Some(code) = code.or_else(|| self.ended.contains(short_id(id)).then_some(0))
+            && self
+                .client
+                .inspect(id)
+                .await
+                .is_ok_and(|container| container.is_restarted)
+            && let Ok(listing) = self.client.list_one(id).await
+            && let Some(container) = listing.containers.first()
+        {
+            self.note_restart(container, code);
+        }
+    }
+
+    /// Whether a container is in a restart loop, and was neither stopped nor removed.
+    pub(super) async fn is_still_restarting(&mut self, id: &str) -> bool {
+        let is_listed = |listing: Listing| !listing.containers.is_empty();
+        self.restarts.contains_key(short_id(id))
+            && self.client.list_one(id).await.is_ok_and(is_listed)
+    }
+
+    /// Notes a container that the engine starts again after it has exited with this code.
+    pub(super) fn note_restart(&mut self, container: &Container, code: i64) {
+        if !self.is_service(container) {
+            return;
+        }
+        let (subject, service) = (container.subject(), self.config.naming.name(container));
+        let id = short_id(&container.id);
+        let what = format!("container {subject} of service {service:?} exits and is restarted");
+        let problem = Problem::warning("check", what).about(id);
+        let problem = problem
+            .because(format!("it exited with code {code}"))
+            .run(logs(container));
+        self.restarts
+            .insert(id.to_owned(), (Instant::now() + LOOP_OVER_AFTER, problem));
+        self.publish();
+    }
+
+    /// Publishes the number of instances, and the problems of containers that have exited.
+    pub(super) fn publish(&mut self) {
+        self.report.instances(self.announced.len());
+        let crashed = self
+            .announced
+            .iter()
+            .filter(|(id, _)| !self.restarts.contains_key(*id));
+        let crashes = crashed.filter_map(|(id, instance)| {
+            let (crash, service) = (instance.crash.as_ref()?, &instance.service.name);
+            let name = &crash.container;
+            let what = format!("container {name} ({id}) of service {service:?} has crashed");
+            let problem = Problem::warning("check", what).about(id).because(crash);
+            Some(problem.run(format!("docker start {}", shell_word(name))))
+        });
+        let restarts = self.restarts.values().map(|(_, problem)| problem.clone());
+        self.exits.set(restarts.chain(crashes));
+    }
+}
+
+/// A warning about a container.
+pub(super) fn warning(container: &Container, fault: &str) -> Problem {
+    let subject = container.subject();
+    Problem::warning("docker", format!("container {subject}: {fault}")).about(subject)
+}
+
+/// The one problem of a container with these mistakes, without a remedy.
+pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Problem> {
+    let shown = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
+    let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(shown).collect();
+    (!texts.is_empty()).then(|| warning(container, &texts.join("; ")))
+}
+
+/// The command that shows the log of a container.
+pub(super) fn logs(container: &Container) -> String {
+    format!("docker logs {}", shell_word(container.display_name()))
+}

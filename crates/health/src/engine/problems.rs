@@ -1,0 +1,115 @@
+//! Problems of an instance's check: mistakes in its settings, and failures.
+
+use catalog::Status;
+use discovery::Remark;
+use problem::{Problem, shell_word};
+
+use super::MonitoredInstance;
+use crate::{check::Check, flap_damping::RULE};
+
+impl MonitoredInstance {
+    /// Registers its problems. The source reports crashes and restart loops, which explain all else.
+    pub(super) fn report(&mut self) {
+        if self.guidance.is_restarting || self.plan.crash().is_some() {
+            return self.reporter.set(None);
+        }
+        // The last failure stands until the instance has passed often enough.
+        let has_passed = self.last.as_ref().is_some_and(|last| last.healthy);
+        if has_passed
+            && self.state.status == Status::Unhealthy
+            && self.state.damped_until().is_none()
+        {
+            return;
+        }
+        let problems = self.mistakes().into_iter().chain(self.failure());
+        self.reporter.set(problems);
+    }
+
+    /// The notices that are warnings.
+    pub(super) fn notices(&self) -> impl Iterator<Item = &Remark> {
+        self.plan.notices.iter().chain(&self.findings.notice)
+    }
+
+    fn mistakes(&self) -> Option<Problem> {
+        let texts: Vec<&str> = self.notices().map(|notice| &*notice.text).collect();
+        let problem =
+            (!texts.is_empty()).then(|| self.warning(&format!(": {}", texts.join("; "))))?;
+        // A check may be unusable only because of a wrong label of its port.
+        let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
+        let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
+        Some(if has_edits || is_unusable {
+            self.corrected(problem)
+        } else {
+            problem
+        })
+    }
+
+    /// `what` is the same while the instance fails or is held back, so that flapping is one problem.
+    fn failure(&self) -> Option<Problem> {
+        let last = self
+            .last
+            .as_ref()
+            .filter(|_| self.state.status == Status::Unhealthy)?;
+        let (plan, problem) = (&self.plan, self.warning(" is unhealthy"));
+        if self.state.damped_until().is_some() {
+            let cause = format!(
+                "the instance works again, but is held back because it keeps failing: {RULE}"
+            );
+            return Some(
+                problem
+                    .because(cause)
+                    .fix("find out why it fails at times")
+                    .run(&self.guidance.inspection),
+            );
+        }
+        let output = if last.output.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", last.output)
+        };
+        let cause = format!("{}: {}{output}", plan.kind.as_str(), last.summary);
+        let problem = problem.because(&cause);
+        if let Some(default) = plan.default.as_ref().filter(|_| self.findings.has_answered) {
+            let problem = problem.because(format!("{cause}; it has no health check of its own"));
+            return Some(match default.edits.is_empty() {
+                true => problem.fix("set the label HealthCheck, or Check in the static file"),
+                false => self.corrected(problem),
+            });
+        }
+        let id = shell_word(&self.service.id);
+        Some(match &plan.check {
+            // Its notice is the problem.
+            Check::Unusable { .. } => return None,
+            _ if plan.cause.is_some() => self.corrected(problem),
+            Check::HttpGet { .. }
+                if self.findings.has_answered || self.guidance.inspection.is_empty() =>
+            {
+                problem.run(format!("curl -i {}", shell_word(&plan.check.to_string())))
+            }
+            Check::Tcp { address, .. } if self.guidance.inspection.is_empty() => problem.run(
+                format!("nc -vz {} {}", shell_word(&address.host), address.port),
+            ),
+            Check::External { .. } => problem
+                .fix("run the command as the agent's user")
+                .run(plan.check.to_string()),
+            Check::Docker { .. } => problem.run(format!(
+                "docker inspect --format '{{{{json .State.Health}}}}' {id}"
+            )),
+            _ => problem
+                .fix("read the log of the service")
+                .run(&self.guidance.inspection),
+        })
+    }
+
+    fn warning(&self, fault: &str) -> Problem {
+        let (name, id) = (&self.service.name, &self.service.id);
+        Problem::warning("check", format!("instance {id} of service {name:?}{fault}")).about(id)
+    }
+
+    /// Adds the source's correction of the instance.
+    fn corrected(&self, problem: Problem) -> Problem {
+        problem
+            .fix(&self.guidance.remedy)
+            .run(&self.guidance.command)
+    }
+}

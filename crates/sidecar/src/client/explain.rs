@@ -1,0 +1,194 @@
+//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not.
+
+use std::time::Duration;
+
+use api::{
+    explain::{Engine, World, explain},
+    schema::{Explanation, Hosts, Instances, encode},
+};
+use clap::Args;
+use net::{percent_encoded, resolver::Resolver};
+
+use super::{
+    Exit, Failure,
+    address::Connection,
+    api::Agent,
+    finding,
+    output::{Colour, Output},
+    settings::Settings,
+    text::printable,
+};
+use crate::config::{AgentFlags, environment};
+
+/// Extra time for the agent: it may wait for its turn, and ask its engine or other hosts.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Hint for a service that is routed on a host with a firewall.
+const FIREWALL: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
+
+/// What is to be explained.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Service name, instance ID or its beginning (at least 4 characters), or service port.
+    #[arg(value_name = "NAME|ID|PORT")]
+    subject: String,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(
+    options: &Options,
+    flags: &AgentFlags,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let agent = Agent::of(&options.connection)?;
+    let explanation = fetch(&agent, &options.subject, flags).await?;
+    if options.json {
+        output.json(&encode(&explanation))?;
+    } else {
+        let mut lines = lines(&explanation, output);
+        if explanation.routed && agent.place.is_this_host() && may_drop_containers() {
+            lines.push(FIREWALL.to_owned());
+        }
+        output.lines(&lines)?;
+    }
+    Ok(if explanation.routed {
+        Exit::Ok
+    } else {
+        Exit::No
+    })
+}
+
+/// Returns whether a firewall may drop the packets of this host's containers.
+fn may_drop_containers() -> bool {
+    #[cfg(target_os = "linux")]
+    return super::doctor::firewall::is_possible();
+    #[cfg(not(target_os = "linux"))]
+    return false;
+}
+
+/// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
+async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Failure> {
+    // As segments of a path, `.` and `..` would be resolved.
+    let segment = percent_encoded(subject).replace('.', "%2E");
+    let path = format!("/api/v2/explain/{segment}");
+    let document = agent.get_later(&path, PATIENCE).await;
+    match document.and_then(|document| document.read()) {
+        Err(failure) if failure.exit == Exit::No => {}
+        explanation => return explanation,
+    }
+    let mut world = World {
+        overview: agent.read("/api/v2/overview").await?,
+        instances: agent
+            .read::<Instances>("/api/v2/instances")
+            .await?
+            .instances,
+        hosts: agent.read::<Hosts>("/api/v2/hosts").await?.hosts,
+        routes: agent.read("/api/v2/routes").await?,
+        local: agent.read("/api/v2/local").await?,
+        proxy: agent.read("/api/v2/proxy").await?,
+        api_port: agent.place.address.port,
+        is_tls: agent.place.scheme == "https",
+        ..World::default()
+    };
+    world.failures = agent.failures(&world.selected_elsewhere(subject)).await;
+    if world.is_missing(subject)
+        && agent.place.is_this_host()
+        && let Some(engine) = engine(agent, flags).await
+    {
+        world.containers = engine.containers().await;
+    }
+    Ok(explain(subject, &world))
+}
+
+/// Returns the engine that the agent follows. If it does not publish its settings, those of this process are used.
+async fn engine(agent: &Agent, flags: &AgentFlags) -> Option<Engine> {
+    let config = match Settings::of(agent).await {
+        Some(settings) => settings.config(&environment()).ok()?,
+        None => flags.resolve().ok()?,
+    };
+    Some(Engine {
+        endpoint: config.docker,
+        naming: config.docker_naming,
+        resolver: Resolver::default(),
+    })
+}
+
+fn lines(explanation: &Explanation, output: &Output) -> Vec<String> {
+    let (mut lines, host) = (Vec::new(), printable(&explanation.host));
+    for part in &explanation.parts {
+        let verdict = if part.routed {
+            output.paint(Colour::Green, "routed")
+        } else {
+            output.paint(Colour::Red, "not routed")
+        };
+        lines.push(format!("{}: {verdict} on {host}", printable(&part.title)));
+        let steps = part.steps.iter();
+        lines.extend(steps.map(|step| format!("  {}", finding::line(step, output))));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::client::scripted::{self, Script};
+
+    async fn printed(script: Script, subject: &str) -> String {
+        let (agent, _heads_rx) = scripted::agent(script).await;
+        let command = AgentFlags::augment_args(clap::Command::new("sidecar"));
+        let flags = clap::FromArgMatches::from_arg_matches(&command.get_matches_from(["sidecar"]));
+        let explanation = fetch(&agent, subject, &flags.unwrap()).await;
+        lines(&explanation.unwrap(), &Output::kept()).join("\n")
+    }
+
+    #[tokio::test]
+    async fn prints_the_explanation_of_the_agent_without_control_characters() {
+        let document = r#"{"subject":"..","host":"web-01","routed":false,"parts":[{"title":"a\u001b[2J",
+            "routed":false,"steps":[{"step":"record","state":"failed","what":"gone\u001b[1m"}]}]}"#;
+        let script = Script::default().at("/api/v2/explain/%2E%2E", 200, document);
+        expect![[r#"
+            a\u{1b}[2J: not routed on web-01
+              ✗ record   gone\u{1b}[1m"#]]
+        .assert_eq(&printed(script, "..").await);
+    }
+
+    #[tokio::test]
+    async fn explains_from_the_documents_of_an_older_agent() {
+        let overview = r#"{"hostname":"web-01","ready":true,"now":"2026-02-03T12:00:00Z"}"#;
+        let instances = r#"{"instances":[{"id":"aaaa1111","name":"web","hostname":"web-02",
+            "status":"Unhealthy","updated":"2026-02-03T11:59:00Z",
+            "ports":[{"type":"tcp","port":80,"service_port":10080,"ip":"10.0.0.2"}]}]}"#;
+        let hosts = r#"{"hosts":[{"name":"web-02","address":"10.0.0.2:7946","state":"alive"}]}"#;
+        let script = Script::default()
+            .at(
+                "/api/v2/explain/web",
+                404,
+                r#"{"message":"there is no such path"}"#,
+            )
+            .at("/api/v2/overview", 200, overview)
+            .at("/api/v2/instances", 200, instances)
+            .at(
+                "/api/v2/instances/web-02/aaaa1111",
+                200,
+                r#"{"failure":"status 503"}"#,
+            )
+            .at("/api/v2/hosts", 200, hosts)
+            .at("/api/v2/routes", 200, r#"{"routes":[]}"#)
+            .at("/api/v2/local", 200, "{}")
+            .at("/api/v2/proxy", 200, "{}");
+        let printed = printed(script, "web").await;
+        assert!(
+            printed.starts_with("web aaaa1111 at web-02: not routed on web-01"),
+            "{printed}"
+        );
+        assert!(
+            printed.contains("its check at web-02 fails: status 503"),
+            "{printed}"
+        );
+    }
+}

@@ -1,0 +1,115 @@
+//! Evidence that this process and the running agent have the same gossip key or the same files.
+//!
+//! An agent in a container has a state directory of its own, under the same path as the host's.
+
+use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt as _, path::Path, time::Duration};
+
+use memberlist::{
+    Key,
+    wire::{
+        ClusterFilter, Envelope, Ping, StreamDecoder, StreamMessage, StreamProgress, StreamSide,
+        encode_stream,
+    },
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+
+use crate::config::Config;
+
+/// Timeout for the ping at one address.
+const PING_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum length of the response, an ack or an error.
+const RESPONSE_BYTES_MAX: u64 = 4096;
+
+/// Returns whether the agent with this configuration can decrypt gossip with `key`; `None` if it does not respond.
+///
+/// The challenge is an encrypted ping, which agents of all versions answer with its random number.
+pub(super) async fn is_accepted(key: &Key, config: &Config, address: SocketAddr) -> Option<bool> {
+    let mut envelope = Envelope::default().only(key.clone());
+    envelope.label = config.gossip_security.label.as_str().into();
+    // While a cluster is converted, its agents answer in plain text.
+    envelope.verify_incoming = false;
+    let seq_no = rand::random();
+    let ping = StreamMessage::Ping(Ping {
+        seq_no,
+        node: config.node_name.clone(),
+        source: None,
+    });
+    let ping = encode_stream(&ping, &config.cluster_name, false);
+    let ping = envelope.seal_stream(ping, StreamSide::Dialling, || Some(rand::random()));
+    let mut response = Vec::new();
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await.ok()?;
+        stream.write_all(&ping.ok()?).await.ok()?;
+        stream.shutdown().await.ok()?;
+        let mut stream = stream.take(RESPONSE_BYTES_MAX);
+        stream.read_to_end(&mut response).await.ok()
+    };
+    // The response counts, however the connection has ended.
+    let _ = timeout(PING_WITHIN, exchange).await;
+    let filter = ClusterFilter {
+        name: config.cluster_name.clone(),
+        accept_missing: true,
+    };
+    let reply = StreamDecoder::enveloped(filter, envelope, StreamSide::Accepting).feed(&response);
+    match reply {
+        Ok(StreamProgress::Complete(StreamMessage::Ack(ack))) => Some(ack.seq_no == seq_no),
+        _ => (!response.is_empty()).then_some(false),
+    }
+}
+
+/// Process of the running agent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AgentProcess(u32);
+
+impl AgentProcess {
+    /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
+    pub(super) fn of(config: &Config) -> Option<Self> {
+        Some(Self(net::port_owner::of(config.gossip_bind.port())?.pid))
+    }
+
+    /// Returns whether an absolute path leads to the same file here as for the agent; `None` if the agent has none.
+    pub(super) fn shares(self, path: &Path) -> Option<bool> {
+        let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        let of_agent = format!("/proc/{}/root{}", self.0, path.display());
+        Some(Some(identity(of_agent.as_ref())?) == identity(path))
+    }
+
+    /// Returns the start of a command that runs a program in the agent's container, whose ID is part of its control
+    /// group.
+    pub(super) fn exec(self) -> Option<String> {
+        exec_in(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
+    }
+}
+
+fn exec_in(groups: &str) -> Option<String> {
+    let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
+    let id = numbers.find(|number| number.len() == 64)?;
+    let is_podman = groups.contains("libpod");
+    let engine = if is_podman { "podman" } else { "docker" };
+    Some(format!("{engine} exec {}", &id[..12]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_is_named_by_the_control_group() {
+        let id = &"5f0c3a9e1b22".repeat(6)[..64];
+        for (groups, engine) in [
+            (format!("0::/system.slice/docker-{id}.scope\n"), "docker"),
+            (format!("3:cpu:/docker/{id}\n0::/\n"), "docker"),
+            (format!("0::/machine.slice/libpod-{id}.scope\n"), "podman"),
+        ] {
+            assert_eq!(
+                exec_in(&groups),
+                Some(format!("{engine} exec 5f0c3a9e1b22"))
+            );
+        }
+        assert_eq!(exec_in("0::/system.slice/sidecar.service\n"), None);
+    }
+}
