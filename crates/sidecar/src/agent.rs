@@ -220,8 +220,13 @@ impl Agent {
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let ready_rx = self.start_readiness(&views_rx, is_following_rx);
-        self.start_systemd_notifications(&ready_rx, &writer.commands_tx);
         let commands_tx = writer.commands_tx.clone();
+        #[cfg(target_os = "linux")]
+        self.spawn(systemd::run(
+            self.proxy_ready.clone(),
+            ready_rx.clone(),
+            commands_tx.clone(),
+        ));
         self.start_api(ApiInputs {
             views_rx,
             gossip: handle.clone(),
@@ -255,23 +260,6 @@ impl Agent {
             reporter.set([problem]);
             std::future::pending::<()>().await;
         });
-    }
-
-    /// Starts notifications to the service manager, if there is one.
-    fn start_systemd_notifications(
-        &self,
-        ready_rx: &watch::Receiver<Vec<&'static str>>,
-        commands_tx: &mpsc::Sender<Command>,
-    ) {
-        #[cfg(target_os = "linux")]
-        self.tasks.spawn(systemd::run(
-            self.proxy_ready.clone(),
-            ready_rx.clone(),
-            commands_tx.clone(),
-            self.shutdown.clone(),
-        ));
-        #[cfg(not(target_os = "linux"))]
-        let _ = (ready_rx, commands_tx);
     }
 
     /// Returns the address that this host advertises now.

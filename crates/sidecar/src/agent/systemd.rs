@@ -15,31 +15,24 @@ use tracing::warn;
 
 use cluster::registry::Command;
 
-/// Sends notifications until `shutdown`: `READY` after `proxy_ready`, the start-up steps that `/ready` waits for as the
+/// Sends notifications: `READY` after `proxy_ready`, the start-up steps that `/ready` waits for as the
 /// status, and the watchdog while the writer behind `commands` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     awaited_rx: watch::Receiver<Vec<&'static str>>,
     commands_tx: mpsc::Sender<Command>,
-    shutdown: CancellationToken,
 ) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    let notifications = async {
-        tokio::try_join!(
-            notify_ready(proxy_ready),
-            notify_status(awaited_rx),
-            notify_watchdog(commands_tx)
-        )
-        .map(drop)
-    };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        // The notifications end early only after an error.
-        ended = notifications => if let Err(error) = ended {
-            warn!(%error, remedy = "mount NOTIFY_SOCKET, or set Type=exec", "cannot notify the service manager, which may stop the agent");
-        },
+    let ended = tokio::try_join!(
+        notify_ready(proxy_ready),
+        notify_status(awaited_rx),
+        notify_watchdog(commands_tx)
+    );
+    if let Err(error) = ended {
+        let remedy = "mount NOTIFY_SOCKET, or set Type=exec";
+        warn!(%error, remedy, "cannot notify the service manager, which may stop the agent");
     }
 }
 
