@@ -16,7 +16,6 @@ use tokio::{
     net::UdpSocket,
     time::{Instant, MissedTickBehavior},
 };
-use tokio_util::sync::CancellationToken;
 
 use super::Metrics;
 use cluster::timings::Timings;
@@ -41,13 +40,12 @@ struct Reading {
     gauges: Vec<(&'static str, u64)>,
 }
 
-/// Sends reports to `receiver`, a host and a port, until `shutdown`.
+/// Sends reports to `receiver`, a host and a port.
 pub async fn run(
     receiver: (String, u16),
     hostname: String,
     metrics: Arc<Metrics>,
     resolver: Resolver,
-    shutdown: CancellationToken,
 ) {
     let mut last = Reading::default();
     let mut sender = Sender {
@@ -60,17 +58,11 @@ pub async fn run(
     let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
+        ticks.tick().await;
         let newest = metrics.reading();
         let packets = packed(&lines(&last, &newest, &hostname));
         last = newest;
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = sender.send(&packets) => {}
-        }
+        sender.send(&packets).await;
     }
 }
 
@@ -170,6 +162,7 @@ impl Metrics {
         } = &self.counters.timings;
         let (announced, heard) = (announce.read(), message.read());
         let added = (announced.0 + heard.0, announced.1 + heard.1);
+        let rounds = (node.gossip_rounds, stats.gossip_micros);
         let probes = node.probes_succeeded + node.probes_failed + node.probes_answered_by_tcp_only;
         let count = |value: usize| u64::try_from(value).unwrap_or(u64::MAX);
         let tasks = tokio::runtime::Handle::current()
@@ -204,15 +197,9 @@ impl Metrics {
                 ("services_state.SendServices", send.read()),
                 ("services_state.TombstoneOthersServices", expire.read()),
                 ("delegate.NotifyMsg", heard),
-                (
-                    "delegate.GetBroadcasts",
-                    (node.gossip_rounds, stats.gossip_micros),
-                ),
+                ("delegate.GetBroadcasts", rounds),
                 ("delegate.MergeRemoteState", merge.read()),
-                (
-                    "memberlist.gossip",
-                    (node.gossip_rounds, stats.gossip_micros),
-                ),
+                ("memberlist.gossip", rounds),
                 ("memberlist.probeNode", (probes, node.probe_micros)),
                 (
                     "memberlist.pushPullNode",

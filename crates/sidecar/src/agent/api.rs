@@ -94,12 +94,11 @@ impl Agent {
             started: SystemTime::now(),
         });
         if let Some(receiver) = &self.config.stats {
-            self.tasks.spawn(statsd::run(
+            self.spawn(statsd::run(
                 receiver.clone(),
                 self.config.node_name.clone(),
                 metrics.clone(),
                 self.resolver.clone(),
-                self.shutdown.clone(),
             ));
         }
         metrics
