@@ -15,7 +15,7 @@ use catalog::{Change, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use self::{cookies::Cookies, delivery::Delivery};
@@ -100,23 +100,16 @@ impl Dispatcher {
         }
     }
 
-    /// Serves the listeners of `listeners_rx` as well, until `shutdown`. A new listener receives nothing until the next
+    /// Serves the listeners of `listeners_rx` as well, until it is dropped. A new listener receives nothing until the next
     /// change: it requests the state itself when it starts.
-    pub async fn run(
-        mut self,
-        mut listeners_rx: watch::Receiver<Listeners>,
-        shutdown: CancellationToken,
-    ) {
+    pub async fn run(mut self, mut listeners_rx: watch::Receiver<Listeners>) {
         loop {
             let mut wanted = listeners_rx.borrow_and_update().clone();
             wanted.extend(self.fixed.clone());
             self.settings.update(&mut self.workers, wanted);
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                changed = listeners_rx.changed() => if changed.is_err() {
-                    // The sender is gone: the set of listeners is final.
-                    return shutdown.cancelled().await;
-                },
+            if listeners_rx.changed().await.is_err() {
+                // The sender is gone: the set of listeners is final.
+                return std::future::pending().await;
             }
         }
     }

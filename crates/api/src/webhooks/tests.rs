@@ -140,8 +140,7 @@ impl Bench {
             status_tx: status_tx.clone(),
         };
         let dispatcher = Dispatcher::start(settings);
-        let task: JoinHandle<()> =
-            tokio::spawn(dispatcher.run(listeners_rx, CancellationToken::new()));
+        let task: JoinHandle<()> = tokio::spawn(dispatcher.run(listeners_rx));
         Self {
             state,
             now,

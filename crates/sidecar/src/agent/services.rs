@@ -117,8 +117,7 @@ impl Agent {
         };
         // Subscribe before the writer makes the first change.
         let dispatcher = Dispatcher::start(settings);
-        self.tasks
-            .spawn(dispatcher.run(listeners_rx, self.shutdown.clone()));
+        self.spawn(dispatcher.run(listeners_rx));
     }
 }
 
