@@ -26,11 +26,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{ListenerStatus, cookies::Cookies};
-use net::{
-    backoff::Backoff,
-    http_client::{HttpClient, without_credentials},
-    repeated_failure::RepeatedFailure,
-};
+use net::{backoff::Backoff, http_client::HttpClient, repeated_failure::RepeatedFailure};
 use routes::View;
 
 /// Request timeout, as in Go Sidecar.
@@ -54,6 +50,7 @@ pub(super) struct Delivery {
     pub(super) client: HttpClient,
     pub(super) cookies: Cookies,
     pub(super) views_rx: watch::Receiver<Arc<View>>,
+    pub(super) status: ListenerStatus,
     pub(super) status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     /// `LastChanged` of the last state sent, whether it was accepted or not; initially the epoch.
     pub(super) sent: Timestamp,
@@ -64,10 +61,10 @@ pub(super) struct Delivery {
 impl Drop for Delivery {
     /// Removes the listener's status, however its worker ended.
     fn drop(&mut self) {
-        let url = without_credentials(&self.url);
+        let url = &self.status.url;
         self.status_tx.send_modify(|all| {
             // The name may already belong to a listener with another URL.
-            if all.get(&self.name).is_some_and(|it| it.url == url) {
+            if all.get(&self.name).is_some_and(|shown| shown.url == *url) {
                 all.remove(&self.name);
             }
         });
@@ -75,91 +72,77 @@ impl Drop for Delivery {
 }
 
 impl Delivery {
-    fn publish_status(&self, status: &ListenerStatus) {
+    fn publish_status(&self) {
         self.status_tx
-            .send_modify(|all| drop(all.insert(self.name.clone(), status.clone())));
+            .send_modify(|all| drop(all.insert(self.name.clone(), self.status.clone())));
     }
 
     /// Delivers changes until the writer is gone.
     pub(super) async fn run(mut self, mut changes_rx: Receiver<Change>) {
-        let mut shown = ListenerStatus::new(&self.url);
-        self.publish_status(&shown);
+        self.publish_status();
         loop {
-            let change = match changes_rx.recv().await {
-                Ok(change) => change,
-                Err(RecvError::Lagged(missed)) => {
-                    self.missed(&mut shown, missed);
-                    continue;
-                }
+            match changes_rx.recv().await {
+                Ok(change) => self.deliver(change, &mut changes_rx).await,
+                Err(RecvError::Lagged(missed)) => self.missed(missed),
                 Err(RecvError::Closed) => return,
-            };
-            self.deliver(change, &mut changes_rx, &mut shown).await;
+            }
         }
     }
 
-    async fn deliver(
-        &mut self,
-        mut change: Change,
-        changes_rx: &mut Receiver<Change>,
-        shown: &mut ListenerStatus,
-    ) {
+    async fn deliver(&mut self, mut change: Change, changes_rx: &mut Receiver<Change>) {
         let (mut failures, mut backoff) = (0, BACKOFF);
         let mut reporter = Reporter::default();
         while let Err(trouble) = self.post(&change).await {
             failures += 1;
-            shown.failed += 1;
-            shown.trouble = Some(trouble.clone());
-            self.publish_status(shown);
+            self.status.failed += 1;
+            self.status.trouble = Some(trouble.clone());
+            self.publish_status();
             if failures >= RETRY_DELAYS.len() {
                 let what = format!("listener {} does not accept events", self.name);
                 let problem = Problem::failed("listener", what)
                     .about(&self.name)
                     .because(trouble);
-                let url = &shown.url;
+                let url = &self.status.url;
                 reporter
                     .set([problem.fix(format!("start the program at {url}, or correct the URL"))]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
             sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
             if failures >= RETRY_DELAYS.len() {
-                change = self.newest(changes_rx, shown).unwrap_or(change);
+                change = self.newest(changes_rx).unwrap_or(change);
             }
         }
         reporter.set(None);
-        shown.delivered += 1;
-        shown.trouble = None;
-        self.publish_status(shown);
+        self.status.delivered += 1;
+        self.status.trouble = None;
+        self.publish_status();
     }
 
     /// Returns the latest of the changes that have arrived meanwhile.
-    fn newest(
-        &mut self,
-        changes_rx: &mut Receiver<Change>,
-        shown: &mut ListenerStatus,
-    ) -> Option<Change> {
+    fn newest(&mut self, changes_rx: &mut Receiver<Change>) -> Option<Change> {
         let mut newest = None;
         loop {
             match changes_rx.try_recv() {
                 Ok(change) => {
                     // This change replaces the failed one, or the one received before it.
-                    shown.merged += 1;
+                    self.status.merged += 1;
                     newest = Some(change);
                 }
-                Err(TryRecvError::Lagged(missed)) => self.missed(shown, missed),
+                Err(TryRecvError::Lagged(missed)) => self.missed(missed),
                 Err(TryRecvError::Empty | TryRecvError::Closed) => return newest,
             }
         }
     }
 
-    fn missed(&mut self, shown: &mut ListenerStatus, missed: u64) {
+    fn missed(&mut self, missed: u64) {
         if self.lag.begins(Instant::now()) {
             warn!(
                 listener = self.name,
                 missed, "listener is too slow: changes were merged with later ones"
             );
         }
-        shown.merged += missed;
-        self.publish_status(shown);
+        self.status.merged += missed;
+        self.publish_status();
     }
 
     /// Sends one request; fails with the reason as text.

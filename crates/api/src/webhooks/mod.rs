@@ -158,7 +158,8 @@ impl Settings {
                 );
                 continue;
             }
-            let shown = without_credentials(&url);
+            let status = ListenerStatus::new(&url);
+            let shown = status.url.as_str();
             info!(listener = name, url = shown, "listener gets every change");
             let delivery = Delivery {
                 name: name.clone(),
@@ -166,6 +167,7 @@ impl Settings {
                 client: self.client.clone(),
                 cookies: Cookies::new(&self.hostname, SystemTime::now().into()),
                 views_rx: self.views_rx.clone(),
+                status,
                 status_tx: self.status_tx.clone(),
                 sent: Timestamp::EPOCH,
                 lag: RepeatedFailure::default(),
