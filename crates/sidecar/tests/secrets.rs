@@ -272,7 +272,7 @@ async fn api_certificate_and_key(dir: &Path) -> Said {
             let (_tls, follower) = Tls::new();
             let (_reloads_tx, reloads_rx) = watch::channel(0);
             let files = TlsFiles { certificate, key };
-            let following = follower.follow(files, reloads_rx, CancellationToken::new());
+            let following = follower.follow(files, reloads_rx);
             logged("API", following).await;
             said.errors += 1;
         }

@@ -186,11 +186,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let hosts = Arc::new(Hosts::new(views_rx.clone(), members_rx));
     let journal = Arc::new(EventLog::starting_now());
     let (changes_tx, changes_rx) = broadcast::channel(8);
-    tokio::spawn(
-        journal
-            .clone()
-            .run(changes_rx, hosts.clone(), CancellationToken::new()),
-    );
+    tokio::spawn(journal.clone().run(changes_rx, hosts.clone()));
     let (checks_tx, checks_rx) = watch::channel(Checks::default());
     let api = Api {
         views_rx,
@@ -224,7 +220,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         keys: None,
     };
     let reports = api.local.planes.clone();
-    tokio::spawn(poll_status(api.clone(), CancellationToken::new()));
+    tokio::spawn(poll_status(api.clone()));
     (
         api,
         Agent {

@@ -17,7 +17,6 @@ use tokio::{
     sync::watch,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use net::{
@@ -95,21 +94,13 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Reads the files now, when they change, and on each reload, until `shutdown`.
-    pub async fn follow(
-        self,
-        files: TlsFiles,
-        reloads_rx: watch::Receiver<u64>,
-        shutdown: CancellationToken,
-    ) {
+    /// Reads the files now, when they change, and on each reload.
+    pub async fn follow(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];
         let mut watcher = FileWatcher::new(&paths).reloaded_by(reloads_rx);
         let mut reporter = Reporter::default();
-        while shutdown
-            .run_until_cancelled(watcher.changed())
-            .await
-            .is_some()
-        {
+        loop {
+            watcher.changed().await;
             let wanted = files.clone();
             let Ok(loaded) = tokio::task::spawn_blocking(move || load(&wanted)).await else {
                 continue;

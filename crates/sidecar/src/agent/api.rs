@@ -78,9 +78,7 @@ impl Agent {
     ) -> (Arc<EventLog>, Arc<Hosts>) {
         let hosts = Arc::new(Hosts::new(views_rx.clone(), gossip.members_changed()));
         let journal = Arc::new(EventLog::starting_now());
-        let shutdown = self.shutdown.clone();
-        self.tasks
-            .spawn(journal.clone().run(changes_rx, hosts.clone(), shutdown));
+        self.spawn(journal.clone().run(changes_rx, hosts.clone()));
         (journal, hosts)
     }
 
@@ -181,17 +179,14 @@ impl Agent {
     fn start_tls(&self) -> Option<Tls> {
         let files = self.config.api.tls.clone()?;
         let (tls, follower) = Tls::new();
-        let (reloads_rx, shutdown) = (self.reloads_tx.subscribe(), self.shutdown.clone());
-        self.tasks
-            .spawn(follower.follow(files, reloads_rx, shutdown));
+        self.spawn(follower.follow(files, self.reloads_tx.subscribe()));
         Some(tls)
     }
 
     /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why the port cannot be
     /// bound yet.
     fn start_http(&self, api: Api, api_logged: CancellationToken) {
-        self.tasks
-            .spawn(http::poll_status(api.clone(), self.shutdown.clone()));
+        self.spawn(http::poll_status(api.clone()));
         let address = self.config.http_bind;
         let page_url = page_url(address, self.advertised(), api.tls.is_some());
         let shutdown = self.shutdown.clone();

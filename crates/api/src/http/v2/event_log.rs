@@ -23,7 +23,6 @@ use tokio::{
     },
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::hosts::{Hosts, HostsDocument};
 use crate::schema::{self, Reset, encode};
@@ -354,12 +353,11 @@ impl EventLog {
         content.kept.clear();
     }
 
-    /// Records events until `shutdown`, or until the sender of changes is dropped.
+    /// Records events until the sender of changes is dropped.
     pub async fn run(
         self: Arc<Self>,
         mut changes_rx: broadcast::Receiver<Change>,
         hosts: Arc<Hosts>,
-        shutdown: CancellationToken,
     ) {
         let (mut members_rx, mut views_rx) = (hosts.members_rx.clone(), hosts.views_rx.clone());
         let mut published: Option<Arc<HostsDocument>> = None;
@@ -371,7 +369,6 @@ impl EventLog {
             tokio::select! {
                 // Timers come first, as changes may arrive without a pause.
                 biased;
-                () = shutdown.cancelled() => return,
                 () = tokio::time::sleep_until(limiter.next_wakeup), if limiter.is_due() => {
                     limiter.wake(&self.wakeups_tx);
                 }

@@ -4,7 +4,6 @@
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::{event_log::SubscriberCounts, overview};
 use crate::{
@@ -21,10 +20,9 @@ const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// To read the figures of a large data plane takes time: the interval is at least this many times as long.
 const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
 
-/// Polls and publishes until `shutdown`.
-pub async fn run(api: Api, shutdown: CancellationToken) {
+/// Polls and publishes.
+pub async fn run(api: Api) {
     tokio::select! {
-        () = shutdown.cancelled() => {}
         () = publish_agent(&api) => {}
         () = publish_traffic(&api) => {}
     }
