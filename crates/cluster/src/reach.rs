@@ -24,7 +24,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, timeout},
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     metadata,
@@ -165,12 +164,8 @@ pub struct ReachProber {
 }
 
 impl ReachProber {
-    /// Sends requests until `shutdown`.
-    pub async fn run(mut self, shutdown: CancellationToken) {
-        shutdown.run_until_cancelled(self.run_rounds()).await;
-    }
-
-    async fn run_rounds(&mut self) {
+    /// Sends requests until it is dropped.
+    pub async fn run(self) {
         let mut round = 0;
         let mut due = Instant::now();
         let mut asked: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;

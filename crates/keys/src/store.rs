@@ -31,7 +31,6 @@ use net::{
 use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
@@ -363,21 +362,18 @@ impl KeyStore {
         self.document().revision != before
     }
 
-    /// Exchanges documents with random members until `shutdown`.
-    pub async fn follow(self: Arc<Self>, gossip: Handle, shutdown: CancellationToken) {
-        let follow = async {
-            let mut members_rx = gossip.members_changed();
-            loop {
-                let _ = timeout(EXCHANGE_INTERVAL, members_rx.changed()).await;
-                tokio::time::sleep(EXCHANGE_DELAY).await;
-                members_rx.mark_unchanged();
-                let mut members = gossip.members();
-                members.retain(|it| it.name != self.host && metadata::supports_queries(&it.meta));
-                let chosen = Vec::from_iter(members.choose(&mut rand::rng()).cloned());
-                self.exchange(&gossip, chosen).await;
-            }
-        };
-        shutdown.run_until_cancelled(follow).await;
+    /// Exchanges documents with random members.
+    pub async fn follow(self: Arc<Self>, gossip: Handle) {
+        let mut members_rx = gossip.members_changed();
+        loop {
+            let _ = timeout(EXCHANGE_INTERVAL, members_rx.changed()).await;
+            tokio::time::sleep(EXCHANGE_DELAY).await;
+            members_rx.mark_unchanged();
+            let mut members = gossip.members();
+            members.retain(|it| it.name != self.host && metadata::supports_queries(&it.meta));
+            let chosen = Vec::from_iter(members.choose(&mut rand::rng()).cloned());
+            self.exchange(&gossip, chosen).await;
+        }
     }
 }
 

@@ -89,7 +89,7 @@ impl Agent {
             advertise_rx: self.advertise_tx.subscribe(),
             status_tx: status_tx.clone(),
         };
-        self.tasks.spawn(asker.run(self.shutdown.clone()));
+        self.spawn(asker.run());
         self.spawn(paths::watch(
             handle.clone(),
             status_tx.clone(),
@@ -121,20 +121,19 @@ impl Agent {
         gossip: &memberlist::Handle,
         responder: &QueryResponder,
     ) {
-        let shutdown = self.shutdown.clone();
         if let Some(keys) = keys {
             keys.attach(gossip.clone());
             let answering = keys.clone();
             let answer = move |question: &_| answering.answer(question);
             responder.start(Topic::Keys, Box::new(answer));
-            self.tasks.spawn(keys.follow(gossip.clone(), shutdown));
+            self.spawn(keys.follow(gossip.clone()));
             return;
         }
         let answering = gossip.clone();
         let answer = move |question: &_| answer_with_own_keys(&answering.keys(), question);
         responder.start(Topic::Keys, Box::new(answer));
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
-            let follow = key_file::follow(path.clone(), gossip.clone(), shutdown);
+            let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
             self.tasks.spawn(follow);
         }
     }
