@@ -4,7 +4,7 @@
 //! The address is part of the name of an abstract Unix socket. The kernel lists such names for every user of the
 //! namespace and removes them with the process, so no stale address stays. Only Linux has abstract sockets.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
 /// Prefix of the socket's name.
 const PREFIX: &str = "sidecar-api-";
@@ -13,25 +13,18 @@ const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of returned addresses.
 const AGENTS_MAX: usize = 16;
 
-/// Guard that keeps the address published until it is dropped.
-#[derive(Debug)]
-pub(crate) struct Beacon {
-    #[cfg(target_os = "linux")]
-    _socket: std::os::unix::net::UnixDatagram,
-}
-
-/// Publishes the address that the API is bound to; `None` if the system refuses abstract sockets.
+/// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if the system refuses
+/// abstract sockets.
 #[cfg(target_os = "linux")]
-pub(crate) fn publish(bound: SocketAddr) -> Option<Beacon> {
+pub(crate) fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};
     let name = net::SocketAddr::from_abstract_name(format!("{PREFIX}{bound}")).ok()?;
-    let socket = net::UnixDatagram::bind_addr(&name).ok()?;
-    Some(Beacon { _socket: socket })
+    UnixDatagram::bind_addr(&name).ok()
 }
 
 /// Returns `None`: only Linux has abstract sockets.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn publish(_bound: SocketAddr) -> Option<Beacon> {
+pub(crate) fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
     None
 }
 
