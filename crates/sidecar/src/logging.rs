@@ -83,21 +83,14 @@ struct Fields {
 
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, value.to_owned());
+        match field.name() {
+            "message" => value.clone_into(&mut self.message),
+            name => self.rest.push((name, value.to_owned())),
+        }
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.put(field, format!("{value:?}"));
-    }
-}
-
-impl Fields {
-    fn put(&mut self, field: &Field, value: String) {
-        if field.name() == "message" {
-            self.message = value;
-        } else {
-            self.rest.push((field.name(), value));
-        }
+        self.record_str(field, &format!("{value:?}"));
     }
 }
 

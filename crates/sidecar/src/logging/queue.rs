@@ -3,12 +3,12 @@
 
 use std::{
     io::{self, Write},
-    sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Condvar, LazyLock, Mutex, PoisonError, atomic::Ordering},
     thread,
     time::Duration,
 };
 
-use net::process_stats::DROPPED_LOG_LINES;
+use net::{lock, process_stats::DROPPED_LOG_LINES};
 use tracing::warn;
 
 /// Capacity of the queue: about 1,500 lines.
@@ -43,7 +43,7 @@ impl Write for Stderr {
         if !*HAS_WRITER {
             return io::stderr().write(line);
         }
-        let mut queue = lock();
+        let mut queue = lock(&QUEUE);
         if queue.bytes < QUEUED_BYTES_MAX {
             queue.bytes += line.len();
             queue.lines.push(line.to_vec());
@@ -61,25 +61,21 @@ impl Write for Stderr {
 
 /// Waits for a moment until the queued lines are written. Call it before the process ends.
 pub fn flush() {
-    drop(CHANGED.wait_timeout_while(lock(), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
-}
-
-fn lock() -> MutexGuard<'static, Queue> {
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
+    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
 }
 
 fn write_lines() {
     let mut reported = 0;
     loop {
-        let queue = CHANGED.wait_while(lock(), |queue| queue.lines.is_empty());
+        let queue = CHANGED.wait_while(lock(&QUEUE), |queue| queue.lines.is_empty());
         let lines = std::mem::take(&mut queue.unwrap_or_else(PoisonError::into_inner).lines);
         for line in lines {
             // A closed output leaves no place for the error.
             let _ = io::stderr().write_all(&line);
-            lock().bytes -= line.len();
+            lock(&QUEUE).bytes -= line.len();
         }
         let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed);
-        if dropped > reported && lock().bytes < QUEUED_BYTES_MAX / 2 {
+        if dropped > reported && lock(&QUEUE).bytes < QUEUED_BYTES_MAX / 2 {
             warn!(
                 lines = dropped - reported,
                 "dropped log lines: the reader of standard error was too slow"

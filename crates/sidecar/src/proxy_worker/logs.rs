@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
 };
 
 use tokio::sync::Notify;
@@ -13,26 +13,16 @@ const LINES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Logs {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug, Default)]
-struct Shared {
-    lines: Mutex<VecDeque<String>>,
-    news: Notify,
+    lines: Arc<Mutex<VecDeque<String>>>,
+    news: Arc<Notify>,
 }
 
 impl Logs {
-    fn lines(&self) -> MutexGuard<'_, VecDeque<String>> {
-        // A panic cannot leave a partial state, as each lock covers one push or pop.
-        net::lock(&self.shared.lines)
-    }
-
     /// Waits for the oldest line and removes it. Cancel safe.
     pub(super) async fn next(&self) -> String {
         loop {
-            let news = self.shared.news.notified();
-            if let Some(line) = self.lines().pop_front() {
+            let news = self.news.notified();
+            if let Some(line) = net::lock(&self.lines).pop_front() {
                 return line;
             }
             news.await;
@@ -43,13 +33,13 @@ impl Logs {
 impl io::Write for Logs {
     /// Queues one event, as the formatter writes one event at a time.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut lines = self.lines();
+        let mut lines = net::lock(&self.lines);
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }
         lines.push_back(String::from_utf8_lossy(bytes).into_owned());
         drop(lines);
-        self.shared.news.notify_one();
+        self.news.notify_one();
         Ok(bytes.len())
     }
 
