@@ -15,7 +15,6 @@ use envoy_types::pb::{
     },
     google::{protobuf::Any, rpc},
 };
-use futures_util::future::OptionFuture;
 use net::port_trouble::AgentPort;
 use problem::Problem;
 use tokio::{
@@ -223,7 +222,7 @@ impl XdsStream {
                         return;
                     }
                 },
-                Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => {}
+                () = net::task::until(deadline) => {}
             }
         }
     }
@@ -242,11 +241,10 @@ impl XdsStream {
             return;
         };
         let now = Instant::now().into_std();
-        let outcome = self.subscription.request(kind, request, now);
-        if outcome.acked {
-            self.board.count(kind, |status| &mut status.acks);
-        } else if outcome.nacked {
-            self.board.count(kind, |status| &mut status.nacks);
+        match self.subscription.request(kind, request, now) {
+            Some(true) => self.board.count(kind, |status| &mut status.acks),
+            Some(false) => self.board.count(kind, |status| &mut status.nacks),
+            None => {}
         }
     }
 }

@@ -83,15 +83,6 @@ pub struct Rejection {
     pub words: String,
 }
 
-/// Result of a request.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
-    /// Whether the request accepts the outstanding response.
-    pub acked: bool,
-    /// Whether the request rejects the outstanding response.
-    pub nacked: bool,
-}
-
 /// State of one stream.
 #[derive(Debug)]
 pub struct Subscription {
@@ -169,29 +160,25 @@ impl Subscription {
         }
     }
 
-    /// Processes a request for a resource type.
-    pub fn request(&mut self, kind: Kind, request: Request, now: Instant) -> Outcome {
-        let mut outcome = Outcome::default();
+    /// Processes a request for a resource type. Returns whether it accepts the outstanding response, if it answers that.
+    pub fn request(&mut self, kind: Kind, request: Request, now: Instant) -> Option<bool> {
         let it = &mut self.kinds[kind.index()];
         let answered = it
             .pending
             .take_if(|(nonce, _)| *nonce == request.nonce && !nonce.is_empty());
+        let is_accepted = answered.is_some().then_some(request.error.is_none());
         if let Some((_, changes)) = answered {
             match &request.error {
                 None => {
-                    outcome.acked = true;
                     let freed = it.accepted(changes);
                     // Listeners that depend on a formerly rejected resource can be sent now.
                     self.kinds[Kind::Listener.index()].dirty.extend(freed);
                 }
-                Some(words) => {
-                    outcome.nacked = true;
-                    it.refused(changes, words, now);
-                }
+                Some(words) => it.refused(changes, words, now),
             }
         }
         self.kinds[kind.index()].subscribe(self.protocol, request, self.resources.as_deref());
-        outcome
+        is_accepted
     }
 
     /// Returns the next response, if there is one. Call it until it returns `None`.

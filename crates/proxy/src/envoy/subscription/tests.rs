@@ -59,7 +59,7 @@ impl Client {
         self.subscription.protocol
     }
 
-    fn ask(&mut self, kind: Kind, request: Request) -> Outcome {
+    fn ask(&mut self, kind: Kind, request: Request) -> Option<bool> {
         self.subscription.request(kind, request, self.now)
     }
 
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Answers the oldest response. Like Envoy, it applies valid resources even if others are invalid.
-    fn answer(&mut self) -> Option<Outcome> {
+    fn answer(&mut self) -> Option<Option<bool>> {
         let response = self.unanswered.pop_front()?;
         let kind = response.kind;
         let is_bad = |it: &Arc<Resource>| self.refuses.contains(&(kind, it.version.clone()));
