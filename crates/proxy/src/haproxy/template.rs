@@ -5,7 +5,6 @@
 //! services have changed.
 
 use std::{
-    borrow::Cow,
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -14,6 +13,7 @@ use std::{
 
 use catalog::Timestamp;
 use gotemplate::{Functions, Parameter, Record, Template, Value};
+use problem::shell_word;
 
 use super::{instances::TemplateCatalog, runtime::Capacity};
 use catalog::template_context::{Instance, TYPE_NAME, time};
@@ -96,13 +96,12 @@ fn functions<'a>(
     };
     let places = Rc::new(InstanceAddresses::of(shown));
     let of_instance = [Parameter::String, Parameter::Object(TYPE_NAME)];
-    let socket = surroundings.stats_socket.to_string_lossy();
+    // HAProxy reads single quotes as a shell does.
+    let socket = shell_word(&surroundings.stats_socket.to_string_lossy());
     Functions::new()
         .with("now", &[], move |_| Ok(time(now)))
         .with("bindIP", &[], |_| Ok(surroundings.bind.to_string().into()))
-        .with("statsSocket", &[], move |_| {
-            Ok(quoted(&socket).as_ref().into())
-        })
+        .with("statsSocket", &[], move |_| Ok(socket.as_str().into()))
         .with("maxConnections", &[], |_| {
             let connections = surroundings.capacity.connections;
             Ok(connections.to_string().into())
@@ -219,15 +218,6 @@ fn is_host(text: &str) -> bool {
 pub(super) fn sanitized(name: &str) -> String {
     let is_kept = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.replace(|c| !is_kept(c), "-")
-}
-
-/// Quotes text as one word of HAProxy's configuration.
-fn quoted(text: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.:@+".contains(c);
-    if text.chars().all(is_plain) {
-        return Cow::Borrowed(text);
-    }
-    Cow::Owned(format!("'{}'", text.replace('\'', r"'\''")))
 }
 
 #[cfg(test)]
