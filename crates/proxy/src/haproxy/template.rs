@@ -42,17 +42,6 @@ pub(super) struct TemplateSettings<'a> {
     pub(super) has_syslog: bool,
 }
 
-/// Error of a template.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum TemplateError {
-    /// Invalid syntax, or a call of an undefined function.
-    #[error("parse: {0}")]
-    Parse(#[from] gotemplate::ParseError),
-    /// Access to data that does not exist.
-    #[error("execute: {0}")]
-    Execute(#[from] gotemplate::ExecError),
-}
-
 /// Renders `source`. Errors contain `name`.
 ///
 /// # Errors
@@ -63,10 +52,12 @@ pub(super) fn render(
     shown: &TemplateCatalog,
     surroundings: &TemplateSettings<'_>,
     now: Timestamp,
-) -> Result<String, TemplateError> {
+) -> Result<String, String> {
     let functions = functions(shown, surroundings, now);
-    let template = Template::parse(name, source, &functions.names())?;
-    Ok(template.execute(&data(shown, surroundings), &functions)?)
+    let template = Template::parse(name, source, &functions.names());
+    let template = template.map_err(|error| format!("parse: {error}"))?;
+    let rendered = template.execute(&data(shown, surroundings), &functions);
+    rendered.map_err(|error| format!("execute: {error}"))
 }
 
 fn data(shown: &TemplateCatalog, surroundings: &TemplateSettings<'_>) -> Value {

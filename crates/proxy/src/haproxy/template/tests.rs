@@ -99,7 +99,7 @@ fn users_templates_give_what_they_gave_with_go() {
             // Only the message differs. Phase, line and column are those of Go.
             Some(error) => {
                 let place = |text: &str| text.split(' ').take(3).collect::<Vec<_>>().join(" ");
-                let found = result.unwrap_err().to_string();
+                let found = result.unwrap_err();
                 assert_eq!(place(&found), place(error), "{source}: {found}");
             }
         }
