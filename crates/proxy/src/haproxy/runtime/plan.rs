@@ -404,15 +404,13 @@ fn find<'a>(
     servers: &'a BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
 ) -> Option<(&'a String, &'a ObservedServer)> {
-    let mut found = servers
+    servers
         .range(target.name.clone()..)
         .take_while(|(name, _)| name.starts_with(&target.name))
         .filter(|(name, server)| {
             base(name) == target.name && server.address == Some(target.address)
         })
-        .collect::<Vec<_>>();
-    found.sort_by_key(|(_, server)| server.state != ServerState::Ready);
-    found.into_iter().next()
+        .min_by_key(|(_, server)| server.state != ServerState::Ready)
 }
 
 /// Returns a server name without the number that makes it unique. Sanitized names contain no dots.

@@ -73,8 +73,7 @@ impl AdminSession {
     /// When the response is incomplete. The session cannot be used any more then.
     pub(in crate::haproxy) async fn send(&mut self, command: &str) -> Result<String, SocketError> {
         debug_assert!(!command.contains(['\n', ';']), "{command:?} is one command");
-        let is_whole = |answer: &[u8]| answer.ends_with(PROMPT);
-        exchange(&mut self.stream, command, is_whole, RESPONSE_TIMEOUT).await
+        exchange(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
     }
 }
 
@@ -88,7 +87,7 @@ pub(super) async fn send_to_master(
     limit: Duration,
 ) -> Result<String, SocketError> {
     let mut stream = connect(path).await?;
-    exchange(&mut stream, &format!("{command}\nquit"), |_| false, limit).await
+    exchange(&mut stream, &format!("{command}\nquit"), false, limit).await
 }
 
 async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
@@ -99,14 +98,13 @@ async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     }
 }
 
-/// Sends a command, and reads until `is_whole` or, if that never holds, to the end of the connection.
+/// Sends a command, and reads until the prompt or, outside an interactive session, to the end of the connection.
 async fn exchange(
     stream: &mut UnixStream,
     command: &str,
-    is_whole: impl Fn(&[u8]) -> bool,
+    is_interactive: bool,
     limit: Duration,
 ) -> Result<String, SocketError> {
-    let ends_by_itself = is_whole(PROMPT);
     let conversation = async {
         let line = format!("{command}\n");
         let written = stream.write_all(line.as_bytes()).await;
@@ -115,11 +113,11 @@ async fn exchange(
         loop {
             let read = stream.read_buf(&mut answer).await;
             match read.map_err(SocketError::Broken)? {
-                0 if ends_by_itself => {
+                0 if is_interactive => {
                     return Err(SocketError::Partial(command.to_owned(), answer.len()));
                 }
                 0 => break,
-                _ if is_whole(&answer) => {
+                _ if is_interactive && answer.ends_with(PROMPT) => {
                     answer.truncate(answer.len() - PROMPT.len());
                     break;
                 }

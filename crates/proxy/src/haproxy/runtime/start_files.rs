@@ -90,20 +90,18 @@ pub(super) fn write(
 
 /// Returns the layout of the current files; `None` if it is missing or invalid.
 pub(super) fn read_layout(dir: &Path) -> Option<Layout> {
-    let text = fs::read(dir.join(CURRENT).join(LAYOUT)).ok()?;
-    serde_json::from_slice(&text).ok()
+    layout_in(&dir.join(CURRENT))
+}
+
+fn layout_in(generation: &Path) -> Option<Layout> {
+    serde_json::from_slice(&fs::read(generation.join(LAYOUT)).ok()?).ok()
 }
 
 /// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs the
 /// files of the other generation.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
-    let mut layouts = [CURRENT]
-        .iter()
-        .chain(&GENERATIONS)
-        .filter_map(|generation| {
-            let text = fs::read(dir.join(generation).join(LAYOUT)).ok()?;
-            serde_json::from_slice::<Layout>(&text).ok()
-        });
+    let generations = [CURRENT].into_iter().chain(GENERATIONS);
+    let mut layouts = generations.filter_map(|generation| layout_in(&dir.join(generation)));
     layouts.find(|layout| layout.description() == description)
 }
 
