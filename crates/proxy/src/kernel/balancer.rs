@@ -113,7 +113,7 @@ impl Balancer {
         let (mut changes, mut outcome) = (0, self.tables.expire(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
-            let order = service.map_or(&[][..], |service| service.turns.order());
+            let order = service.map_or(&[][..], |service| &service.turns.order);
             let is_host_only = service.is_some_and(|service| service.is_host_only);
             match self.tables.set(port, order, is_host_only) {
                 Ok(changed) => changes += u64::from(changed),
@@ -150,9 +150,10 @@ impl Balancer {
     pub(super) fn ports(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
         let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
         let ports = services.map(|(port, service)| {
-            let endpoints = service.turns.addresses().map(|address| KernelEndpoint {
+            let weights = service.turns.weights.iter();
+            let endpoints = weights.map(|(&address, &turns)| KernelEndpoint {
                 address,
-                turns: service.turns.weight(address),
+                turns,
                 connections: self.tables.connections(*port, address),
                 packets: None,
                 bytes: None,

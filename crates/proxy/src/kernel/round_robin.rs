@@ -14,9 +14,10 @@ const TURNS_MAX: u64 = 1024;
 /// Endpoints of a service by turn.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Turns {
-    order: Vec<SocketAddr>,
-    /// Weights in lowest terms.
-    weights: BTreeMap<SocketAddr, u64>,
+    /// The endpoints in the order of their turns.
+    pub(super) order: Vec<SocketAddr>,
+    /// Number of turns of each endpoint: its weight in lowest terms.
+    pub(super) weights: BTreeMap<SocketAddr, u64>,
 }
 
 impl Turns {
@@ -37,11 +38,6 @@ impl Turns {
         }
     }
 
-    /// The endpoints in the order of their turns.
-    pub(super) fn order(&self) -> &[SocketAddr] {
-        &self.order
-    }
-
     /// The endpoints.
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.weights.keys().copied()
@@ -49,11 +45,6 @@ impl Turns {
 
     pub(super) fn has(&self, address: SocketAddr) -> bool {
         self.weights.contains_key(&address)
-    }
-
-    /// Number of turns of an endpoint in `order`.
-    pub(super) fn weight(&self, address: SocketAddr) -> u64 {
-        self.weights.get(&address).copied().unwrap_or_default()
     }
 }
 
