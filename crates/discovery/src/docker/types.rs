@@ -467,7 +467,7 @@ struct RawEvent {
     id: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct RawActor {
     #[serde(rename = "ID")]
     id: Option<String>,
@@ -508,69 +508,50 @@ pub(super) fn event(line: &[u8]) -> EngineEvent {
 
 fn event_action(event: RawEvent) -> EventAction {
     let action = event.action.or(event.status).unwrap_or_default();
-    let actor = event.actor.as_ref();
-    let of: fn(String) -> EventAction = match (event.kind.as_deref(), action.as_str()) {
+    let actor = event.actor.unwrap_or_default();
+    let id = actor.id.clone().or(event.id).unwrap_or_default();
+    let names_container = !id.is_empty();
+    let of_container = match (event.kind.as_deref(), action.as_str()) {
         (Some("network"), "connect" | "disconnect") => {
             // Docker's actor is the network, Podman's the container.
-            let named = actor.and_then(|it| it.attribute("container"));
-            let container = named.or_else(|| actor?.id.as_deref());
+            let container = actor.attribute("container").or(actor.id.as_deref());
             return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
         }
         (Some("daemon"), "reload") => return EventAction::Reloaded,
         (Some(kind), _) if kind != "container" => return EventAction::Other,
         (_, "create") => {
-            let labels = actor.and_then(|actor| actor.attributes.as_ref());
-            let labels = labels.into_iter().flatten();
+            let labels = actor.attributes.iter().flatten();
             let ports = labels.filter(|(label, _)| label.starts_with(SERVICE_PORT));
             let service_ports = ports.filter_map(|(_, port)| port.as_str()?.parse().ok());
             let service_ports = service_ports.collect();
-            return of_container(event.actor, event.id, |id| EventAction::Created {
-                id,
-                service_ports,
-            });
+            EventAction::Created { id, service_ports }
         }
-        (_, "start") => EventAction::Started,
+        (_, "start") => EventAction::Started(id),
         // Podman has its own names for the end of a container.
-        (_, "die" | "died") => match actor.and_then(RawActor::failure) {
-            None => EventAction::Ended,
-            Some(exit_code) => {
-                let name = actor.and_then(|actor| actor.attribute("name"));
-                let name = name.map(str::to_owned);
-                return of_container(event.actor, event.id, |id| EventAction::Failed {
-                    id,
-                    exit_code,
-                    name,
-                });
-            }
-        },
-        (_, "stop" | "destroy" | "remove") => EventAction::Ended,
-        (_, "pause") => EventAction::Paused,
-        (_, "unpause") => EventAction::Resumed,
-        (_, "rename") => EventAction::Renamed,
-        (_, "oom") => EventAction::OutOfMemory,
-        (_, "kill") => {
-            let signal = actor.and_then(|it| stop::parse_signal(it.attribute("signal")?));
-            return of_container(event.actor, event.id, |id| EventAction::Signalled {
+        (_, "die" | "died") => match actor.failure() {
+            None => EventAction::Ended(id),
+            Some(exit_code) => EventAction::Failed {
                 id,
-                signal,
-            });
+                exit_code,
+                name: actor.attribute("name").map(str::to_owned),
+            },
+        },
+        (_, "stop" | "destroy" | "remove") => EventAction::Ended(id),
+        (_, "pause") => EventAction::Paused(id),
+        (_, "unpause") => EventAction::Resumed(id),
+        (_, "rename") => EventAction::Renamed(id),
+        (_, "oom") => EventAction::OutOfMemory(id),
+        (_, "kill") => {
+            let signal = actor.attribute("signal").and_then(stop::parse_signal);
+            EventAction::Signalled { id, signal }
         }
-        (_, action) if action.starts_with("health_status") => EventAction::Health,
+        (_, action) if action.starts_with("health_status") => EventAction::Health(id),
         _ => return EventAction::Other,
     };
-    of_container(event.actor, event.id, of)
-}
-
-/// The action with the ID of the event's container.
-fn of_container(
-    actor: Option<RawActor>,
-    id: Option<String>,
-    action: impl FnOnce(String) -> EventAction,
-) -> EventAction {
-    match actor.and_then(|actor| actor.id).or(id) {
-        Some(id) if !id.is_empty() => action(id),
-        _ => EventAction::Unreadable("it names no container".into()),
+    if !names_container {
+        return EventAction::Unreadable("it names no container".into());
     }
+    of_container
 }
 
 /// Details from `GET /containers/ID/json` that the listing lacks.
