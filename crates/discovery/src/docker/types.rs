@@ -620,7 +620,7 @@ struct RawInspected {
     host_config: Option<RawHostConfig>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RawHostConfig {
     port_bindings: Option<BTreeMap<String, Option<Vec<RawPortBinding>>>>,
@@ -644,7 +644,7 @@ struct RawPortBinding {
     host_port: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RawState {
     running: Option<bool>,
@@ -668,7 +668,7 @@ struct RawHealthResult {
     output: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RawConfig {
     /// A number or a name.
@@ -684,40 +684,37 @@ struct RawConfig {
 /// When it has another shape.
 pub(super) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
     let raw: RawInspected = serde_json::from_slice(bytes)?;
-    let state = raw.state.as_ref();
-    let is_running = state.is_some_and(|it| it.running == Some(true));
-    let nanos = |time: Option<&String>| {
+    let state = raw.state.unwrap_or_default();
+    let config = raw.config.unwrap_or_default();
+    let host_config = raw.host_config.unwrap_or_default();
+    let nanos = |time: Option<String>| {
         let time = time?.parse::<jiff::Timestamp>().ok()?;
         i64::try_from(time.as_nanosecond()).ok()
     };
-    let started = nanos(state.and_then(|state| state.started_at.as_ref()));
-    let host_config = raw.host_config.as_ref();
-    let bindings = || host_config.into_iter().flat_map(RawHostConfig::bindings);
+    let bindings = || host_config.bindings();
     let port_bindings =
         bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
     let fixed = bindings()
         .filter_map(|(private, binding)| PublishedPort::of_stopped(private, Some(binding)));
-    let publishes_all = host_config.is_some_and(|config| config.publish_all_ports == Some(true));
-    let exposed = raw.config.iter().filter(|_| publishes_all);
-    let exposed = exposed.flat_map(|config| config.exposed_ports.iter().flatten());
+    let publishes_all = host_config.publish_all_ports == Some(true);
+    let exposed = config.exposed_ports.iter().flatten();
     let random = exposed
-        .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
+        .filter(|(private, _)| publishes_all && bindings().all(|(bound, _)| bound != *private))
         .filter_map(|(private, _)| PublishedPort::of_stopped(private, None));
-    let stop_signal = raw.config.as_ref().and_then(|it| it.stop_signal.as_ref());
     Ok(Inspected {
         is_restarted: raw.restart_count > Some(0),
         port_bindings: port_bindings.collect(),
         ports: fixed.chain(random).collect(),
-        ended_at: nanos(state.and_then(|state| state.finished_at.as_ref())),
-        is_out_of_memory: state.is_some_and(|state| state.is_out_of_memory == Some(true)),
-        running_since: started.filter(|_| is_running),
-        stop_signal: stop_signal.and_then(|it| match it {
-            Value::String(text) => stop::parse_signal(text),
+        ended_at: nanos(state.finished_at),
+        is_out_of_memory: state.is_out_of_memory == Some(true),
+        running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),
+        stop_signal: config.stop_signal.and_then(|signal| match signal {
+            Value::String(text) => stop::parse_signal(&text),
             other => stop::parse_signal(&other.to_string()),
         }),
-        stop_timeout: raw.config.as_ref().and_then(|config| config.stop_timeout),
-        image: raw.config.and_then(|config| config.image),
-        health: raw.state.and_then(|it| it.health?.read()),
+        stop_timeout: config.stop_timeout,
+        image: config.image,
+        health: state.health.and_then(RawHealth::read),
     })
 }
 
