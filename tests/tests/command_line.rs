@@ -874,7 +874,7 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
         "✓ gossip   the agent gossips at 10.88.0.1:7946",
         "10.88.0.1:7946 (chosen by SIDECAR_ADVERTISE_IP)",
         "✓ bind-ip  192.168.168.168 is on an interface",
-        "✓ static   the agent is following static: 3 instances",
+        "✓ static   the agent is following static; instances: 3",
 "is unhealthy: HttpGet",
 "! route    instance is not routed",
         "✓ seeds    10.88.0.2:7946 ",

@@ -31,8 +31,8 @@ impl fmt::Display for Rule {
         f.write_str(match self {
             Self::Configured => "SIDECAR_ADVERTISE_IP",
             Self::Bound => "SIDECAR_GOSSIP_BIND_IP",
-            Self::Seed => "SIDECAR_SEEDS, which names this host",
-            Self::Route => "the route to SIDECAR_SEEDS",
+            Self::Seed => "a seed that is this host",
+            Self::Route => "the route to the seeds",
             Self::Interface => "the first network interface",
             Self::Nothing => "no network interface has an address",
         })

@@ -20,6 +20,7 @@ fn value(line: &str) -> String {
 fn start_with_line(lab: &Lab, host: usize, line: &str) -> Agent {
     let builder = AgentBuilder::new(lab, host).without("SIDECAR_SEEDS");
     let builder = builder.without("SIDECAR_CLUSTER_NAME");
+    let builder = builder.without("SIDECAR_ADVERTISE_IP");
     builder.env("SIDECAR_JOIN", line).start()
 }
 

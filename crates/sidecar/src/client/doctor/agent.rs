@@ -152,7 +152,7 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
         let (state, count) = (&source.state, source.instances);
         facts.push((
             step,
-            format!("the agent is {state} {name}: {count} instances"),
+            format!("the agent is {state} {name}; instances: {count}"),
         ));
     }
     let plane = &*overview.proxy.plane;
