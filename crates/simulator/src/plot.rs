@@ -70,7 +70,7 @@ impl Canvas {
         self.panel(SPREAD_TOP, &x, &y, &[("mean", points)]);
         for ((share, name), below_top) in MARKS.into_iter().zip([176.0, 198.0, 220.0]) {
             if let Some(point) = spread.curve.iter().find(|point| point.share >= share) {
-                let label = format!("{name}: {}", units::millis(point.ms));
+                let label = format!("{name}: {}", units::millis(point.ms.max(0.0)));
                 self.text("mean end", (RIGHT - 8.0, SPREAD_TOP + below_top), &label);
             }
         }
