@@ -72,10 +72,6 @@ pub const NORMAL_DIFFERENCES_MAX: usize = 8;
 /// Precedes the root in a JSON state.
 const GREETING_ROOT_FIELD: &str = ",\"Exchange\":\"";
 
-/// Maximum records in a greeting, about 1 MB. A larger catalog is reduced to this host's own
-/// records.
-const GREETING_RECORDS_MAX: usize = 4096;
-
 /// Maximum hosts in an outline: a message of half the bytes that a stream message can have.
 const OUTLINE_MAX: usize = STREAM_USER_BYTES_MAX / 2 / OUTLINE_HOST_BYTES;
 
@@ -368,21 +364,15 @@ pub fn opening(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes
     Message::Root { records, members }.encode(&MessageHeader::of(ours, clock))
 }
 
-/// Opening message to a peer of unknown kind. A large catalog is reduced to this host's own
-/// records, as other members can send the rest. If the peer is a Go Sidecar, it receives the rest
-/// with the first state exchange after it has become a member.
+/// Opening message to a peer of unknown kind. It has only this host's own records: right after a move to another cluster,
+/// the published catalog may still have those of the old one. An agent receives the rest in the same exchange, from the
+/// writer; a Go Sidecar with the first state exchange after it has become a member.
 pub fn greeting(ours: &Snapshot, clock: Timestamp) -> Bytes {
-    let held: usize = ours.hosts.values().map(|host| host.services().len()).sum();
-    let mut state = if held <= GREETING_RECORDS_MAX {
-        json::encode_replica(ours)
-    } else {
-        let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
-        let host = ours.hosts.get_key_value(&ours.hostname);
-        if let Some((name, host)) = host {
-            own.hosts.insert_mut(name.clone(), host.clone());
-        }
-        json::encode_replica(&own)
-    };
+    let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
+    if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
+        own.hosts.insert_mut(name.clone(), host.clone());
+    }
+    let mut state = json::encode_replica(&own);
     if state.pop() == Some('}') {
         state.push_str(GREETING_ROOT_FIELD);
         BASE64.encode_append(&opening(ours, clock, None), &mut state);

@@ -303,9 +303,12 @@ fn a_greeting_is_a_state_to_a_go_sidecar_and_a_root_to_an_agent() {
     let greeting = greeting(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
     let read = |text| json::decode_state(text).map(|records| records.len());
-    assert_eq!(read(text.as_bytes()).ok(), Some(1));
+    assert_eq!(
+        read(text.as_bytes()).ok(),
+        Some(0),
+        "no records of other hosts"
+    );
     let plain = json::encode_replica(one.snapshot());
-    assert!(text.starts_with(plain.trim_end_matches('}')), "{text}");
 
     assert_eq!(
         verdict(&reply(other.snapshot(), &greeting, clock())),
@@ -316,18 +319,9 @@ fn a_greeting_is_a_state_to_a_go_sidecar_and_a_root_to_an_agent() {
         verdict(&reply(other.snapshot(), &greeting, clock())),
         (false, TableComparison::NotCompared)
     );
-    for id in 0..5000 {
-        hear(&mut other, record("h1", id, 150, Status::Alive));
-    }
     hear(&mut other, record("other", 1, 150, Status::Alive));
-    let short = super::greeting(other.snapshot(), clock());
-    let text = std::str::from_utf8(&short).expect("JSON");
-    assert_eq!(read(text.as_bytes()).ok(), Some(1), "{text}");
-    assert_eq!(
-        verdict(&reply(one.snapshot(), &short, clock())),
-        (false, TableComparison::NotCompared)
-    );
-    let text = std::str::from_utf8(&greeting).expect("JSON");
+    let with_own = super::greeting(other.snapshot(), clock());
+    assert_eq!(read(&with_own).ok(), Some(1));
     for almost in [
         plain,
         text.replace("Exchange", "exchange"),
