@@ -402,8 +402,13 @@ fn datagrams_are_answered_from_the_address_of_their_service() {
             .then_some(())
             .ok_or_else(|| "it does not".to_owned())
     });
+    // The built-in proxy serves the connected socket, and may have applied the change before the kernel.
     for client in &clients {
-        assert_eq!(ask_by_datagram(client, at), ("8353".to_owned(), at));
+        eventually("the kernel has the change, too", SETTLED, || {
+            let answer = ask_by_datagram(client, at);
+            let is_moved = answer == ("8353".to_owned(), at);
+            is_moved.then_some(()).ok_or_else(|| format!("{answer:?}"))
+        });
     }
 }
 
