@@ -113,6 +113,7 @@ async fn publish_zones(
 
 /// Binds the port by UDP and by TCP; retries until both succeed.
 async fn bind(address: SocketAddr, board: &Board) -> (UdpSocket, TcpListener) {
+    let mut explained = None;
     loop {
         let bound = async {
             let datagrams = UdpSocket::bind(address).await?;
@@ -127,7 +128,10 @@ async fn bind(address: SocketAddr, board: &Board) -> (UdpSocket, TcpListener) {
             }
             Err(error) => error,
         };
-        board.set_listening(Err(AgentPort::Dns.problem(address, &error)));
+        // Finding the owner of the port scans all processes, so only a new kind of error is explained.
+        if explained.replace(error.kind()) != Some(error.kind()) {
+            board.set_listening(Err(AgentPort::Dns.problem(address, &error)));
+        }
         tokio::time::sleep(BIND_RETRY).await;
     }
 }
