@@ -370,7 +370,9 @@ impl KeyStore {
             tokio::time::sleep(EXCHANGE_DELAY).await;
             members_rx.mark_unchanged();
             let mut members = gossip.members();
-            members.retain(|it| it.name != self.host && metadata::supports_queries(&it.meta));
+            members.retain(|member| {
+                member.name != self.host && metadata::supports_queries(&member.meta)
+            });
             let chosen = Vec::from_iter(members.choose(&mut rand::rng()).cloned());
             self.exchange(&gossip, chosen).await;
         }

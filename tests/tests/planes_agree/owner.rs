@@ -130,7 +130,7 @@ pub(super) fn keeps_its_port(plane: &Plane, lab: &Lab, agent: &mut Agent, others
     for (_, _, _, younger) in CLAIMED {
         let log = agent.log();
         let is_warning =
-            |it: &&str| it.contains("msg=\"instance is not routed") && it.contains(younger);
+            |line: &&str| line.contains("msg=\"instance is not routed") && line.contains(younger);
         let warnings: Vec<&str> = log.lines().filter(is_warning).collect();
         assert_eq!(warnings.len(), 1, "{}: {warnings:#?}", plane.name);
     }

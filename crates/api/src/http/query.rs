@@ -57,7 +57,7 @@ impl Query {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
-        let duration = parse_duration(text).filter(|it| *it <= longest);
+        let duration = parse_duration(text).filter(|duration| *duration <= longest);
         let duration = duration.ok_or_else(|| invalid(name, text, expected));
         duration.map(Some)
     }

@@ -186,7 +186,7 @@ async fn who_looks_for_a_container_is_told_why_it_is_not_announced() {
             (
                 it.service,
                 it.absence
-                    .map(|it| format!("{}: {}", it.cause, it.advice())),
+                    .map(|problem| format!("{}: {}", problem.cause, problem.advice())),
             )
         })
         .collect();

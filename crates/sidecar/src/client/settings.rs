@@ -73,7 +73,11 @@ impl Settings {
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        let found = self.0.settings.iter().find(|it| it.name == name)?;
+        let found = self
+            .0
+            .settings
+            .iter()
+            .find(|setting| setting.name == name)?;
         Some(&found.value)
     }
 

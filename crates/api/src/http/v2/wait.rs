@@ -202,8 +202,15 @@ async fn document(
         }
         Some(_) => "unconfirmed",
         None if instances.is_empty() => "missing",
-        None if condition.is_gone || instances.iter().any(|it| !it.is_alive()) => "unhealthy",
-        None if instances.iter().any(|it| !is_routed(&view.routes, it)) => "excluded",
+        None if condition.is_gone || instances.iter().any(|record| !record.is_alive()) => {
+            "unhealthy"
+        }
+        None if instances
+            .iter()
+            .any(|record| !is_routed(&view.routes, record)) =>
+        {
+            "excluded"
+        }
         None => "missing",
     };
     let mut failures = api.failures(&view.catalog, instances.clone()).await;

@@ -67,7 +67,7 @@ pub(super) async fn run(
     } else {
         let mut lines: Vec<String> = findings
             .iter()
-            .map(|it| crate::client::finding::line(it, output))
+            .map(|finding| super::finding::line(finding, output))
             .collect();
         lines.push(match (failed, warnings) {
             (0, 0) => output.paint(Colour::Green, "no problems found"),
