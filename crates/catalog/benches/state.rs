@@ -123,6 +123,7 @@ fn record(host: usize, id: usize, nanos: usize, status: Status) -> Service {
             port: 32_768,
             service_port: 8080,
             ip: "10.20.30.40".into(),
+            access: catalog::Access::Public,
         }]),
         updated: Timestamp::from_unix_nanos(nanos as i128),
         proxy_mode: "http".into(),

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-use crate::{Service, Status, Timestamp};
+use crate::{Port, Service, Status, Timestamp};
 
 /// Number of buckets in a digest. With 100,000 records, a single difference costs the exchange of
 /// about a hundred of them.
@@ -153,7 +153,7 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         text(part);
     }
-    for port in ports.iter().flatten() {
+    for port in ports.iter().flatten().filter_map(Port::gossiped) {
         text(&port.kind);
         text(&port.ip);
         text(&format!("{} {}", port.port, port.service_port));

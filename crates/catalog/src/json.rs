@@ -17,7 +17,62 @@ pub use encode::{
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Status, service::tests::service};
+    use crate::{Access, Port, Service, Status, content_hash, service::tests::service};
+
+    fn with_private_port(access: Access) -> Service {
+        let mut record = service("a", "1", 1, Status::Alive);
+        record.ports.get_or_insert_default().push(Port {
+            kind: "udp".into(),
+            port: 53,
+            service_port: 9053,
+            ip: "172.17.0.2".into(),
+            access,
+        });
+        record
+    }
+
+    #[test]
+    fn tunneled_port_is_gossiped_with_a_type_that_no_version_routes() {
+        let record = with_private_port(Access::Tunnel);
+        let text = encode_service(&record);
+        let entry = r#"{"Type":"tunnel-udp-9053","Port":53,"ServicePort":0,"IP":"172.17.0.2"}]"#;
+        assert!(
+            text.contains(entry) && !text.contains("PrivatePorts"),
+            "{text}"
+        );
+        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+
+        for kind in ["tunnel-udp-09053", "tunnel-udp", "tunnel-udp-70000"] {
+            let text = text.replace("tunnel-udp-9053", kind);
+            let decoded = decode_service(text.as_bytes()).unwrap();
+            assert_eq!(decoded.port_list()[1].protocol(), None);
+            assert_eq!(encode_service(&decoded), text);
+        }
+    }
+
+    #[test]
+    fn clients_and_peers_without_keys_get_private_ports_under_another_key() {
+        let local = with_private_port(Access::Local);
+        let text = encode_service(&local);
+        let public = encode_service(&service("a", "1", 1, Status::Alive));
+        let private =
+            r#","PrivatePorts":[{"Type":"udp","Port":53,"ServicePort":9053,"IP":"172.17.0.2"}]"#;
+        assert_eq!(text.replace(private, ""), public);
+        assert_eq!(decode_service(text.as_bytes()).unwrap(), local);
+        let document = serde_json::to_string(&with_private_port(Access::Tunnel));
+        assert_eq!(document.unwrap(), text);
+    }
+
+    #[test]
+    fn content_hash_equals_that_of_an_agent_without_private_ports() {
+        for access in [Access::Tunnel, Access::Local] {
+            let record = with_private_port(access);
+            let mut understood = record.clone();
+            let entries = record.port_list().iter().filter_map(Port::gossiped);
+            understood.ports = Some(entries.map(|entry| entry.into_owned()).collect());
+            assert_eq!(content_hash(&record), content_hash(&understood));
+        }
+    }
 
     #[test]
     fn a_weight_is_encoded_only_if_it_is_set() {

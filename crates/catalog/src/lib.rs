@@ -16,24 +16,28 @@ mod host_digest;
 pub mod json;
 mod local_host;
 mod locality;
+mod port;
 mod recent;
 mod service;
 mod snapshot;
 mod state;
 pub mod template_context;
 mod timestamp;
+mod tunnel;
 
 pub use digest::{
     BUCKETS, BUCKETS_BYTES, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash, decode_buckets,
     encode_buckets,
 };
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
-pub use local_host::LocalHost;
+pub use local_host::{LocalHost, Namespace};
 pub use locality::{Locality, LocalityPolicy};
-pub use service::{DEFAULT_WEIGHT, InvalidService, Port, Protocol, ProxyMode, Service, Status};
+pub use port::{Access, Port, Protocol};
+pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
 pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
 pub use state::{
     Applied, Author, Change, DRAINING_LIFESPAN, FUTURE_STAMP_MAX, LIFESPAN, Now, Rejected,
     STALE_AFTER, State, TOMBSTONE_LIFESPAN, TOMBSTONES_MAX, Upkeep,
 };
 pub use timestamp::{InvalidTimestamp, Timestamp};
+pub use tunnel::{TunnelHost, TunnelKey};

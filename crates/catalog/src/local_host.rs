@@ -1,8 +1,13 @@
 //! Facts about the host of this process on which its routes depend.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-use crate::Protocol;
+use serde::{Deserialize, Serialize};
+
+use crate::{Protocol, TunnelKey};
 
 /// The host of this process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,6 +26,25 @@ pub struct LocalHost {
     pub can_redirect: bool,
     /// Names of the members to which this host cannot connect.
     pub unreachable: BTreeSet<String>,
+    /// Whether the built-in proxy runs beside HAProxy or Envoy, which may occupy the ServicePorts.
+    pub has_other_proxy: bool,
+    /// Keys for tunnels, one for each valid gossip key and in their order.
+    pub tunnel_keys: Vec<TunnelKey>,
+    /// Whether it connects to other hosts only through tunnels: `SIDECAR_PRIVATE`.
+    pub is_private: bool,
+    /// Containers that this host reaches only from inside their network namespaces, by the address in their records.
+    pub namespaces: BTreeMap<IpAddr, Namespace>,
+}
+
+/// Network namespace of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Namespace {
+    /// A process in it.
+    pub process: u32,
+    /// Its inode, which tells it from the namespace of a later process with the same ID.
+    pub inode: u64,
+    /// Address of the container inside it.
+    pub ip: IpAddr,
 }
 
 impl LocalHost {

@@ -9,7 +9,7 @@ use std::{fmt, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{LocalityPolicy, Timestamp};
+use crate::{LocalityPolicy, Port, Protocol, Timestamp};
 
 /// Health of an instance. The numbers are those on the wire and keep Go Sidecar's order.
 #[derive(
@@ -57,54 +57,6 @@ impl fmt::Display for Status {
             Self::Unknown => "Unknown",
             Self::Draining => "Draining",
         })
-    }
-}
-
-/// Transport protocol of a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Protocol {
-    /// `tcp`.
-    Tcp,
-    /// `udp`.
-    Udp,
-}
-
-impl Protocol {
-    /// `tcp` or `udp`, in any case and with blanks around it.
-    pub fn parse(text: &str) -> Option<Self> {
-        match text.trim().to_ascii_lowercase().as_str() {
-            "tcp" => Some(Self::Tcp),
-            "udp" => Some(Self::Udp),
-            _ => None,
-        }
-    }
-
-    /// Name on the wire.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        }
-    }
-}
-
-/// One port of an instance.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Port {
-    /// `tcp`, `udp`, or any other text from an old peer (kept, never routed).
-    pub kind: String,
-    /// Actual port of the instance at [`Port::ip`].
-    pub port: u16,
-    /// Well-known port for clients; 0 means not offered through the proxy.
-    pub service_port: u16,
-    /// Address of the real port; empty in records of very old peers.
-    pub ip: String,
-}
-
-impl Port {
-    /// Transport protocol, if it is a known one.
-    pub fn protocol(&self) -> Option<Protocol> {
-        Protocol::parse(&self.kind)
     }
 }
 
@@ -214,6 +166,11 @@ impl Service {
     /// The ports, or an empty slice.
     pub fn port_list(&self) -> &[Port] {
         self.ports.as_deref().unwrap_or_default()
+    }
+
+    /// The ports that other hosts can connect to without a tunnel.
+    pub fn public_ports(&self) -> impl Iterator<Item = &Port> {
+        self.port_list().iter().filter(|port| !port.is_private())
     }
 
     /// Proxy mode; `None` for an unknown one.
@@ -366,6 +323,7 @@ pub(crate) mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".into(),
+                access: crate::Access::Public,
             }]),
             updated: Timestamp::from_unix_nanos(updated),
             proxy_mode: "http".into(),

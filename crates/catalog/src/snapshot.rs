@@ -13,8 +13,8 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, Digest, Locality, Service, Timestamp, Upkeep, bucket_of, entry::RecordEntry,
-    host_digest::HostDigest, recent::RecentChange,
+    Buckets, Digest, Locality, Service, Timestamp, TunnelHost, Upkeep, bucket_of,
+    entry::RecordEntry, host_digest::HostDigest, recent::RecentChange,
 };
 
 /// The records of one host.
@@ -83,7 +83,9 @@ pub struct Snapshot {
     pub members: RedBlackTreeMapSync<Arc<str>, Upkeep>,
     /// Places of the members that have announced theirs.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
-    /// Increases with every change of `members` and `localities`.
+    /// Members that accept tunnels.
+    pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
+    /// Increases with every change of `members`, `localities` and `tunnel_hosts`.
     pub topology: u64,
     /// Summary of all live records, as their origins wrote them.
     pub digest: Arc<Digest>,
@@ -136,6 +138,7 @@ impl Snapshot {
             hosts: RedBlackTreeMapSync::new_sync(),
             members: RedBlackTreeMapSync::new_sync(),
             localities: RedBlackTreeMapSync::new_sync(),
+            tunnel_hosts: RedBlackTreeMapSync::new_sync(),
             topology: 0,
             digest: Arc::default(),
             last_changed: Timestamp::EPOCH,

@@ -20,7 +20,7 @@ use std::{
 
 use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
-    HostRecords, Locality, Service, Snapshot, Status, Timestamp,
+    HostRecords, Locality, Service, Snapshot, Status, Timestamp, TunnelHost,
     entry::{Presence, RecordEntry, lifespan},
 };
 
@@ -250,6 +250,20 @@ impl State {
         self.view.version += 1;
     }
 
+    /// Sets whether and where a member accepts tunnels.
+    pub fn set_tunnel_host(&mut self, name: &str, host: Option<TunnelHost>) {
+        if self.view.tunnel_hosts.get(name) == host.as_ref() {
+            return;
+        }
+        let name = self.shared_name(name);
+        match host {
+            Some(host) => self.view.tunnel_hosts.insert_mut(name, host),
+            None => drop(self.view.tunnel_hosts.remove_mut(&name)),
+        }
+        self.view.topology += 1;
+        self.view.version += 1;
+    }
+
     /// Marks a member as down after it has died or left: its records read as tombstones until it returns.
     pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
         let before = self.presence(name);
@@ -259,6 +273,7 @@ impl State {
         let name = self.shared_name(name);
         self.view.members.remove_mut(&name);
         self.view.localities.remove_mut(&name);
+        self.view.tunnel_hosts.remove_mut(&name);
         self.view.topology += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set(&name, None, Some(forgotten));

@@ -2,7 +2,7 @@
 //! this agent, which Go Sidecar ignores.
 
 use bytes::Bytes;
-use catalog::{Locality, Upkeep, json};
+use catalog::{Locality, TunnelHost, Upkeep, json};
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
 /// Version of the replication protocol between agents: records are valid while their host is a
@@ -14,6 +14,10 @@ const QUERIES: &str = ",\"Queries\":1";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
 const TESTS_REACH: &str = ",\"TestsReach\":1";
+
+/// Marks a member that accepts tunnels, and one that wants all traffic to use them.
+const TUNNELS: &str = ",\"Tunnels\":1";
+const TUNNELS_ONLY: &str = ",\"Tunnels\":2";
 
 /// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
 const CLUSTER: &str = ",\"Cluster\":\"";
@@ -64,6 +68,24 @@ pub fn write(cluster_name: &str, locality: &Locality) -> Result<String, NameTooL
         });
     }
     Ok(meta)
+}
+
+/// Returns metadata from [`write`] for a host that accepts tunnels, if there is room for it.
+pub fn with_tunnels(meta: &str, is_private: bool) -> String {
+    let field = if is_private { TUNNELS_ONLY } else { TUNNELS };
+    let count = usize::from(meta.len() + field.len() <= META_BYTES_MAX);
+    meta.replacen(QUERIES, &format!("{field}{QUERIES}"), count)
+}
+
+/// Returns whether and where a member accepts tunnels.
+pub fn tunnel_host(member: &Member) -> Option<TunnelHost> {
+    // Quotes inside other values are escaped, so the text is the key.
+    let meta = str::from_utf8(&member.meta).ok()?;
+    let is_private = meta.contains(TUNNELS_ONLY);
+    (is_private || meta.contains(TUNNELS)).then_some(TunnelHost {
+        address: member.addr,
+        is_private,
+    })
 }
 
 /// Returns the membership in this metadata. Go Sidecar and older agents announce none.

@@ -88,7 +88,7 @@ fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
 }
 
 fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
-    let ports = service.port_list().iter();
+    let ports = service.public_ports();
     let routed = ports
         .filter(|it| it.service_port != 0 && it.port != 0 && it.protocol() == Some(Protocol::Tcp));
     routed.filter_map(|port| {

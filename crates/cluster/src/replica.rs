@@ -30,7 +30,7 @@ use std::{
 use bytes::Bytes;
 use catalog::{
     Applied, Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, Now, Rejected, Service, State,
-    Timestamp,
+    Timestamp, TunnelHost,
 };
 
 pub use self::local::Commanded;
@@ -344,6 +344,11 @@ impl Replica {
     /// Sets the place of a member.
     pub fn set_locality(&mut self, name: &str, locality: Option<Locality>) {
         self.state.set_locality(name, locality);
+    }
+
+    /// Sets whether and where a member accepts tunnels.
+    pub fn set_tunnel_host(&mut self, name: &str, host: Option<TunnelHost>) {
+        self.state.set_tunnel_host(name, host);
     }
 
     /// Handles a member that died or left.

@@ -489,6 +489,8 @@ impl Core {
     fn read_metadata(&mut self, member: &Member) {
         let locality = metadata::locality(&member.meta);
         self.replica.set_locality(&member.name, locality);
+        self.replica
+            .set_tunnel_host(&member.name, metadata::tunnel_host(member));
         if metadata::supports_queries(&member.meta) {
             self.supporters.insert(member.name.clone());
         } else {

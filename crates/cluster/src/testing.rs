@@ -421,6 +421,7 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
             port: 32768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
+            access: catalog::Access::Public,
         }]),
         updated: now(seconds).wall,
         proxy_mode: "http".into(),

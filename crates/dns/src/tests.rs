@@ -23,6 +23,7 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         port,
         service_port,
         ip: ip.into(),
+        access: catalog::Access::Public,
     };
     Service {
         id: id.into(),

@@ -101,6 +101,7 @@ mod tests {
             port,
             service_port,
             ip: "10.20.0.11".to_owned(),
+            access: catalog::Access::Public,
         };
         Service {
             id: "a1b2c3d4e5f6".to_owned(),

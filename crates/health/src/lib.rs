@@ -131,6 +131,7 @@ mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".to_owned(),
+                access: catalog::Access::Public,
             }]),
             updated: Timestamp::EPOCH,
             proxy_mode: "http".to_owned(),

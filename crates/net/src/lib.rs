@@ -15,6 +15,7 @@ pub mod http_connection;
 pub mod interfaces;
 pub mod invisible;
 pub mod log_limiter;
+pub mod namespace;
 #[cfg(target_os = "linux")]
 pub mod netlink;
 pub mod pem;

@@ -93,6 +93,7 @@ mod linux {
             id: format!("{service}-{number}-{change}"),
             address: SocketAddr::from((ip, 8080)),
             weight: 1,
+            tunnel: None,
         }
     }
 

@@ -210,6 +210,7 @@ fn start_builtin(runtime: &Runtime, to: SocketAddr, shutdown: &CancellationToken
         id: "1".into(),
         address: to,
         weight: 100,
+        tunnel: None,
     };
     let route = Route {
         service: "it".into(),

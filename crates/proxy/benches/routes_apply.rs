@@ -152,6 +152,7 @@ impl Cluster {
                 port: 32_768,
                 service_port: port,
                 ip: format!("10.0.0.{}", host + 1),
+                access: catalog::Access::Public,
             }]),
             updated: Timestamp::from_unix_nanos(1_000_000_000_000_000_000 + self.stamp),
             proxy_mode: "tcp".to_owned(),

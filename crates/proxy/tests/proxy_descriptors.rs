@@ -100,6 +100,7 @@ fn routes_to(
         id: "1".into(),
         address,
         weight: 100,
+        tunnel: None,
     };
     let route = Route {
         service: "web".into(),

@@ -20,7 +20,7 @@ pub fn udp_endpoints(
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
         let is_reachable =
             |ip: &IpAddr| is_host_address(ip) && (shares_loopback || !is_loopback(ip));
-        for port in service.port_list() {
+        for port in service.public_ports() {
             if port.protocol() != Some(Protocol::Udp) || port.port == 0 {
                 continue;
             }
@@ -32,6 +32,7 @@ pub fn udp_endpoints(
                 id: service.id.clone(),
                 address: (ip, port.port).into(),
                 weight: service.weight(),
+                tunnel: None,
             };
             let endpoints = by_service.entry(service.name.clone()).or_default();
             endpoints.push((port.service_port, endpoint));

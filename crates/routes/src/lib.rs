@@ -23,6 +23,7 @@
 //! same routes from the same records, with three exceptions. Only its own host can route to a claim at an address that
 //! every host has for itself: a loopback address, that of Docker's bridge, or that of the services. Services can prefer
 //! near instances ([`locality`]), and all prefer hosts that this one reaches.
+//! Private ports of other hosts, and all their ports if one of the two hosts is private, are reached through [`tunnels`].
 //! And each host decides at which number its proxy listens ([`Listen`]). The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
 
@@ -31,11 +32,13 @@ mod locality;
 mod port_map;
 mod report;
 mod router;
+mod tunnels;
 mod view;
 
 pub use datagrams::udp_endpoints;
 pub use port_map::PortMap;
 pub use router::{Router, addresses_of, is_loopback};
+pub use tunnels::{Destination, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
 
 use std::{
@@ -61,6 +64,8 @@ pub struct Routes {
     /// Address of this host in the cluster, if known. Instances receive it as the client address of local
     /// clients.
     pub host: Option<IpAddr>,
+    /// Keys and targets of tunnels.
+    pub tunnels: Arc<Tunnels>,
     /// Version. It grows with each change, also across agent restarts, so that a data plane can identify its
     /// routes.
     pub number: u64,
@@ -106,9 +111,17 @@ pub struct Route {
     /// Port number at which this host's proxy listens.
     #[serde(default, skip_serializing_if = "Listen::is_direct")]
     pub listen: Listen,
+    /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in proxy serves such routes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
 }
 
 impl Route {
+    /// Whether the built-in proxy serves it beside HAProxy or Envoy.
+    pub fn is_relayed(&self) -> bool {
+        self.is_private || !self.listen.is_direct()
+    }
+
     /// Whether the owner of the port has no alive instance. Clients get 503.
     pub fn is_vacant(&self) -> bool {
         self.endpoints.is_empty()
@@ -127,10 +140,23 @@ pub struct Endpoint {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// Address of the instance for this port.
+    /// Address to which this host connects: that of the instance for this port, or that of a tunnel.
     pub address: SocketAddr,
+    /// The instance behind the tunnel, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<Tunneled>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
     pub weight: u8,
+}
+
+impl Endpoint {
+    /// Identity for connections and counters. Instances at one address have the same.
+    pub fn destination(&self) -> Destination {
+        Destination {
+            address: self.address,
+            tunnel: self.tunnel,
+        }
+    }
 }
 
 /// An alive instance that is left out of a route.
@@ -165,6 +191,10 @@ pub enum ExclusionReason {
     OnLoopback(String),
     /// The real port is 0.
     NoPort,
+    /// It needs a tunnel, and one of the two hosts has no gossip key.
+    NoKey,
+    /// It needs a tunnel, and its host accepts none.
+    NoTunnel,
 }
 
 impl fmt::Display for ExclusionReason {
@@ -193,6 +223,10 @@ impl fmt::Display for ExclusionReason {
                 "its port is open at {text}, which only its own host can reach"
             ),
             Self::NoPort => f.write_str("its real port is 0"),
+            Self::NoKey => f.write_str(
+                "its port is not published, and without a gossip key there is no tunnel to its host",
+            ),
+            Self::NoTunnel => f.write_str("it needs a tunnel, and its host accepts none"),
         }
     }
 }
@@ -231,11 +265,12 @@ impl Routes {
     }
 
     /// Returns the routes that the built-in proxy serves beside HAProxy or Envoy: those of UDP ports, and of TCP ports
-    /// at which the other one must not listen.
+    /// that are private or at which the other one must not listen.
     #[must_use]
     pub fn relayed(&self) -> Self {
         Self {
-            by_port: self.with_listen(|listen| !listen.is_direct()),
+            by_port: self.tcp_routes(Route::is_relayed),
+            tunnels: self.tunnels.clone(),
             udp: self.udp.clone(),
             host: self.host,
             number: self.number,
@@ -246,11 +281,11 @@ impl Routes {
     /// Returns the other ones, for HAProxy and Envoy.
     #[must_use]
     pub fn direct(self: &Arc<Self>) -> Arc<Self> {
-        if self.by_port.values().all(|route| route.listen.is_direct()) {
+        if !self.by_port.values().any(|route| route.is_relayed()) {
             return self.clone();
         }
         Arc::new(Self {
-            by_port: self.with_listen(Listen::is_direct),
+            by_port: self.tcp_routes(|route| !route.is_relayed()),
             ..Self::clone(self)
         })
     }
@@ -265,15 +300,15 @@ impl Routes {
         routes
     }
 
-    fn with_listen(&self, is_wanted: impl Fn(&Listen) -> bool) -> PortMap<Route> {
+    fn tcp_routes(&self, is_wanted: impl Fn(&Route) -> bool) -> PortMap<Route> {
         let by_port = self.by_port.iter();
-        let wanted = by_port.filter(|(_, route)| is_wanted(&route.listen));
+        let wanted = by_port.filter(|(_, route)| is_wanted(route));
         wanted.map(|(port, route)| (*port, route.clone())).collect()
     }
 
-    /// Returns whether there is no port.
+    /// Returns whether a proxy has nothing to serve: no port, and no tunnel of other hosts.
     pub fn is_empty(&self) -> bool {
-        self.by_port.is_empty() && self.udp.is_empty()
+        self.by_port.is_empty() && self.udp.is_empty() && !self.tunnels.is_expected
     }
 
     /// Derives the routes of a snapshot. Pure: the same snapshot gives the same routes on every host.

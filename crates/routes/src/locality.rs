@@ -333,6 +333,7 @@ mod tests {
             id: "1".to_owned(),
             address: ([10, 0, 0, 1], 80).into(),
             weight: 100,
+            tunnel: None,
         };
         Route {
             service: "web".to_owned(),

@@ -8,6 +8,7 @@ impl Exclusion {
     /// Returns the exclusion as a problem. It is a warning: every host has it, and only the instance's own can end it.
     pub fn problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
+        let mut command = "";
         let remedy = match self.reason {
             ExclusionReason::PortOwnedBy(_) => "give it another service port".to_owned(),
             ExclusionReason::UnknownMode(_) => "set its ProxyMode to http, tcp or ws".to_owned(),
@@ -20,6 +21,14 @@ impl Exclusion {
             ExclusionReason::OnLoopback(_) => {
                 "publish the port on all addresses: -p PORT, not -p 127.0.0.1:…:PORT".to_owned()
             }
+            ExclusionReason::NoKey => {
+                command = "sidecar join-token";
+                "start all agents with the line of this command, or publish the port with -p"
+                    .to_owned()
+            }
+            ExclusionReason::NoTunnel => {
+                format!("run an agent of this version with the cluster's gossip key on {host}")
+            }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());
@@ -29,5 +38,6 @@ impl Exclusion {
             .about(id)
             .because(&self.reason)
             .fix(remedy)
+            .run(command)
     }
 }

@@ -8,10 +8,11 @@ use std::{
     time::Instant,
 };
 
-use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, Timestamp};
+use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, Timestamp, merge_join_by};
 
 use super::{
-    Endpoint, Exclusion, ExclusionReason, Listen, PortKey, Route, Routes,
+    Destination, Endpoint, Exclusion, ExclusionReason, Listen, PortKey, Route, Routes, Target,
+    Tunnels,
     locality::{Preference, Surroundings},
 };
 
@@ -25,6 +26,10 @@ pub struct Router {
     moved: BTreeSet<IpAddr>,
     /// Ports that depend on changed facts about this host.
     due: BTreeSet<PortKey>,
+    /// Whether the way to every instance may have changed.
+    is_all_due: bool,
+    /// Whether [`Routes::tunnels`] depends on changed facts.
+    are_tunnels_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
     /// Services with an instance that offers a ServicePort.
@@ -53,7 +58,7 @@ struct ServiceInstances {
 struct Offer {
     service: Arc<Service>,
     mode: Option<ProxyMode>,
-    addresses: Vec<(PortKey, SocketAddr)>,
+    addresses: Vec<(PortKey, Way)>,
     /// ServicePorts that none of the instance's ports can serve.
     rejected: Vec<Exclusion>,
 }
@@ -62,7 +67,15 @@ struct Offer {
 #[derive(Debug)]
 struct Claim {
     service: Arc<Service>,
-    address: SocketAddr,
+    way: Way,
+}
+
+/// Way from this host to a port of an instance.
+#[derive(Debug, Clone, Copy)]
+struct Way {
+    destination: Destination,
+    /// See [`Route::is_private`].
+    is_private: bool,
 }
 
 /// Order of precedence between instances: the oldest, then by host and ID.
@@ -88,12 +101,22 @@ impl Router {
             return;
         }
         let before = std::mem::replace(&mut self.host, host.clone());
+        let tunnels = |host: &LocalHost| (host.is_private, host.tunnel_keys.is_empty());
+        self.is_all_due |= tunnels(&before) != tunnels(host);
+        self.are_tunnels_due = true;
         let addresses = before.inner.iter().chain(&host.inner);
         let named = [before.address, before.bind, host.address, host.bind];
         let addresses = addresses.copied().chain(named.into_iter().flatten());
         self.moved
             .extend(addresses.filter(|ip| before.is_inner(*ip) != host.is_inner(*ip)));
-        let is_general = |host: &LocalHost| (host.address, host.bind, host.can_redirect);
+        let is_general = |host: &LocalHost| {
+            (
+                host.address,
+                host.bind,
+                host.can_redirect,
+                host.has_other_proxy,
+            )
+        };
         if is_general(&before) == is_general(host) && before.unreachable == host.unreachable {
             let published = before.published.symmetric_difference(&host.published);
             self.due.extend(published);
@@ -113,6 +136,8 @@ impl Router {
         let older = self.seen.take().unwrap_or(nothing);
         let mut names = BTreeSet::new();
         for difference in snapshot.changes_since(&older) {
+            let mut records = difference.before.into_iter().chain(difference.after);
+            self.are_tunnels_due |= records.any(|record| *record.hostname == *snapshot.hostname);
             if let Some(before) = difference.before {
                 names.extend(self.remove(before));
             }
@@ -123,12 +148,19 @@ impl Router {
         let moved = std::mem::take(&mut self.moved);
         let is_moved =
             |port: &Port| Service::address_of(port).is_some_and(|ip| moved.contains(&ip));
-        let services = (!moved.is_empty()).then(|| snapshot.services());
-        for service in services.into_iter().flatten() {
-            if service.port_list().iter().any(is_moved) {
-                names.extend(self.remove(service));
-                names.extend(self.add(service, snapshot));
-            }
+        let is_all_due = std::mem::take(&mut self.is_all_due);
+        let services = (is_all_due || !moved.is_empty()).then(|| snapshot.services());
+        let services = services.into_iter().flatten();
+        let services =
+            services.filter(|service| is_all_due || service.port_list().iter().any(is_moved));
+        let hosts = changed_tunnel_hosts(&older, snapshot);
+        let records = hosts.iter().filter_map(|name| snapshot.hosts.get(*name));
+        for service in services.chain(records.flat_map(|host| host.services())) {
+            names.extend(self.remove(service));
+            names.extend(self.add(service, snapshot));
+        }
+        if std::mem::take(&mut self.are_tunnels_due) || !hosts.is_empty() {
+            self.update_tunnels(snapshot);
         }
         self.seen = Some(snapshot.clone());
 
@@ -160,21 +192,55 @@ impl Router {
     /// Adds an instance. Returns the name of its service if that may change routes.
     fn add(&mut self, service: &Arc<Service>, snapshot: &Snapshot) -> Option<String> {
         let is_here = *service.hostname == *snapshot.hostname;
-        let is_reachable = |ip: IpAddr| {
-            is_here
-                || if is_loopback(&ip) {
-                    self.is_loopback_shared
-                } else {
-                    !self.host.is_inner(ip)
-                }
+        let destination = |port: &Port, target: Target| match is_here {
+            true => Ok(target.address.into()),
+            false if self.is_host_only(port, target) => {
+                Err(ExclusionReason::OnLoopback(port.ip.clone()))
+            }
+            false => target.destination(port.access, service, snapshot, &self.host),
         };
-        let offer = (!service.is_tombstone()).then(|| Offer::of(service, is_reachable))?;
+        let offer = (!service.is_tombstone()).then(|| Offer::of(service, destination))?;
         if offer.addresses.is_empty() && offer.rejected.is_empty() {
             return None;
         }
         let instances = self.services.entry(service.name.clone()).or_default();
         instances.offers.push(offer);
         Some(service.name.clone())
+    }
+
+    /// Whether a public port is open at an address that every host has for itself, and so is meant for its own host.
+    fn is_host_only(&self, port: &Port, target: Target) -> bool {
+        match target.address.ip() {
+            _ if port.is_private() => false,
+            ip if is_loopback(&ip) => !self.is_loopback_shared,
+            ip => self.host.is_inner(ip),
+        }
+    }
+
+    /// Collects the keys, and the ports of this host to which tunnels may lead.
+    fn update_tunnels(&mut self, snapshot: &Snapshot) {
+        let mut tunnels = Tunnels {
+            keys: self.host.tunnel_keys.clone(),
+            namespaces: self.host.namespaces.clone(),
+            ..Tunnels::default()
+        };
+        let own = snapshot.hosts.get(&snapshot.hostname);
+        let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
+        let mut peers = snapshot.tunnel_hosts.values();
+        let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
+        for service in own.flat_map(|host| host.live()) {
+            for port in service.port_list() {
+                let protocol = port.protocol().filter(|_| port.service_port != 0);
+                let target = protocol.and_then(|protocol| target(service, port, protocol).ok());
+                if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
+                    tunnels.targets.insert(target.tag(service), target);
+                    tunnels.is_expected |= is_any_private || port.is_private();
+                }
+            }
+        }
+        if *self.routes.tunnels != tunnels {
+            self.routes.tunnels = Arc::new(tunnels);
+        }
     }
 
     /// Decides mode and claims of a service, and adds the affected ports to `ports`. Returns whether there
@@ -238,6 +304,12 @@ impl Router {
         let mut route = route(owner, protocol, owned);
         let all = claims.iter().flat_map(|(_, claims)| claims.iter());
         route.listen = listen(port, all, &snapshot.hostname, &self.host);
+        route.is_private = self.host.is_private || owned.iter().any(|claim| claim.way.is_private);
+        let is_shared = self.host.has_other_proxy && protocol == Protocol::Tcp;
+        if route.is_private && is_shared && self.host.can_redirect {
+            // The other proxy may listen at the number until it has these routes, or longer.
+            route.listen = Listen::Redirected;
+        }
         let known = self.routes.of_protocol(protocol).get(&number);
         let was_redirected = known.is_some_and(|known| known.listen == Listen::Redirected);
         if route.listen.is_direct() && was_redirected && self.host.can_redirect {
@@ -319,7 +391,7 @@ impl ServiceInstances {
     /// Decides the mode of the service: that of its oldest instance with a TCP port. Instances with another mode
     /// are left out. UDP ports have no mode.
     fn select_mode(&mut self) {
-        let is_tcp = |(port, _): &(PortKey, SocketAddr)| port.0 == Protocol::Tcp;
+        let is_tcp = |(port, _): &(PortKey, Way)| port.0 == Protocol::Tcp;
         let claiming = self.offers.iter();
         let claiming = claiming.filter(|it| it.addresses.iter().any(is_tcp));
         let reference = claiming.min_by_key(|offer| precedence(&offer.service));
@@ -331,11 +403,11 @@ impl ServiceInstances {
             .collect();
         self.claims = BTreeMap::new();
         for offer in &self.offers {
-            for &(port, address) in &offer.addresses {
+            for &(port, way) in &offer.addresses {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
                     let claims = self.claims.entry(port).or_default();
-                    claims.push(Claim { service, address });
+                    claims.push(Claim { service, way });
                 } else if let Some(mode) = offer.mode.filter(|_| offer.service.is_alive()) {
                     let reason = ExclusionReason::ModeDiffers(mode);
                     self.excluded.push(exclusion(&offer.service, port, reason));
@@ -347,9 +419,12 @@ impl ServiceInstances {
 
 impl Offer {
     /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
-    /// only when it is alive and none of its ports can serve it. `is_reachable` tells whether this host reaches the
-    /// instance at an address.
-    fn of(service: &Arc<Service>, is_reachable: impl Fn(IpAddr) -> bool) -> Self {
+    /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
+    /// a port.
+    fn of(
+        service: &Arc<Service>,
+        destination: impl Fn(&Port, Target) -> Result<Destination, ExclusionReason>,
+    ) -> Self {
         let mut addresses = Vec::new();
         let mut rejected = Vec::new();
         for port in service.port_list() {
@@ -357,8 +432,17 @@ impl Offer {
                 continue;
             };
             let key = (protocol, port.service_port);
-            match destination(service, port, protocol, &is_reachable) {
-                Ok(address) => addresses.push((key, address)),
+            match target(service, port, protocol).and_then(|target| destination(port, target)) {
+                Ok(destination) => {
+                    let is_private = port.is_private() || destination.tunnel.is_some();
+                    addresses.push((
+                        key,
+                        Way {
+                            destination,
+                            is_private,
+                        },
+                    ));
+                }
                 Err(reason) => rejected.push(exclusion(service, key, reason)),
             }
         }
@@ -373,12 +457,28 @@ impl Offer {
     }
 }
 
-/// Returns the TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
+/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
 pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
-    let addresses = Offer::of(service, |_| true).addresses.into_iter();
-    let addresses = addresses.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
+    let addresses = Offer::of(service, |_, target| Ok(target.address.into()))
+        .addresses
+        .into_iter();
+    let addresses =
+        addresses.filter(|((protocol, _), way)| *protocol == Protocol::Tcp && !way.is_private);
     addresses
-        .map(|((_, port), address)| (port, address))
+        .map(|((_, port), way)| (port, way.destination.address))
+        .collect()
+}
+
+/// Returns the members that have begun or ceased to accept tunnels, or accept them in another way.
+fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a str> {
+    if older.topology == newer.topology {
+        return Vec::new();
+    }
+    let (before, after) = (older.tunnel_hosts.iter(), newer.tunnel_hosts.iter());
+    let pairs = merge_join_by(before, after, |one, other| one.0.cmp(other.0));
+    let changed = pairs.filter(|(before, after)| before != after);
+    changed
+        .filter_map(|(before, after)| Some(&**before.or(after)?.0))
         .collect()
 }
 
@@ -387,7 +487,8 @@ fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
     let endpoints = alive.map(|claim| Endpoint {
         hostname: claim.service.hostname.clone(),
         id: claim.service.id.clone(),
-        address: claim.address,
+        address: claim.way.destination.address,
+        tunnel: claim.way.destination.tunnel,
         weight: claim.service.weight(),
     });
     let mut endpoints: Vec<_> = endpoints.collect();
@@ -426,8 +527,14 @@ fn listen<'a>(
 ) -> Listen {
     let is_published = host.published.contains(&port);
     let mut is_needed = is_published;
-    for claim in claims.filter(|claim| claim.address.port() == port.1) {
-        let (ip, is_here) = (claim.address.ip(), claim.service.hostname == hostname);
+    for claim in claims {
+        let Destination { address, tunnel } = claim.way.destination;
+        let address = tunnel.map_or(address, |tunnel| tunnel.address);
+        if address.port() != port.1 || claim.service.public_ports().all(|real| real.port != port.1)
+        {
+            continue;
+        }
+        let (ip, is_here) = (address.ip(), claim.service.hostname == hostname);
         if is_here && host.bind == Some(ip) {
             // The proxy could not connect to this instance, which announces the address of the port itself.
             return Listen::Direct;
@@ -442,12 +549,8 @@ fn listen<'a>(
     }
 }
 
-fn destination(
-    service: &Service,
-    port: &Port,
-    protocol: Protocol,
-    is_reachable: impl Fn(IpAddr) -> bool,
-) -> Result<SocketAddr, ExclusionReason> {
+/// Returns the address of a port as its own host sees it.
+fn target(service: &Service, port: &Port, protocol: Protocol) -> Result<Target, ExclusionReason> {
     if protocol == Protocol::Tcp && service.mode().is_none() {
         return Err(ExclusionReason::UnknownMode(service.proxy_mode.clone()));
     }
@@ -455,13 +558,11 @@ fn destination(
     let ip = Service::address_of(port)
         .filter(is_host_address)
         .ok_or_else(no_address)?;
-    if !is_reachable(ip) {
-        return Err(ExclusionReason::OnLoopback(port.ip.clone()));
-    }
     if port.port == 0 {
         return Err(ExclusionReason::NoPort);
     }
-    Ok(SocketAddr::new(ip, port.port))
+    let address = SocketAddr::new(ip, port.port);
+    Ok(Target { protocol, address })
 }
 
 /// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in a record

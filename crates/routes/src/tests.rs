@@ -14,6 +14,7 @@ fn instance(host: &str, id: &str, name: &str, created: i128, ports: &[(u16, u16)
         port,
         service_port,
         ip: "10.0.0.1".into(),
+        access: catalog::Access::Public,
     };
     Service {
         id: id.into(),
@@ -476,6 +477,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         port,
         service_port,
         ip: ip.into(),
+        access: catalog::Access::Public,
     });
     let status = prop::sample::select(vec![0_i64, 0, 0, 1, 2, 3, 4]).prop_map(Status::from_wire);
     let mode = prop::sample::select(vec!["", "http", "tcp", "ws", "grpc"]);

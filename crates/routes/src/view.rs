@@ -93,6 +93,7 @@ impl RouteDeriver {
             && known.by_port == newest.by_port
             && known.after_return == newest.after_return
             && known.udp == newest.udp
+            && known.tunnels == newest.tunnels
             && known.excluded == newest.excluded;
         if !is_known {
             if known.excluded != newest.excluded {

@@ -272,6 +272,7 @@ pub(super) fn instance(host: HostId, service: usize, created: Timestamp) -> Serv
             port: 32_768 + (service % 16_384) as u16,
             service_port: 8000 + (service % 16_384) as u16,
             ip: format!("10.0.{high}.{low}"),
+            access: catalog::Access::Public,
         }]),
         updated: created,
         proxy_mode: "http".into(),

@@ -60,5 +60,7 @@ pub(super) fn reason(reason: &ExclusionReason) -> &'static str {
         ExclusionReason::NoAddress(_) => "no-address",
         ExclusionReason::OnLoopback(_) => "on-loopback",
         ExclusionReason::NoPort => "no-port",
+        ExclusionReason::NoKey => "no-key",
+        ExclusionReason::NoTunnel => "no-tunnel",
     }
 }

@@ -164,6 +164,7 @@ fn instance(hostname: &str, id: &str, status: Status, updated: u8) -> Service {
             port: 32_768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
+            access: catalog::Access::Public,
         }]),
         updated: time,
         proxy_mode: "http".into(),

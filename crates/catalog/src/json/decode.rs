@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::{InvalidService, LocalityPolicy, Port, Service, Status, Timestamp};
+use crate::{Access, InvalidService, LocalityPolicy, Port, Service, Status, Timestamp};
 
 /// Reason for rejecting a record or state document.
 #[derive(Debug, thiserror::Error)]
@@ -138,11 +138,10 @@ fn time(map: &Map<String, Value>, field: &'static str) -> Result<Timestamp, Deco
 
 fn service(value: &Value) -> Result<Service, DecodeError> {
     let map = object("Service", value)?;
-    let ports = match lookup(map, "Ports") {
-        None => None,
-        Some(Value::Array(ports)) => Some(ports.iter().map(port).collect::<Result<Vec<_>, _>>()?),
-        Some(other) => return Err(shape_error("Ports", other, "an array")),
-    };
+    let mut ports = port_list(map, "Ports", Access::Public)?;
+    if let Some(private) = port_list(map, "PrivatePorts", Access::Local)? {
+        ports.get_or_insert_default().extend(private);
+    }
     let service = Service {
         id: text(map, "ID")?,
         name: text(map, "Name")?,
@@ -172,12 +171,29 @@ fn locality(map: &Map<String, Value>) -> Option<LocalityPolicy> {
     LocalityPolicy::parse(text).ok().flatten()
 }
 
-fn port(value: &Value) -> Result<Port, DecodeError> {
+fn port_list(
+    map: &Map<String, Value>,
+    field: &'static str,
+    access: Access,
+) -> Result<Option<Vec<Port>>, DecodeError> {
+    match lookup(map, field) {
+        None => Ok(None),
+        Some(Value::Array(entries)) => entries
+            .iter()
+            .map(|entry| port(entry, access))
+            .collect::<Result<_, _>>()
+            .map(Some),
+        Some(other) => Err(shape_error(field, other, "an array")),
+    }
+}
+
+fn port(value: &Value, access: Access) -> Result<Port, DecodeError> {
     let map = object("Port", value)?;
-    Ok(Port {
+    Ok(Port::of_gossip(Port {
         kind: text(map, "Type")?,
         port: port_number(map, "Port")?,
         service_port: port_number(map, "ServicePort")?,
         ip: text(map, "IP")?,
-    })
+        access,
+    }))
 }

@@ -51,23 +51,51 @@ impl Serialize for Port {
     }
 }
 
+/// The form of the API.
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Record(self, Reader::Client).serialize(serializer)
+    }
+}
+
+/// Reader of a record, which decides the form of private ports: see [`crate::port`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    Client,
+    Peer,
+}
+
+struct Record<'a>(&'a Service, Reader);
+
+impl Serialize for Record<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(service, reader) = *self;
+        let (mut ports, mut private) = (Vec::new(), Vec::new());
+        for port in service.port_list() {
+            let is_listed = reader == Reader::Peer || !port.is_private();
+            match port.gossiped().filter(|_| is_listed) {
+                Some(entry) => ports.push(entry),
+                None => private.push(port),
+            }
+        }
         let mut fields = serializer.serialize_map(None)?;
-        fields.serialize_entry("ID", &self.id)?;
-        fields.serialize_entry("Name", &self.name)?;
-        fields.serialize_entry("Image", &self.image)?;
-        fields.serialize_entry("Created", &self.created)?;
-        fields.serialize_entry("Hostname", &self.hostname)?;
-        fields.serialize_entry("Ports", &self.ports)?;
-        fields.serialize_entry("Updated", &self.updated)?;
-        fields.serialize_entry("ProxyMode", &self.proxy_mode)?;
-        fields.serialize_entry("Status", &self.status.as_wire())?;
-        if let Some(weight) = self.weight {
+        fields.serialize_entry("ID", &service.id)?;
+        fields.serialize_entry("Name", &service.name)?;
+        fields.serialize_entry("Image", &service.image)?;
+        fields.serialize_entry("Created", &service.created)?;
+        fields.serialize_entry("Hostname", &service.hostname)?;
+        fields.serialize_entry("Ports", &service.ports.as_ref().map(|_| ports))?;
+        fields.serialize_entry("Updated", &service.updated)?;
+        fields.serialize_entry("ProxyMode", &service.proxy_mode)?;
+        fields.serialize_entry("Status", &service.status.as_wire())?;
+        if let Some(weight) = service.weight {
             fields.serialize_entry("Weight", &weight)?;
         }
-        if let Some(locality) = self.locality {
+        if let Some(locality) = service.locality {
             fields.serialize_entry("Locality", locality.as_str())?;
+        }
+        if !private.is_empty() {
+            fields.serialize_entry("PrivatePorts", &private)?;
         }
         fields.end()
     }
@@ -86,12 +114,13 @@ struct StateDocument<'a> {
 #[serde(rename_all = "PascalCase")]
 struct Server<'a> {
     name: &'a str,
-    services: BTreeMap<&'a str, &'a Service>,
+    services: BTreeMap<&'a str, Record<'a>>,
     last_updated: Timestamp,
     last_changed: Timestamp,
 }
 
-fn state_document(snapshot: &Snapshot, include_derived: bool) -> StateDocument<'_> {
+fn state_document(snapshot: &Snapshot, reader: Reader) -> StateDocument<'_> {
+    let include_derived = reader == Reader::Client;
     let hosts = snapshot.hosts.values();
     let hosts = hosts.filter(|host| include_derived || host.written().next().is_some());
     let servers = hosts.map(|host| {
@@ -99,7 +128,9 @@ fn state_document(snapshot: &Snapshot, include_derived: bool) -> StateDocument<'
         let held = held.filter(|(_, held)| include_derived || !held.is_derived());
         let server = Server {
             name: &host.name,
-            services: held.map(|(id, held)| (&**id, &**held.shown())).collect(),
+            services: held
+                .map(|(id, held)| (&**id, Record(held.shown(), reader)))
+                .collect(),
             last_updated: host.last_updated,
             last_changed: host.last_changed,
         };
@@ -147,18 +178,18 @@ struct ChangeEvent<'a> {
 
 /// One record, compact: the payload of a gossip message.
 pub fn encode_service(service: &Service) -> String {
-    compact(service)
+    compact(&Record(service, Reader::Peer))
 }
 
 /// The whole state as readers see it, compact: `/api/state.json`.
 pub fn encode_state(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, true))
+    compact(&state_document(snapshot, Reader::Client))
 }
 
 /// The whole state as origins wrote it, compact: the application state of a push/pull. Omits
 /// tombstones that this host merely derived, so that no peer takes them for records.
 pub fn encode_replica(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, false))
+    compact(&state_document(snapshot, Reader::Peer))
 }
 
 /// Services by name, bare and compact: one document of `/api/watch`.
@@ -200,7 +231,7 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
 /// Change event for a listener: the whole state and the change that caused it, compact.
 pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
     compact(&ChangeDocument {
-        state: state_document(snapshot, true),
+        state: state_document(snapshot, Reader::Client),
         change_event: ChangeEvent {
             service: &change.service,
             previous_status: change.previous.as_wire(),

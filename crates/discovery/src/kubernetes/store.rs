@@ -331,6 +331,7 @@ fn open_ports(
                     port: port.node_port,
                     service_port: port.port,
                     ip: ip.to_string(),
+                    access: catalog::Access::Public,
                 });
             }
         }

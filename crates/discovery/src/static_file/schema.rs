@@ -127,6 +127,7 @@ impl RawService {
             port: raw.port.0,
             service_port: raw.service_port.0,
             ip: or(&raw.ip, &ip.to_string()),
+            access: catalog::Access::Public,
         };
         let proxy_mode = self.proxy_mode.trim_matches(is_invisible);
         Service {

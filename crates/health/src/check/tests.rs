@@ -181,6 +181,7 @@ fn the_default_asks_the_first_tcp_port_where_it_is_bound() {
         port: 32768,
         service_port: 0,
         ip: ip.to_owned(),
+        access: catalog::Access::Public,
     };
     for (ports, check) in [
         (

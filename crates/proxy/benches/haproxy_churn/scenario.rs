@@ -258,6 +258,7 @@ fn endpoint(id: &str, address: SocketAddr) -> Endpoint {
         id: id.to_owned(),
         address,
         weight: 100,
+        tunnel: None,
     }
 }
 

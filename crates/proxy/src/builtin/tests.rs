@@ -153,6 +153,7 @@ fn route(service: &str, endpoints: &[SocketAddr]) -> Route {
         id: at.to_string(),
         address: *address,
         weight: 100,
+        tunnel: None,
     };
     Route {
         service: service.into(),

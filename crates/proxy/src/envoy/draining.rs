@@ -76,6 +76,7 @@ fn endpoints(service: &Arc<Service>) -> Vec<(ServiceKey, Endpoint)> {
                 id: service.id.clone(),
                 address,
                 weight: service.weight(),
+                tunnel: None,
             };
             ((port, service.name.clone()), endpoint)
         })

@@ -125,7 +125,7 @@ impl TemplateCatalog {
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         for service in snapshot.services() {
-            if service.is_alive() && !service.port_list().is_empty() {
+            if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }
         }
@@ -249,6 +249,9 @@ fn sanitized_record(record: &Service) -> Service {
     record.image = harmless(&record.image);
     record.hostname = word(&record.hostname);
     record.id = word(&record.id);
+    if let Some(ports) = &mut record.ports {
+        ports.retain(|port| !port.is_private());
+    }
     for port in record.ports.iter_mut().flatten() {
         port.kind = word(&port.kind);
         if Service::address_of(port).is_none() {

@@ -52,7 +52,7 @@ fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
     for (port, route) in &routes.by_port {
         let is_other =
             |endpoint: &Endpoint| !is_listener(SocketAddr::new(bind, *port), endpoint.address);
-        if route.listen.is_direct() && route.instances().all(is_other) {
+        if !route.is_relayed() && route.instances().all(is_other) {
             continue;
         }
         usable.by_port.remove(port);
@@ -62,7 +62,7 @@ fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
         if route.is_vacant() {
             route.endpoints.append(&mut route.reserve);
         }
-        if route.listen.is_direct() && !route.is_vacant() {
+        if !route.is_relayed() && !route.is_vacant() {
             usable.by_port.insert(*port, Arc::new(route));
         }
     }
@@ -81,6 +81,7 @@ mod tests {
             id: "1".to_owned(),
             address: address.parse().expect("an address"),
             weight: 1,
+            tunnel: None,
         };
         let route = |addresses: &[&str]| Route {
             service: "web".to_owned(),

@@ -128,7 +128,7 @@ fn is_there(service: &Service) -> bool {
 }
 
 fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
-    service.port_list().iter().filter_map(|port| {
+    service.public_ports().filter_map(|port| {
         let ip: IpAddr = Service::address_of(port)?;
         Some(SocketAddr::new(ip, port.port))
     })

@@ -20,6 +20,9 @@ pub(super) enum IneligibleReason {
     /// A connection is translated only once.
     #[error("an endpoint is another service of this proxy")]
     Chained,
+    /// The kernel has no tunnels, and Docker separates containers of different networks.
+    #[error("an instance has no published port, or is reached through a tunnel")]
+    Private,
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
@@ -57,6 +60,9 @@ pub(super) fn endpoints(
 ) -> Result<BTreeMap<SocketAddr, u8>, IneligibleReason> {
     if reserved.contains(&port) {
         return Err(IneligibleReason::Reserved);
+    }
+    if route.is_private {
+        return Err(IneligibleReason::Private);
     }
     let mut weights = BTreeMap::<_, u8>::new();
     for endpoint in &route.endpoints {
@@ -109,6 +115,7 @@ mod tests {
                     id: "1".to_owned(),
                     address: address.parse().unwrap(),
                     weight: *weight,
+                    tunnel: None,
                 })
                 .collect(),
             ..Route::default()

@@ -130,6 +130,7 @@ pub(super) fn local_host(config: &Config, advertised: IpAddr) -> LocalHost {
         address: Some(advertised),
         bind: Some(config.bind_ip),
         inner: inner_addresses(),
+        is_private: config.gossip_security.is_private,
         ..LocalHost::default()
     }
 }

@@ -23,6 +23,8 @@ pub struct GossipSecurity {
     pub verify_incoming: bool,
     /// `SIDECAR_GOSSIP_VERIFY_OUTGOING`.
     pub verify_outgoing: bool,
+    /// `SIDECAR_PRIVATE`.
+    pub is_private: bool,
     /// `SIDECAR_GOSSIP_LABEL`.
     pub label: String,
     /// `SIDECAR_GOSSIP_ALLOW`; empty for all networks.
@@ -45,6 +47,7 @@ impl GossipSecurity {
             },
             verify_incoming: reader.switch("SIDECAR_GOSSIP_VERIFY_INCOMING"),
             verify_outgoing: reader.switch("SIDECAR_GOSSIP_VERIFY_OUTGOING"),
+            is_private: reader.switch("SIDECAR_PRIVATE"),
             label: reader.parsed("SIDECAR_GOSSIP_LABEL", &label, |text| {
                 (text.len() <= LABEL_BYTES_MAX).then(|| text.to_owned())
             }),

@@ -79,6 +79,9 @@ pub const VARIABLES: &[Variable] = &[
     variable("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true").help(
         "With keys, encrypt outgoing gossip; set false while you add keys to a running cluster",
     ),
+    variable("SIDECAR_PRIVATE", "false").help(
+        "Send all traffic to and from other hosts through tunnels, that of published ports too; needs a gossip key",
+    ),
     variable("SIDECAR_GOSSIP_LABEL", "").help(
         "Label in front of all gossip; gossip with a different label is ignored. Not supported by \
          Go Sidecar",

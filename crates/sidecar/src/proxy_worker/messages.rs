@@ -277,6 +277,7 @@ mod tests {
             id: "id".to_owned(),
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
+            tunnel: None,
         });
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),

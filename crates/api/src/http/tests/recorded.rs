@@ -325,6 +325,7 @@ async fn routes_include_exclusions_with_their_reasons() {
                     id: "a".into(),
                     address: ([10, 0, 0, 1], 32768).into(),
                     weight: 100,
+                    tunnel: None,
                 }],
                 ..Route::default()
             }),

@@ -200,6 +200,7 @@ async fn an_instance_includes_its_check_and_routes() {
         id: "0f".into(),
         address: "10.0.0.1:32768".parse().unwrap(),
         weight: 100,
+        tunnel: None,
     };
     let route = Route {
         service: "web".into(),

@@ -85,6 +85,7 @@ impl Ports {
                 port,
                 service_port,
                 ip,
+                access: catalog::Access::Public,
             });
         }
     }
@@ -118,6 +119,7 @@ impl Ports {
                 port,
                 service_port: service_port(container, port),
                 ip: ip.to_owned(),
+                access: catalog::Access::Public,
             });
         }
     }

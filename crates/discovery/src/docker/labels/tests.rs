@@ -44,6 +44,7 @@ fn check(container: &Value, expect: Expect) {
                     port,
                     service_port,
                     ip,
+                    ..
                 } = port;
                 text += &format!("{ip}:{port}/{kind} <- {service_port}\n");
             }

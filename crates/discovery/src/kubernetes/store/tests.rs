@@ -88,6 +88,7 @@ fn a_pod_is_announced_at_the_ports_that_its_node_opens_for_it() {
         port: 30020,
         service_port: 10020,
         ip: "10.30.0.4".to_owned(),
+        access: catalog::Access::Public,
     };
     assert_eq!(service.ports.as_deref(), Some(&[port][..]));
     assert_eq!(instance.engine_health.as_ref().unwrap().healthy, Some(true));

@@ -21,6 +21,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         port: *port,
         service_port: *service_port,
         ip: if ip.is_empty() { "10.20.0.11" } else { ip }.to_owned(),
+        access: catalog::Access::Public,
     });
     let bindings = ports.iter().map(|(ip, port, container_port, _)| Binding {
         container_port: *container_port,

@@ -48,6 +48,7 @@ fn instance(id: &str, name: &str, mode: &str, address: &str, service_port: u16) 
             port: address.port(),
             service_port,
             ip: address.ip().to_string(),
+            access: catalog::Access::Public,
         }]),
         updated: time,
         proxy_mode: mode.to_owned(),

@@ -61,6 +61,7 @@ pub(crate) fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) ->
         port,
         service_port,
         ip: "10.0.0.1".into(),
+        access: catalog::Access::Public,
     };
     Service {
         id: id.into(),
@@ -259,6 +260,7 @@ fn text_from_the_network_stays_one_word_in_users_templates() {
         port: 1,
         service_port: 2,
         ip: "1.2.3.4 check".into(),
+        access: catalog::Access::Public,
     });
     let shown = shown([evil]);
     let source = "{{ range $n, $l := .Services }}{{ $n }}\n{{ range $l }}\

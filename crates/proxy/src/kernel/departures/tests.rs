@@ -28,6 +28,7 @@ fn snapshot(instances: &[(u16, Status)]) -> Snapshot {
                 port: *port,
                 service_port: PORT,
                 ip: "10.0.0.1".into(),
+                access: catalog::Access::Public,
             }]),
             updated: seconds(1_000),
             proxy_mode: "tcp".into(),

@@ -165,7 +165,7 @@ proptest! {
 
     #[test]
     fn no_text_gets_out_of_its_word(hostname in any::<String>(), id in any::<String>()) {
-        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7 };
+        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7,tunnel: None,};
         let name = super::target(&endpoint).name;
         prop_assert!(name.len() <= NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-'));
@@ -182,6 +182,7 @@ fn instances_at_one_address_are_one_server_with_the_largest_of_their_weights() {
         id: id.to_owned(),
         address: ([10, 0, 0, last], 80).into(),
         weight,
+        tunnel: None,
     };
     let endpoints = [("a", 1, 20), ("b", 2, 30), ("c", 1, 30), ("d", 1, 10)];
     let route = Route {

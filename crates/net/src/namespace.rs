@@ -1,0 +1,51 @@
+//! Sockets inside the network namespace of another process. Only Linux has such namespaces.
+//!
+//! A socket belongs to the namespace in which it was created. So the calling thread enters it for that one system call,
+//! which needs `CAP_SYS_ADMIN`, and `CAP_SYS_PTRACE` for the process of another user.
+
+use std::io;
+
+/// Calls `create` inside the network namespace of `process`, if that still has this `inode`. `create` must not block.
+///
+/// # Errors
+/// If the process has ended, if this one lacks the privileges, or if `create` fails.
+#[cfg(target_os = "linux")]
+pub fn inside<T>(
+    process: u32,
+    inode: u64,
+    create: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    use std::{
+        fs::File,
+        os::{fd::AsFd as _, unix::fs::MetadataExt as _},
+    };
+
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+    let enter = |namespace: &File| {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+    };
+    let own = File::open("/proc/thread-self/ns/net")?;
+    let other = File::open(format!("/proc/{process}/ns/net"))?;
+    if other.metadata()?.ino() != inode {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    // The owner of a user namespace may enter its networks, but not return.
+    enter(&own)?;
+    enter(&other)?;
+    let created = create();
+    if enter(&own).is_err() {
+        // All later sockets of this thread would belong to the container.
+        std::process::abort();
+    }
+    created
+}
+
+/// Fails, as this system has no network namespaces.
+///
+/// # Errors
+/// Always.
+#[cfg(not(target_os = "linux"))]
+pub fn inside<T>(_: u32, _: u64, _: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    Err(io::ErrorKind::Unsupported.into())
+}

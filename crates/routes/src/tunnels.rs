@@ -1,0 +1,113 @@
+//! Use of tunnels: the ports of other hosts that need one, and the ports of this host to which one may lead.
+//!
+//! A tunnel is used for a private port, and for every port if one of the two hosts is private. Its sender names the port by
+//! a [tag](Tunneled::tag). The receiver looks that up among the ports that its own host announces.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+};
+
+use catalog::{Access, LocalHost, Namespace, Protocol, Service, Snapshot, TunnelKey};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::ExclusionReason;
+
+/// Address to which a proxy connects, with the instance behind it if that is a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Destination {
+    /// Address of the instance, or of its host's tunnels.
+    pub address: SocketAddr,
+    /// The instance behind the tunnel, if there is one.
+    pub tunnel: Option<Tunneled>,
+}
+
+/// Port of an instance behind a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Tunneled {
+    /// Address of the instance on its own host. For display only.
+    pub address: SocketAddr,
+    /// Hash of host, service, protocol and address, the same in all versions. A container of another service that gets
+    /// the address has another tag.
+    pub tag: u64,
+}
+
+/// Input of the built-in proxy for tunnels and private ports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tunnels {
+    /// Valid keys, the preferred one first. Without one, this host has no tunnels.
+    pub keys: Vec<TunnelKey>,
+    /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route to them.
+    pub targets: BTreeMap<u64, Target>,
+    /// Whether another host would use a tunnel for one of the targets.
+    pub is_expected: bool,
+    /// See [`LocalHost::namespaces`].
+    pub namespaces: BTreeMap<IpAddr, Namespace>,
+}
+
+/// Port on this host to which a tunnel may lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// Its protocol.
+    pub protocol: Protocol,
+    /// Its address.
+    pub address: SocketAddr,
+}
+
+impl From<SocketAddr> for Destination {
+    fn from(address: SocketAddr) -> Self {
+        let tunnel = None;
+        Self { address, tunnel }
+    }
+}
+
+/// `10.0.0.2:32768`, or `172.17.0.2:80 via 10.0.0.2:7946`.
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(tunnel) = self.tunnel {
+            write!(f, "{} via ", tunnel.address)?;
+        }
+        write!(f, "{}", self.address)
+    }
+}
+
+impl Target {
+    pub(super) fn tag(self, service: &Service) -> u64 {
+        let (host, name) = (&service.hostname, &service.name);
+        // NUL is a safe separator: no field may contain control characters.
+        let text = format!(
+            "{host}\0{name}\0{}\0{}",
+            self.protocol.as_str(),
+            self.address
+        );
+        xxh3_64(text.as_bytes())
+    }
+
+    /// Returns the way from this host to a port of an instance on another one.
+    pub(super) fn destination(
+        self,
+        access: Access,
+        service: &Service,
+        snapshot: &Snapshot,
+        host: &LocalHost,
+    ) -> Result<Destination, ExclusionReason> {
+        let has_keys = !host.tunnel_keys.is_empty() && access != Access::Local;
+        let peer = snapshot.tunnel_hosts.get(&*service.hostname);
+        let is_required = host.is_private || access != Access::Public;
+        match peer.filter(|peer| has_keys && (is_required || peer.is_private)) {
+            Some(peer) => Ok(Destination {
+                address: peer.address,
+                tunnel: Some(Tunneled {
+                    address: self.address,
+                    tag: self.tag(service),
+                }),
+            }),
+            None if !is_required => Ok(self.address.into()),
+            None if has_keys => Err(ExclusionReason::NoTunnel),
+            None => Err(ExclusionReason::NoKey),
+        }
+    }
+}
