@@ -12,7 +12,10 @@ pub mod sim;
 pub mod wire;
 
 #[cfg(feature = "driver")]
-pub use driver::{Delegate, Handle, JoinError, JoinOutcome, KeysInUse, StartError, Stats, start};
+pub use driver::{
+    Delegate, Handle, JoinError, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start,
+    start_sharing,
+};
 pub use node::{
     CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, Lost, Member, Membership, MembershipCodec,
     Priority, STREAM_USER_BYTES_MAX, Subnet, UdpClosed,

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
+use routes::Routes;
 use tokio_util::task::TaskTracker;
 
 use crate::{
@@ -38,10 +39,25 @@ pub struct Kind {
 pub enum Share {
     /// All ports.
     All,
-    /// Those that other data planes leave out: UDP, and ports that containers of this host publish.
+    /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
     Relayed,
-    /// None: this host serves no routes.
+    /// None: this host serves no routes. It still accepts tunnels to its instances.
     None,
+}
+
+impl Share {
+    /// Returns the routes of the built-in proxy.
+    pub fn of(self, routes: &Routes) -> Routes {
+        match self {
+            Self::All => routes.clone(),
+            Self::Relayed => routes.relayed(),
+            Self::None => Routes {
+                tunnels: routes.tunnels.clone(),
+                number: routes.number,
+                ..Routes::default()
+            },
+        }
+    }
 }
 
 /// Inputs of a data plane that starts.

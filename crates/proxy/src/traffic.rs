@@ -38,6 +38,9 @@ pub struct PortTraffic {
 pub struct EndpointTraffic {
     /// Address of the endpoint.
     pub address: SocketAddr,
+    /// Address of the tunnel to it, if there is one. Containers of different hosts may have the same address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<SocketAddr>,
     /// Requests; in mode tcp connections.
     pub requests_total: u64,
     /// Requests in flight; in mode tcp open connections.
@@ -82,7 +85,10 @@ impl PortTraffic {
             *self.sum_ms.get_or_insert_default() += sum_ms;
         }
         let endpoints = &mut self.endpoints;
-        let same = match endpoints.binary_search_by_key(&endpoint.address, |other| other.address) {
+        let same = match endpoints
+            .binary_search_by_key(&(endpoint.address, endpoint.via), |other| {
+                (other.address, other.via)
+            }) {
             Ok(index) => &mut endpoints[index],
             Err(index) => return endpoints.insert(index, endpoint),
         };

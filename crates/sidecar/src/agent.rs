@@ -18,6 +18,7 @@ mod services;
 mod startup_log;
 #[cfg(target_os = "linux")]
 mod systemd;
+mod tunnels;
 mod writer;
 
 use std::{
@@ -71,6 +72,8 @@ struct Agent {
     /// Incremented by each reload request (SIGHUP).
     reloads_tx: watch::Sender<u64>,
     tasks: TaskTracker,
+    /// Tasks that end with gossip, after the others.
+    gossip_tasks: TaskTracker,
     shutdown: CancellationToken,
     /// Cancelled when the proxy serves the first routes, or has logged why it does not.
     proxy_ready: CancellationToken,
@@ -140,6 +143,7 @@ async fn run_member(
         statuses: Statuses::default(),
         reloads_tx: signals.reloads_tx.clone(),
         tasks: TaskTracker::new(),
+        gossip_tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
         proxy_ready: CancellationToken::new(),
         leaving: CancellationToken::new(),
@@ -285,6 +289,8 @@ impl Agent {
         }
         self.stop_tasks().await;
         gossip.shutdown().await;
+        self.gossip_tasks.close();
+        self.gossip_tasks.wait().await;
         info!("stopped");
     }
 

@@ -180,14 +180,36 @@ struct Inner {
 /// # Errors
 /// A setting out of range, or an address that cannot be bound; nothing is left running.
 pub async fn start(
-    mut config: Config,
+    config: Config,
     delegate: Arc<dyn Delegate>,
 ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
-    let (udp, tcp) = sockets::bind(config.bind)?;
-    let local_addr = tcp.local_addr().map_err(|source| StartError::Tcp {
-        addr: config.bind,
-        source,
-    })?;
+    let (handle, events_rx, _) = start_sharing(config, delegate, SharedPort::default()).await?;
+    Ok((handle, events_rx))
+}
+
+/// Use of the TCP port by the application, beside gossip.
+#[derive(Debug, Default)]
+pub struct SharedPort {
+    /// Non-blocking listener of an earlier process. It is used if it has the address `config.bind`.
+    pub inherited: Option<std::net::TcpListener>,
+    /// Receives the connections that begin with a TLS handshake, unread. Those that find it full are closed.
+    pub tls_tx: Option<mpsc::Sender<tokio::net::TcpStream>>,
+}
+
+/// Like [`start`], on a shared port. Also returns another descriptor of the listener.
+///
+/// # Errors
+/// As for [`start`].
+pub async fn start_sharing(
+    mut config: Config,
+    delegate: Arc<dyn Delegate>,
+    shared: SharedPort,
+) -> Result<(Handle, mpsc::Receiver<Event>, std::net::TcpListener), StartError> {
+    let (udp, tcp) = sockets::bind(config.bind, shared.inherited)?;
+    let addr = config.bind;
+    let failed = |source| StartError::Tcp { addr, source };
+    let local_addr = tcp.local_addr().map_err(failed)?;
+    let listener = socket2::SockRef::from(&tcp).try_clone().map_err(failed)?;
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
     let security = Arc::new(Security::new(config.envelope()));
@@ -222,6 +244,7 @@ pub async fn start(
     tasks.spawn(streams::accept(
         streams.clone(),
         tcp,
+        shared.tls_tx,
         tasks.clone(),
         cancel.clone(),
     ));
@@ -239,7 +262,7 @@ pub async fn start(
             tasks,
         }),
     };
-    Ok((handle, events_rx))
+    Ok((handle, events_rx, listener.into()))
 }
 
 impl Handle {
@@ -446,6 +469,11 @@ impl Handle {
     ) -> Result<(), KeyringError> {
         let switches = Some((verify_incoming, verify_outgoing));
         self.inner.security.replace(new, switches)
+    }
+
+    /// Returns a receiver that wakes after each replacement of the keys.
+    pub fn keys_changed(&self) -> watch::Receiver<()> {
+        self.inner.security.changed_tx.subscribe()
     }
 
     /// Whether sent messages are encrypted.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rand::TryRng;
 use rand::rngs::SysRng;
+use tokio::sync::watch;
 
 use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 
@@ -16,6 +17,7 @@ use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 #[derive(Debug)]
 pub(super) struct Security {
     envelope: Mutex<Envelope>,
+    pub(super) changed_tx: watch::Sender<()>,
 }
 
 /// Gossip keys, the primary one first, and how they are used.
@@ -40,6 +42,7 @@ impl Security {
     pub(super) fn new(envelope: Envelope) -> Self {
         Self {
             envelope: Mutex::new(envelope),
+            changed_tx: watch::Sender::new(()),
         }
     }
 
@@ -77,6 +80,7 @@ impl Security {
             envelope.verify_incoming = verify_incoming;
             envelope.verify_outgoing = verify_outgoing;
         }
+        self.changed_tx.send_replace(());
         Ok(())
     }
 

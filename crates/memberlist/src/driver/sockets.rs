@@ -11,16 +11,24 @@ use super::StartError;
 const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 /// Smallest requested size; below it the system's default is no worse.
 const SOCKET_BUFFER_BYTES_MIN: usize = 64 << 10;
-/// Backlog of the TCP listener.
-const BACKLOG: u32 = 256;
+/// Backlog of the TCP listener. Connections of another protocol at the port may come in bursts.
+const BACKLOG: u32 = 1024;
 /// Attempts to find a port that is free for both protocols.
 const PORT_ATTEMPTS: usize = 16;
 
-/// Binds both sockets to `addr`; with port 0, to any port that is free for both.
-pub(super) fn bind(addr: SocketAddr) -> Result<(UdpSocket, TcpListener), StartError> {
+/// Binds both sockets to `addr`; with port 0, to any port that is free for both. An `inherited` listener at that address
+/// is used, and any other is closed.
+pub(super) fn bind(
+    addr: SocketAddr,
+    inherited: Option<std::net::TcpListener>,
+) -> Result<(UdpSocket, TcpListener), StartError> {
+    let mut inherited = inherited.filter(|tcp| tcp.local_addr().is_ok_and(|bound| bound == addr));
     let mut attempt = 1;
     loop {
-        let tcp = listen(addr).map_err(|source| StartError::Tcp { addr, source })?;
+        let tcp = inherited
+            .take()
+            .map_or_else(|| listen(addr), TcpListener::from_std);
+        let tcp = tcp.map_err(|source| StartError::Tcp { addr, source })?;
         let bound = tcp
             .local_addr()
             .map_err(|source| StartError::Tcp { addr, source })?;
@@ -99,8 +107,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_ipv6_socket_exchanges_datagrams_with_ipv4_peers() {
-        let (ours, _) = bind("[::]:0".parse().expect("an address")).expect("a free port");
-        let (peer, _) = bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
+        let (ours, _) = bind("[::]:0".parse().expect("an address"), None).expect("a free port");
+        let (peer, _) =
+            bind("127.0.0.1:0".parse().expect("an address"), None).expect("a free port");
         let bound = ours.local_addr().expect("bound");
         let to = peer.local_addr().expect("bound");
         ours.send_to(b"ping", destination(bound, to))

@@ -20,12 +20,13 @@
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
-    net::SocketAddr,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use super::{lock, upstream::Upstream};
+use routes::Destination;
+
+use super::{Limits, lock, upstream::Upstream};
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with each failed trial.
 pub(super) const EJECTION_MIN: Duration = Duration::from_secs(1);
@@ -90,18 +91,18 @@ pub(super) struct SelectedEndpoint {
 
 impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0 are the reserve.
-    pub(super) fn replace(&self, weights: &BTreeMap<SocketAddr, u8>) {
+    pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
         let mut old = std::mem::take(&mut inner.entries);
         inner.entries = weights
             .iter()
-            .map(|(&address, &weight)| {
+            .map(|(&destination, &weight)| {
                 let known = old
                     .iter()
-                    .position(|entry| entry.endpoint.address == address);
+                    .position(|entry| entry.endpoint.destination == destination);
                 let entry = known.map(|at| old.swap_remove(at));
-                let mut entry = entry.unwrap_or_else(|| Entry::new(address, progress));
+                let mut entry = entry.unwrap_or_else(|| Entry::new(destination, progress));
                 let was_reserve = std::mem::replace(&mut entry.is_reserve, weight == 0);
                 if entry.weight != weight.max(1) || was_reserve != entry.is_reserve {
                     entry.weight = weight.max(1);
@@ -118,14 +119,14 @@ impl EndpointPool {
     }
 
     /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no other.
-    pub(super) fn pick(&self, tried: &[SocketAddr], now: Instant) -> Option<SelectedEndpoint> {
+    pub(super) fn pick(&self, tried: &[Destination], now: Instant) -> Option<SelectedEndpoint> {
         let is_retry = !tried.is_empty();
         let mut inner = lock(&self.inner);
         let count = inner.entries.len();
         let start = inner.next;
         let candidates = (0..count).map(|step| (start + step) % count);
         let untried: Vec<usize> = candidates
-            .filter(|&at| !tried.contains(&inner.entries[at].endpoint.address))
+            .filter(|&at| !tried.contains(&inner.entries[at].endpoint.destination))
             .collect();
         // The counts change concurrently, so each is read only once.
         let open: Vec<u64> = untried
@@ -163,7 +164,7 @@ impl EndpointPool {
     /// Selects an endpoint for a request, except those in `tried`; `None` when there is no other.
     pub(super) fn pick_for_request(
         &self,
-        tried: &[SocketAddr],
+        tried: &[Destination],
         now: Instant,
     ) -> Option<SelectedEndpoint> {
         let mut inner = lock(&self.inner);
@@ -174,7 +175,7 @@ impl EndpointPool {
         let start = inner.next;
         for at in (0..count).map(|step| (start + step) % count) {
             let entry = &inner.entries[at];
-            if tried.contains(&entry.endpoint.address) {
+            if tried.contains(&entry.endpoint.destination) {
                 continue;
             }
             untried += 1;
@@ -231,7 +232,9 @@ impl EndpointPool {
         for entry in &mut lock(&self.inner).entries {
             if Arc::ptr_eq(&entry.endpoint, &selected.endpoint) {
                 entry.eject(selected.trial, now);
-            } else if entry.endpoint.address.ip() == selected.endpoint.address.ip() {
+            } else if entry.endpoint.destination.address.ip()
+                == selected.endpoint.destination.address.ip()
+            {
                 entry.eject(false, now);
             }
         }
@@ -243,14 +246,14 @@ impl EndpointPool {
     }
 
     /// The reserve, if another endpoint is available.
-    pub(super) fn outranked(&self, now: Instant) -> Vec<SocketAddr> {
+    pub(super) fn outranked(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
         if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
             return Vec::new();
         }
         let reserve = inner.entries.iter().filter(|entry| entry.is_reserve);
-        reserve.map(|entry| entry.endpoint.address).collect()
+        reserve.map(|entry| entry.endpoint.destination).collect()
     }
 
     /// Retires all endpoints. They can still be selected.
@@ -323,9 +326,9 @@ impl Inner {
 }
 
 impl Entry {
-    fn new(address: SocketAddr, progress: u64) -> Self {
+    fn new(destination: Destination, progress: u64) -> Self {
         Self {
-            endpoint: Arc::new(Upstream::new(address)),
+            endpoint: Arc::new(Upstream::new(destination)),
             weight: 1,
             is_reserve: false,
             progress,
@@ -382,13 +385,16 @@ impl SelectedEndpoint {
         &self.endpoint
     }
 
-    pub(super) fn address(&self) -> SocketAddr {
-        self.endpoint.address
+    pub(super) fn destination(&self) -> Destination {
+        self.endpoint.destination
     }
 
-    /// Returns whether no other endpoint is left when this one fails.
-    pub(super) fn is_last(&self) -> bool {
-        self.last
+    /// Time for it to accept a connection; longer if no other endpoint is left.
+    pub(super) fn connect_timeout(&self, limits: &Limits) -> Duration {
+        match self.last {
+            true => limits.connect_timeout_last,
+            false => limits.connect_timeout,
+        }
     }
 }
 
@@ -400,13 +406,15 @@ impl Drop for SelectedEndpoint {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use super::*;
 
-    fn address(port: u16) -> SocketAddr {
-        SocketAddr::from(([10, 0, 0, 1], port))
+    fn address(port: u16) -> Destination {
+        SocketAddr::from(([10, 0, 0, 1], port)).into()
     }
 
-    fn equal(ports: &[u16]) -> BTreeMap<SocketAddr, u8> {
+    fn equal(ports: &[u16]) -> BTreeMap<Destination, u8> {
         ports.iter().map(|&port| (address(port), 100)).collect()
     }
 
@@ -417,23 +425,30 @@ mod tests {
     }
 
     fn picked(pool: &EndpointPool, now: Instant) -> u16 {
-        pool.pick(&[], now).unwrap().address().port()
+        pool.pick(&[], now).unwrap().destination().address.port()
     }
 
     #[test]
     fn all_endpoints_of_a_silent_host_are_selected_last() {
         let pool = EndpointPool::default();
-        let other: SocketAddr = ([10, 0, 0, 2], 1).into();
+        let other = SocketAddr::from(([10, 0, 0, 2], 1)).into();
         let mut weights = equal(&[1, 2, 3]);
         weights.insert(other, 100);
         pool.replace(&weights);
         let now = Instant::now();
         pool.record_host_failure(&pool.pick(&[other], now).unwrap(), now);
         for _ in 0..3 {
-            assert_eq!(pool.pick_for_request(&[], now).unwrap().address(), other);
+            assert_eq!(
+                pool.pick_for_request(&[], now).unwrap().destination(),
+                other
+            );
         }
         let rest = pool.pick_for_request(&[other], now).unwrap();
-        assert_eq!(rest.address().ip(), address(1).ip(), "rather than none");
+        assert_eq!(
+            rest.destination().address.ip(),
+            address(1).address.ip(),
+            "rather than none"
+        );
     }
 
     #[test]
@@ -463,7 +478,7 @@ mod tests {
         let chosen: Vec<u16> = (0..80).map(|_| picked(&pool, now)).collect();
         assert_eq!(chosen.iter().filter(|port| **port == 1).count(), 20);
         let held: Vec<SelectedEndpoint> = (0..80).map(|_| pool.pick(&[], now).unwrap()).collect();
-        let first = |selected: &&SelectedEndpoint| selected.address().port() == 1;
+        let first = |selected: &&SelectedEndpoint| selected.destination().address.port() == 1;
         assert_eq!(held.iter().filter(first).count(), 20);
         drop(held);
         // A new weight takes effect at once, and no endpoint has to catch up.
@@ -476,7 +491,13 @@ mod tests {
     }
 
     fn picks_of_requests(pool: &EndpointPool, times: usize, now: Instant) -> Vec<u16> {
-        let pick = |_| pool.pick_for_request(&[], now).unwrap().address().port();
+        let pick = |_| {
+            pool.pick_for_request(&[], now)
+                .unwrap()
+                .destination()
+                .address
+                .port()
+        };
         (0..times).map(pick).collect()
     }
 
@@ -494,7 +515,7 @@ mod tests {
         let pool = pool(&[1, 2, 3]);
         let now = Instant::now();
         let held = pool.pick_for_request(&[], now).unwrap();
-        assert_eq!(held.address().port(), 1);
+        assert_eq!(held.destination().address.port(), 1);
         let also = pool
             .pick_for_request(&[address(2), address(3)], now)
             .unwrap();
@@ -528,7 +549,7 @@ mod tests {
         assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
         assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_MIN).len(), 2);
         let last = pool.pick_for_request(&[address(2)], now).unwrap();
-        assert!(last.is_last() && last.address().port() == 1);
+        assert!(last.last && last.destination().address.port() == 1);
         assert!(
             pool.pick_for_request(&[address(1), address(2)], now)
                 .is_none()
@@ -542,9 +563,9 @@ mod tests {
         let now = Instant::now();
         assert_eq!(picks_of_requests(&pool, 4, now), [1, 2, 1, 2]);
         let held: Vec<_> = (0..6).map(|_| pool.pick(&[], now).unwrap()).collect();
-        assert!(held.iter().all(|it| it.address().port() != 3));
+        assert!(held.iter().all(|it| it.destination().address.port() != 3));
         let reserve = pool.pick(&[address(1), address(2)], now).unwrap();
-        assert_eq!(reserve.address().port(), 3);
+        assert_eq!(reserve.destination().address.port(), 3);
         for port in [1, 2] {
             let selected = pool.pick(&[address(3 - port), address(3)], now).unwrap();
             pool.record_failure(&selected, now);
@@ -567,9 +588,9 @@ mod tests {
         let pool = pool(&[1, 2]);
         let now = Instant::now();
         assert!(pool.pick(&[address(1), address(2)], now).is_none());
-        assert!(!pool.pick(&[], now).unwrap().is_last());
+        assert!(!pool.pick(&[], now).unwrap().last);
         let last = pool.pick(&[address(1)], now).unwrap();
-        assert!(last.is_last() && last.address().port() == 2);
+        assert!(last.last && last.destination().address.port() == 2);
     }
 
     #[test]
@@ -579,7 +600,14 @@ mod tests {
         pool.record_failure(&pool.pick(&[], now).unwrap(), now);
         let order: Vec<u16> = (0..3).map(|_| picked(&pool, now)).collect();
         assert_eq!(order, [2, 2, 2]);
-        assert_eq!(pool.pick(&[address(2)], now).unwrap().address().port(), 1);
+        assert_eq!(
+            pool.pick(&[address(2)], now)
+                .unwrap()
+                .destination()
+                .address
+                .port(),
+            1
+        );
     }
 
     #[test]
@@ -588,16 +616,16 @@ mod tests {
         let start = Instant::now();
         let all: Vec<SelectedEndpoint> = (0..6).map(|_| pool.pick(&[], start).unwrap()).collect();
         for (secs, selected) in (1..).zip(&all) {
-            let is_lost = (3..=5).contains(&selected.address().port());
+            let is_lost = (3..=5).contains(&selected.destination().address.port());
             let heard = Duration::from_secs(if is_lost { 0 } else { secs });
             selected.upstream().record_contact(start + heard);
         }
         drop(all);
         let now = start + Duration::from_secs(10);
         let next = |tried: &[u16]| {
-            let tried: Vec<SocketAddr> = tried.iter().copied().map(address).collect();
+            let tried: Vec<Destination> = tried.iter().copied().map(address).collect();
             let picked = [pool.pick(&tried, now), pool.pick_for_request(&tried, now)];
-            picked.map(|endpoint| endpoint.unwrap().address().port())
+            picked.map(|endpoint| endpoint.unwrap().destination().address.port())
         };
         assert_eq!(next(&[3]), [6, 6]);
         assert_eq!(next(&[3, 6]), [2, 2]);
@@ -612,7 +640,13 @@ mod tests {
 
         let later = start + EJECTION_MIN;
         let trial = pool.pick(&[], later).unwrap();
-        assert_eq!((trial.address().port(), busy.address().port()), (1, 2));
+        assert_eq!(
+            (
+                trial.destination().address.port(),
+                busy.destination().address.port()
+            ),
+            (1, 2)
+        );
         assert_eq!(picked(&pool, later), 2, "the trial is out");
         pool.record_success(&trial);
         assert_eq!(

@@ -26,6 +26,11 @@ pub(super) fn pipes_max(descriptors: usize) -> usize {
     descriptors / SPARE_SHARE / 2
 }
 
+/// Maximum number of idle tunnels in each direction. With other kept connections, they take one spare share.
+pub(super) fn idle_tunnels_max(descriptors: usize) -> usize {
+    descriptors / SPARE_SHARE / 2
+}
+
 /// Maximum number of clients with so many descriptors and open ports. A port takes two: its socket, and a client that
 /// waits for its turn.
 fn clients_max(descriptors: usize, ports: usize) -> usize {

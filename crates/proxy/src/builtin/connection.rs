@@ -12,10 +12,18 @@ use std::{
 
 use catalog::ProxyMode;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    sync::OwnedSemaphorePermit,
+    time::timeout,
+};
 
 use super::{
-    SHORTAGE_PAUSE, Shared, balance::SelectedEndpoint, copy, http, listener::Port,
+    SHORTAGE_PAUSE, Shared,
+    balance::SelectedEndpoint,
+    copy, http,
+    link::{Link, Socket},
+    listener::Port,
     upstream::Upstream,
 };
 use net::descriptors::is_shortage;
@@ -80,43 +88,43 @@ pub(super) async fn serve_tcp(client: TcpStream, said: &[u8], port: &Port, share
     };
     set_socket_options(&client, None);
     // A failure appears in the relay.
-    let _ = copy::write(&endpoint, said).await;
+    let _ = endpoint.socket().write(said).await;
     relay(client, endpoint, &selected, port, shared).await;
 }
 
 /// Relays bytes until both sides are done.
 pub(super) async fn relay(
     client: TcpStream,
-    endpoint: TcpStream,
+    endpoint: Link,
     selected: &SelectedEndpoint,
     port: &Port,
     shared: &Shared,
 ) {
     let ended = tokio::select! {
         biased;
-        ended = copy::copy_bidirectional(&client, &endpoint, port, selected.upstream()) => ended,
+        ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream()) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
     if let Err(error) = ended {
-        tracing::debug!(port = port.address.port(), endpoint = %selected.address(), %error,
+        tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
             "a connection broke");
         // A transfer that broke on one side must not look complete on the other.
         reset(client);
-        reset(endpoint);
+        endpoint.reset();
     }
 }
 
 /// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once.
-pub(super) async fn connect(port: &Port, shared: &Shared) -> Option<(TcpStream, SelectedEndpoint)> {
+pub(super) async fn connect(port: &Port, shared: &Shared) -> Option<(Link, SelectedEndpoint)> {
     let limits = &shared.limits;
     let start = Instant::now();
     let mut tried = Vec::new();
     while start.elapsed() < limits.connect_deadline {
         let selected = port.pool.pick(&tried, Instant::now())?;
-        let address = selected.address();
+        let destination = selected.destination();
         match dial(&selected, port, shared, None).await {
             Ok(endpoint) => return Some((endpoint, selected)),
-            Err(_) => tried.push(address),
+            Err(_) => tried.push(destination),
         }
     }
     None
@@ -131,16 +139,20 @@ pub(super) async fn dial(
     port: &Port,
     shared: &Shared,
     unheard_max: Option<Duration>,
-) -> io::Result<TcpStream> {
-    let limits = &shared.limits;
-    let patience = if selected.is_last() {
-        limits.connect_timeout_last
-    } else {
-        limits.connect_timeout
+) -> io::Result<Link> {
+    let (limits, destination) = (&shared.limits, selected.destination());
+    let connect = async || match destination.tunnel {
+        // Boxed, so that a tunnel takes no room in the task of every connection.
+        Some(tunnel) => Box::pin(shared.tunnels.open(destination.address, tunnel.tag))
+            .await
+            .map(Link::Tunnel),
+        None => {
+            reject_loop(connect_directly(destination.address, shared).await?, port).map(Link::Tcp)
+        }
     };
     let mut waited = Duration::ZERO;
     let attempt = loop {
-        let attempt = timeout(patience, TcpStream::connect(selected.address())).await;
+        let attempt = timeout(selected.connect_timeout(limits), connect()).await;
         match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             // No endpoint could be reached now.
             Err(error) if is_shortage(&error) && waited < limits.connect_deadline => {
@@ -150,22 +162,47 @@ pub(super) async fn dial(
             attempt => break attempt,
         }
     };
-    let stream = attempt
-        .and_then(|stream| reject_loop(stream, port))
-        .inspect_err(|error| {
-            tracing::debug!(port = port.address.port(), endpoint = %selected.address(), %error,
+    let stream = attempt.inspect_err(|error| {
+        tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
                 "cannot reach an endpoint");
-            port.counts.connect_failures.fetch_add(1, Relaxed);
-            if is_host_unreachable(error) {
-                port.pool.record_host_failure(selected, Instant::now());
-            } else if !is_local_error(error) {
-                port.pool.record_failure(selected, Instant::now());
-            }
-        })?;
+        port.counts.connect_failures.fetch_add(1, Relaxed);
+        if is_host_unreachable(error) {
+            port.pool.record_host_failure(selected, Instant::now());
+        } else if !is_local_error(error) {
+            port.pool.record_failure(selected, Instant::now());
+        }
+    })?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(Instant::now());
-    set_socket_options(&stream, unheard_max);
+    set_socket_options(stream.tcp(), unheard_max);
     Ok(stream)
+}
+
+/// Connects to an instance without a tunnel.
+pub(super) async fn connect_directly(
+    address: SocketAddr,
+    shared: &Shared,
+) -> io::Result<TcpStream> {
+    let (socket, address) = create_socket(address, shared, |address| match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4(),
+        SocketAddr::V6(_) => TcpSocket::new_v6(),
+    })?;
+    socket.connect(address).await
+}
+
+/// Creates a socket for the instance at `address`, inside its container if this host cannot reach it otherwise. Returns it with
+/// the address to connect to.
+pub(super) fn create_socket<S>(
+    mut address: SocketAddr,
+    shared: &Shared,
+    create: impl FnOnce(SocketAddr) -> io::Result<S>,
+) -> io::Result<(S, SocketAddr)> {
+    let Some(namespace) = shared.tunnels.namespace(address.ip()) else {
+        return Ok((create(address)?, address));
+    };
+    address.set_ip(namespace.ip);
+    let socket = net::namespace::inside(namespace.process, namespace.inode, || create(address))?;
+    Ok((socket, address))
 }
 
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file
@@ -250,32 +287,19 @@ pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>
     let _ = (stream, unheard_max);
 }
 
-/// Acknowledges at once what was received. A sender that sends the rest of a message separately may wait for that
-/// (Nagle's algorithm), and the kernel delays it by 40 ms on a connection that has had earlier requests.
-pub(super) fn acknowledge(stream: &TcpStream) {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = SockRef::from(stream).set_tcp_quickack(true) {
-        tracing::trace!(%error, "cannot acknowledge data at once");
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = stream;
-}
-
 /// Completes when the endpoint has left the routes and its host does not acknowledge the data of the connection from
 /// `local`. While the connection is idle, [`KEEPALIVE_SHORT`] detects a lost host.
 pub(super) async fn wait_for_host_loss(local: SocketAddr, upstream: &Upstream) {
     upstream.retired.cancelled().await;
     #[cfg(target_os = "linux")]
-    crate::acknowledgements::wait_for_loss(local, upstream.address).await;
+    crate::acknowledgements::wait_for_loss(local, upstream.destination.address).await;
     #[cfg(not(target_os = "linux"))]
     std::future::pending::<()>().await;
 }
 
 /// Closes with a reset, which no client can mistake for the end of a complete response.
 pub(super) fn reset(stream: TcpStream) {
-    if let Err(error) = stream.set_zero_linger() {
-        tracing::trace!(%error, "cannot reset a connection; closing it");
-    }
+    Link::Tcp(stream).reset();
 }
 
 /// Counts a connection as open until dropped.

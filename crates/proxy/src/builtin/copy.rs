@@ -8,20 +8,24 @@
 use std::{
     cell::RefCell,
     future::poll_fn,
-    io::{self, ErrorKind, Read as _},
-    net::Shutdown,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    io::{self, ErrorKind},
+    pin::pin,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use socket2::SockRef;
-use tokio::{io::Interest, net::TcpStream, task::coop};
+use tokio::{net::TcpStream, task::coop, time::timeout};
 
 use super::{
     connection::{KEEPALIVE_SHORT, set_keepalive, wait_for_host_loss},
-    listener::Port,
+    link::Socket,
+    listener::PortCounters,
     upstream::Upstream,
 };
 
+/// Time for the last data of an endpoint that has stopped reading to reach the client, before the reset.
+const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one pair of calls: large enough that the calls cost little beside the copy, small
 /// enough for a processor's cache. One buffer per thread.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -46,15 +50,15 @@ impl ByteCounters<'_> {
 
 /// Byte counters of a connection, to the endpoint and to the client.
 pub(super) fn byte_counters<'a>(
-    port: &'a Port,
+    counts: &'a PortCounters,
     upstream: &'a Upstream,
 ) -> (ByteCounters<'a>, ByteCounters<'a>) {
     let up = ByteCounters {
-        port: &port.counts.to_endpoints_bytes,
+        port: &counts.to_endpoints_bytes,
         endpoint: &upstream.sent_bytes,
     };
     let down = ByteCounters {
-        port: &port.counts.to_clients_bytes,
+        port: &counts.to_clients_bytes,
         endpoint: &upstream.received_bytes,
     };
     (up, down)
@@ -85,18 +89,38 @@ impl From<CopyError> for io::Error {
 /// # Errors
 /// The first failure of either direction. The other direction is then interrupted in the middle.
 pub(super) async fn copy_bidirectional(
-    client: &TcpStream,
-    endpoint: &TcpStream,
-    port: &Port,
+    client: Socket<'_>,
+    endpoint: Socket<'_>,
+    counts: &PortCounters,
     upstream: &Upstream,
 ) -> io::Result<()> {
-    let (to_endpoint, to_client) = byte_counters(port, upstream);
-    let up = copy_one_way(client, endpoint, to_endpoint);
-    let down = copy_one_way(endpoint, client, to_client);
+    let (to_endpoint, to_client) = byte_counters(counts, upstream);
+    let is_broken = AtomicBool::new(false);
+    let mut up = pin!(copy_one_way(client, endpoint, to_endpoint, &is_broken));
+    let mut down = pin!(copy_one_way(endpoint, client, to_client, &is_broken));
+    let copying = async {
+        tokio::select! {
+            biased;
+            sent = &mut up => match sent {
+                // The endpoint may have sent the reason, such as a response to an upload that is too large.
+                Err(CopyError::To(error)) => {
+                    is_broken.store(true, Relaxed);
+                    let _ = Box::pin(timeout(LAST_DATA_TIMEOUT, down)).await;
+                    Err(CopyError::To(error))
+                }
+                Err(error) => Err(error),
+                Ok(()) => down.await,
+            },
+            received = &mut down => {
+                received?;
+                up.await
+            }
+        }
+    };
     tokio::select! {
         biased;
-        copied = async { tokio::try_join!(up, down) } => copied.map(|((), ())| ()),
-        lost = lose_host(endpoint, upstream) => lost,
+        copied = copying => Ok(copied?),
+        lost = lose_host(endpoint.tcp(), upstream) => lost,
     }
 }
 
@@ -110,9 +134,18 @@ async fn lose_host(endpoint: &TcpStream, upstream: &Upstream) -> io::Result<()> 
     Err(ErrorKind::TimedOut.into())
 }
 
-async fn copy_one_way(from: &TcpStream, to: &TcpStream, tally: ByteCounters<'_>) -> io::Result<()> {
+/// Passes the sender's end on, unless the connection `is_broken`: a reset that a write has reported reads as an end.
+async fn copy_one_way(
+    from: Socket<'_>,
+    to: Socket<'_>,
+    tally: ByteCounters<'_>,
+    is_broken: &AtomicBool,
+) -> Result<(), CopyError> {
     copy_up_to(from, to, u64::MAX, |count| tally.add(count)).await?;
-    shutdown_write(to)
+    if !is_broken.load(Relaxed) {
+        to.shutdown().await.map_err(CopyError::To)?;
+    }
+    Ok(())
 }
 
 /// Copies `most` bytes, or fewer if the sender closes its half earlier. Returns the number of bytes.
@@ -120,29 +153,26 @@ async fn copy_one_way(from: &TcpStream, to: &TcpStream, tally: ByteCounters<'_>)
 /// # Errors
 /// When either side fails.
 pub(super) async fn copy_up_to(
-    from: &TcpStream,
-    to: &TcpStream,
+    from: Socket<'_>,
+    to: Socket<'_>,
     most: u64,
     moved: impl Fn(usize),
 ) -> Result<u64, CopyError> {
     let mut left = most;
     while left > 0 {
-        // Cheaper than `readable`, which allows any number of tasks to wait.
-        let ready = poll_fn(|cx| from.poll_read_ready(cx)).await;
-        ready.map_err(CopyError::From)?;
-        let most_now = usize::try_from(left).map_or(CHUNK_BYTES, |it| it.min(CHUNK_BYTES));
-        match CHUNK.with_borrow_mut(|chunk| step(from, to, &mut chunk[..most_now]))? {
-            Step::Nothing => {}
-            Step::End => break,
-            Step::Moved { count, rest } => {
-                write(to, &rest).await.map_err(CopyError::To)?;
-                moved(count);
-                left -= count as u64;
-                #[cfg(target_os = "linux")]
-                if count == CHUNK_BYTES {
-                    super::splice::transfer(from, to, &mut left, &moved).await?;
-                }
-            }
+        let room = usize::try_from(left).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES));
+        let step = poll_fn(|cx| {
+            CHUNK.with_borrow_mut(|chunk| poll_step(cx, from, to, &mut chunk[..room]))
+        });
+        let (count @ 1.., rest) = step.await? else {
+            break;
+        };
+        to.write(&rest).await.map_err(CopyError::To)?;
+        moved(count);
+        left -= count as u64;
+        #[cfg(target_os = "linux")]
+        if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
+            super::splice::transfer(from, to, &mut left, &moved).await?;
         }
         // Two fast sockets are always ready: yield to the thread's other connections.
         coop::consume_budget().await;
@@ -150,75 +180,22 @@ pub(super) async fn copy_up_to(
     Ok(most - left)
 }
 
-enum Step {
-    Nothing,
-    End,
-    Moved { count: usize, rest: Vec<u8> },
-}
-
-/// Reads once, and writes as much as the receiver accepts without waiting.
-fn step(from: &TcpStream, to: &TcpStream, chunk: &mut [u8]) -> Result<Step, CopyError> {
-    let count = match read(from, chunk) {
-        Ok(0) => return Ok(Step::End),
-        Ok(count) => count,
-        Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Step::Nothing),
-        Err(error) => return Err(CopyError::From(error)),
-    };
+/// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of bytes read, and those
+/// that are not written.
+fn poll_step(
+    cx: &mut Context<'_>,
+    from: Socket<'_>,
+    to: Socket<'_>,
+    chunk: &mut [u8],
+) -> Poll<Result<(usize, Vec<u8>), CopyError>> {
+    let count = ready!(from.poll_read(cx, chunk)).map_err(CopyError::From)?;
     let mut rest = &chunk[..count];
     while !rest.is_empty() {
         match to.try_write(rest) {
-            Ok(0) => return Err(CopyError::To(ErrorKind::WriteZero.into())),
             Ok(written) => rest = &rest[written..],
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-            Err(error) => return Err(CopyError::To(error)),
+            Err(error) => return Poll::Ready(Err(CopyError::To(error))),
         }
     }
-    Ok(Step::Moved {
-        count,
-        rest: rest.to_vec(),
-    })
-}
-
-/// Reads once. A short read means that the socket is now empty, which saves another call.
-fn read(from: &TcpStream, chunk: &mut [u8]) -> io::Result<usize> {
-    let socket = SockRef::from(from);
-    let mut partial = None;
-    let outcome = from.try_io(Interest::READABLE, || {
-        let count = (&*socket).read(chunk)?;
-        if (1..chunk.len()).contains(&count) {
-            partial = Some(count);
-            return Err(ErrorKind::WouldBlock.into());
-        }
-        Ok(count)
-    });
-    partial.map_or(outcome, Ok)
-}
-
-/// Writes all bytes.
-///
-/// # Errors
-/// When the receiver is gone.
-pub(super) async fn write(to: &TcpStream, mut rest: &[u8]) -> io::Result<()> {
-    while !rest.is_empty() {
-        to.writable().await?;
-        match to.try_write(rest) {
-            Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(written) => rest = &rest[written..],
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// Closes the write half; the read half stays open.
-///
-/// # Errors
-/// When the system refuses.
-pub(super) fn shutdown_write(to: &TcpStream) -> io::Result<()> {
-    match SockRef::from(to).shutdown(Shutdown::Write) {
-        // The peer is gone already. An error that matters appears in the other direction.
-        Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
-        result => result,
-    }
+    Poll::Ready(Ok((count, rest.to_vec())))
 }

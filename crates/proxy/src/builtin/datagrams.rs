@@ -27,12 +27,14 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Shared,
     balance::SelectedEndpoint,
-    connection::{ConnectionGuard, is_host_unreachable},
+    connection::{ConnectionGuard, create_socket, is_host_unreachable},
     copy::byte_counters,
     listener::{OpenSocket, Port},
     lock,
     opening::PortSocket,
+    tunnel,
 };
+use routes::Destination;
 
 /// Time without a datagram after which a session ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -215,7 +217,7 @@ impl Relay {
         let outranked = self.port.pool.outranked(now);
         self.sessions.retain(|_, session| {
             let link = session.link();
-            link.is_some_and(|link| !outranked.contains(&link.endpoint.address()))
+            link.is_some_and(|link| !outranked.contains(&link.endpoint.destination()))
         });
     }
 
@@ -267,7 +269,7 @@ impl Relay {
         let permit = self.shared.capacity.permits.clone();
         let permit = permit.try_acquire_owned().ok()?;
         let target = Target {
-            link: Arc::new(Link::open(&self.port, &mut Vec::new())?),
+            link: Arc::new(Link::open(&self.port, &self.shared, &mut Vec::new())?),
             latest: Vec::new(),
             batch: self.batch,
         };
@@ -353,9 +355,9 @@ impl Session {
 
     /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns `false` if there is
     /// none.
-    fn redirect(&self, port: &Port, tried: &mut Vec<SocketAddr>) -> bool {
+    fn redirect(&self, port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> bool {
         let mut target = lock(&self.target);
-        let (Some(target), Some(link)) = (target.as_mut(), Link::open(port, tried)) else {
+        let (Some(target), Some(link)) = (target.as_mut(), Link::open(port, shared, tried)) else {
             return false;
         };
         for datagram in &target.latest {
@@ -366,27 +368,46 @@ impl Session {
     }
 }
 
-/// Socket to an endpoint. It receives nothing from other addresses.
+/// Way of a session to an endpoint.
 #[derive(Debug)]
 struct Link {
-    socket: UdpSocket,
+    way: Way,
     endpoint: SelectedEndpoint,
     /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only once.
     refused: CancellationToken,
 }
 
+#[derive(Debug)]
+enum Way {
+    /// It receives nothing from other addresses.
+    Socket(UdpSocket),
+    Tunnel(tunnel::datagrams::Session),
+}
+
 impl Link {
-    /// Opens a socket to the next endpoint that is not in `tried`, and adds those without a route.
-    fn open(port: &Port, tried: &mut Vec<SocketAddr>) -> Option<Self> {
+    /// Opens a way to the next endpoint that is not in `tried`, and adds those without a route.
+    fn open(port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> Option<Self> {
         loop {
             let endpoint = port.pool.pick(tried, Instant::now())?;
-            match connect(endpoint.address()) {
-                Ok(socket) => {
+            let (Destination { address, tunnel }, refused) =
+                (endpoint.destination(), CancellationToken::new());
+            let way = match tunnel {
+                None => connect(address, shared).map(Way::Socket),
+                Some(tunnel) => Ok(Way::Tunnel(tunnel::datagrams::Session::open(
+                    &endpoint.upstream().carrier,
+                    (address, tunnel.tag),
+                    endpoint.connect_timeout(&shared.limits),
+                    &refused,
+                    shared,
+                ))),
+            };
+            match way {
+                Ok(way) => {
                     port.pool.count_connection(&endpoint);
                     return Some(Self {
-                        socket,
+                        way,
                         endpoint,
-                        refused: CancellationToken::new(),
+                        refused,
                     });
                 }
                 Err(error) if net::descriptors::is_shortage(&error) => return None,
@@ -397,40 +418,58 @@ impl Link {
 
     /// Sends a datagram. A full buffer loses it, as any router does.
     fn send(&self, datagram: &[u8], port: &Port) {
-        // Not by `try_send`, which does not work before the runtime has seen that the socket is writable.
-        match SockRef::from(&self.socket).send(datagram) {
-            Ok(length) => byte_counters(port, self.endpoint.upstream()).0.add(length),
-            Err(error) if is_refusal(&error) => self.refused.cancel(),
-            Err(_) => {}
+        let is_sent = match &self.way {
+            // Not by `try_send`, which does not work before the runtime has seen that the socket is writable.
+            Way::Socket(socket) => match SockRef::from(socket).send(datagram) {
+                Err(error) if is_refusal(&error) => return self.refused.cancel(),
+                sent => sent.is_ok(),
+            },
+            Way::Tunnel(session) => session.send(datagram),
+        };
+        if is_sent {
+            byte_counters(&port.counts, self.endpoint.upstream())
+                .0
+                .add(datagram.len());
         }
     }
+}
 
-    /// Fails if the endpoint's host has refused a datagram.
-    fn check(&self) -> io::Result<()> {
-        let socket = &self.socket;
-        let checked = socket.try_io(Interest::ERROR, || match socket.take_error()? {
-            Some(error) => Err(error),
-            None => Err(io::ErrorKind::WouldBlock.into()),
-        });
-        match checked {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
-            checked => checked,
-        }
+/// Fails if the peer's host has refused a datagram.
+pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
+    let checked = socket.try_io(Interest::ERROR, || match socket.take_error()? {
+        Some(error) => Err(error),
+        None => Err(io::ErrorKind::WouldBlock.into()),
+    });
+    match checked {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+        checked => checked,
     }
+}
+
+/// Passes one reply of an instance to `pass`. Fails if there is none.
+pub(super) fn receive(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
+    REPLY.with_borrow_mut(|buffer| {
+        socket
+            .try_recv(buffer)
+            .map(|length| pass(&buffer[..length]))
+    })
 }
 
 /// Returns whether the error concerns the endpoint, and not one datagram.
-fn is_refusal(error: &io::Error) -> bool {
+pub(super) fn is_refusal(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused || is_host_unreachable(error)
 }
 
-fn connect(endpoint: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = match endpoint {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = std::net::UdpSocket::bind((any, 0))?;
-    socket.connect(endpoint)?;
+/// Opens a socket to an instance.
+pub(super) fn connect(instance: SocketAddr, shared: &Shared) -> io::Result<UdpSocket> {
+    let (socket, instance) = create_socket(instance, shared, |instance| {
+        let any: IpAddr = match instance {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        std::net::UdpSocket::bind((any, 0))
+    })?;
+    socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     allow_fragments(&socket);
@@ -439,10 +478,10 @@ fn connect(endpoint: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Records that an endpoint cannot be reached.
-fn reject(port: &Port, endpoint: &SelectedEndpoint, tried: &mut Vec<SocketAddr>) {
+fn reject(port: &Port, endpoint: &SelectedEndpoint, tried: &mut Vec<Destination>) {
     port.counts.connect_failures.fetch_add(1, Relaxed);
     port.pool.record_failure(endpoint, Instant::now());
-    tried.push(endpoint.address());
+    tried.push(endpoint.destination());
 }
 
 /// Relays the replies of one session.
@@ -474,7 +513,7 @@ impl Replies {
                 false => left.min(CHECK_INTERVAL),
             };
             let outcome = tokio::select! {
-                _ = link.socket.ready(Interest::READABLE | Interest::ERROR) => self.pass_reply(&link),
+                passed = self.pass_reply(&link) => passed,
                 () = link.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
                 () = tokio::time::sleep(pause) => {
                     tried.clear();
@@ -496,11 +535,11 @@ impl Replies {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    tracing::debug!(port = port.address.port(), endpoint = %link.endpoint.address(), %error,
+                    tracing::debug!(port = port.address.port(), endpoint = %link.endpoint.destination(), %error,
                         "an endpoint does not accept datagrams");
                     reject(port, &link.endpoint, &mut tried);
                     has_reply = false;
-                    if !self.session.redirect(port, &mut tried) {
+                    if !self.session.redirect(port, &self.shared, &mut tried) {
                         break;
                     }
                 }
@@ -521,24 +560,28 @@ impl Replies {
         }
     }
 
-    /// Passes on one reply. Fails if there is none, or if the endpoint has refused a datagram.
-    fn pass_reply(&self, link: &Link) -> io::Result<()> {
-        {
-            // A datagram that is forwarded at this moment joins the refused ones.
-            let _target = lock(&self.session.target);
-            link.check().inspect_err(|_| link.refused.cancel())?;
-        }
-        REPLY.with_borrow_mut(|buffer| {
-            let length = link.socket.try_recv(buffer)?;
+    /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused a datagram. Cancel safe.
+    async fn pass_reply(&self, link: &Link) -> io::Result<()> {
+        let pass = |reply: &[u8]| {
             self.session.touch();
             // A reply that cannot be sent is lost, as on any other way.
             let socket = self.socket.upgrade();
-            let reply = |it: Arc<ServiceSocket>| it.reply(self.session.client, &buffer[..length]);
-            if socket.is_some_and(|it| reply(it).is_ok()) {
-                let (_, to_client) = byte_counters(&self.guard.port, link.endpoint.upstream());
-                to_client.add(length);
+            if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
+                let (_, to_client) =
+                    byte_counters(&self.guard.port.counts, link.endpoint.upstream());
+                to_client.add(reply.len());
             }
-            Ok(())
-        })
+        };
+        let socket = match &link.way {
+            Way::Socket(socket) => socket,
+            Way::Tunnel(session) => return session.receive().await.map(|reply| pass(&reply)),
+        };
+        socket.ready(Interest::READABLE | Interest::ERROR).await?;
+        {
+            // A datagram that is forwarded at this moment joins the refused ones.
+            let _target = lock(&self.session.target);
+            take_error(socket).inspect_err(|_| link.refused.cancel())?;
+        }
+        receive(socket, pass)
     }
 }

@@ -9,7 +9,7 @@ use std::{
     sync::{
         Arc, Mutex,
         atomic::{
-            AtomicU64, AtomicUsize,
+            AtomicU64,
             Ordering::{Acquire, Relaxed},
         },
     },
@@ -29,7 +29,7 @@ use super::{
     datagrams::ServiceSocket, http::foreign::Protocol, is_listener, lock, opening::PortSocket,
 };
 use net::repeated_failure::RepeatedFailure;
-use routes::{Listen, Route};
+use routes::{Destination, Listen, Route};
 
 /// Maximum number of connections that the kernel completes before they are accepted; it caps this at its own limit.
 const BACKLOG: u32 = 4096;
@@ -128,7 +128,7 @@ impl Port {
     }
 
     /// Logs that a response of `endpoint` exceeds a limit.
-    pub(super) fn log_large_response(&self, endpoint: SocketAddr, limit: impl Display) {
+    pub(super) fn log_large_response(&self, endpoint: Destination, limit: impl Display) {
         if lock(&self.large_responses).begins(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
@@ -145,10 +145,10 @@ impl Port {
         let reserve = route.reserve.iter().map(|it| (it, 0));
         let endpoints = route.endpoints.iter().map(|it| (it, it.weight));
         for (endpoint, weight_of_it) in endpoints.chain(reserve) {
-            if is_listener(self.address, endpoint.address) {
+            if endpoint.tunnel.is_none() && is_listener(self.address, endpoint.address) {
                 own.insert(endpoint.address);
             } else {
-                let weight = weights.entry(endpoint.address).or_default();
+                let weight = weights.entry(endpoint.destination()).or_default();
                 *weight = weight_of_it.max(*weight);
             }
         }
@@ -234,7 +234,8 @@ impl Port {
         let mode = self.mode();
         let is_http = mode != ProxyMode::Tcp;
         let endpoints = self.pool.view(now).into_iter().map(|view| EndpointStatus {
-            address: view.endpoint.address,
+            address: view.endpoint.destination.address,
+            tunnel: view.endpoint.destination.tunnel,
             connections_open: view.endpoint.open.load(Relaxed),
             connections_total: view.endpoint.total.load(Relaxed),
             connect_failures: view.endpoint.failures.load(Relaxed),
@@ -331,7 +332,7 @@ impl PortSocket for TcpListener {
                 // The accepted connection waits for its turn, and the others wait in the listen queue.
                 Ok((client, _)) => tokio::select! {
                     biased;
-                    permit = wait_for_turn(port, shared) => connection::start(client, port, shared, permit),
+                    permit = wait_for_turn(port.address, shared) => connection::start(client, port, shared, permit),
                     () = &mut end => return connection::start(client, port, shared, None),
                 },
             }
@@ -352,33 +353,36 @@ async fn handle_accept_error(error: &io::Error, port: &Port, shared: &Shared) {
 }
 
 /// Takes a permit. While none is free, asks clients in http and ws mode to make room.
-async fn wait_for_turn(port: &Port, shared: &Shared) -> Option<OwnedSemaphorePermit> {
+pub(super) async fn wait_for_turn(
+    address: SocketAddr,
+    shared: &Shared,
+) -> Option<OwnedSemaphorePermit> {
     let capacity = &shared.capacity;
     if let Ok(permit) = capacity.permits.clone().try_acquire_owned() {
         return Some(permit);
     }
     if lock(&shared.crowding).begins(Instant::now()) {
         tracing::warn!(
-            address = %port.address,
+            %address,
             "all {} connections of the proxy are in use; new ones wait", capacity.max()
         );
     }
-    let _waiting = CrowdedPort::new(&shared.crowded_ports);
+    let _waiting = Tally::new(&shared.crowded_ports);
     // Fails only if the semaphore is closed, which never happens.
     capacity.permits.clone().acquire_owned().await.ok()
 }
 
-/// Counts a port as crowded until dropped.
-pub(super) struct CrowdedPort<'a>(&'a AtomicUsize);
+/// Adds one to a count until dropped.
+pub(super) struct Tally<'a>(&'a AtomicU64);
 
-impl<'a> CrowdedPort<'a> {
-    pub(super) fn new(count: &'a AtomicUsize) -> Self {
+impl<'a> Tally<'a> {
+    pub(super) fn new(count: &'a AtomicU64) -> Self {
         count.fetch_add(1, Relaxed);
         Self(count)
     }
 }
 
-impl Drop for CrowdedPort<'_> {
+impl Drop for Tally<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }

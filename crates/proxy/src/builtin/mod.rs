@@ -16,6 +16,8 @@
 //! requests, on any connection, and completes those in flight. A route without endpoints is answered with 503. A port
 //! that loses its route answers 503 for a minute before it is closed: most often a service is being restarted.
 //!
+//! An endpoint on another host may be behind a [`tunnel`], and other hosts reach the instances of this one through it.
+//!
 //! Ports, modes and owners are decided by the crate [`routes`].
 
 mod balance;
@@ -25,6 +27,7 @@ mod copy;
 mod datagrams;
 mod http;
 mod latch;
+mod link;
 mod listener;
 mod opening;
 mod redirects;
@@ -35,6 +38,7 @@ mod splice;
 mod status;
 #[cfg(test)]
 mod tests;
+mod tunnel;
 mod upstream;
 
 use std::{
@@ -43,7 +47,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -64,11 +68,16 @@ use self::{
     latch::Latch,
     listener::{OpenSocket, Port},
     redirects::Redirects,
+    tunnel::Tunnels,
 };
 pub use self::{
     relay::Relay,
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
-    status::{EndpointStatus, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus},
+    status::{
+        EndpointStatus, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus,
+        TunnelStatus,
+    },
+    tunnel::{Acceptor, derive_key},
 };
 use crate::{
     is_listener, lock,
@@ -96,6 +105,9 @@ pub struct Options {
     /// Gossip port of the agent. It distinguishes proxies in one network namespace.
     #[serde(default)]
     pub gossip_port: u16,
+    /// Address to which gossip is bound, unless it is all addresses.
+    #[serde(default)]
+    pub gossip_ip: Option<IpAddr>,
 }
 
 /// Limits and timeouts of the data plane.
@@ -182,6 +194,7 @@ struct Shared {
     limits: Limits,
     capacity: Capacity,
     connections: TaskTracker,
+    tunnels: Arc<Tunnels>,
     /// Ends established connections.
     cut_off: Latch,
     /// Asks clients in http and ws mode to reconnect: another plane serves the ports.
@@ -201,7 +214,7 @@ struct Shared {
     /// Clients that had to wait, for the log.
     crowding: Mutex<RepeatedFailure>,
     /// Number of ports at which a client waits for the end of another connection.
-    crowded_ports: AtomicUsize,
+    crowded_ports: AtomicU64,
     /// Asks for the descriptors of idle connections.
     shortage: Notify,
 }
@@ -223,6 +236,10 @@ impl Shared {
             access_log: options.access_log.as_ref().and_then(open),
             capacity: Capacity::new(descriptors, limits.connections_max),
             connections: TaskTracker::new(),
+            tunnels: Arc::new(Tunnels::new(
+                options,
+                capacity::idle_tunnels_max(descriptors),
+            )),
             cut_off: Latch::default(),
             host: Mutex::default(),
             news: Notify::new(),
@@ -230,7 +247,7 @@ impl Shared {
             accept_failures: AtomicU64::new(0),
             accept_failure: Mutex::default(),
             crowding: Mutex::default(),
-            crowded_ports: AtomicUsize::new(0),
+            crowded_ports: AtomicU64::new(0),
             shortage: Notify::new(),
         }
     }
@@ -355,6 +372,11 @@ impl BuiltinPlane {
         self.status_tx.subscribe()
     }
 
+    /// Returns the entry for tunnels of other hosts.
+    pub fn acceptor(&self) -> Acceptor {
+        Acceptor(self.shared.clone())
+    }
+
     /// Applies new routes. Returns the ports that changed.
     async fn reconcile(&mut self, routes: &Arc<Routes>) -> Vec<PortKey> {
         let inherited = self
@@ -364,6 +386,7 @@ impl BuiltinPlane {
         let mut inherited = inherited.map(std::mem::take).unwrap_or_default();
         let before = std::mem::replace(&mut self.routes, routes.clone());
         *lock(&self.shared.host) = routes.host;
+        self.shared.tunnels.follow(&routes.tunnels);
         let changes: Vec<_> = routes.changes_since(&before).collect();
         let mut gone = Vec::new();
         for (number, _) in changes.iter().filter(|(_, route)| route.is_none()) {
@@ -410,6 +433,7 @@ impl BuiltinPlane {
         for running in self.ports.values() {
             running.port.pool.close_idle();
         }
+        self.shared.tunnels.close_idle();
     }
 
     /// Closes ports that have been without a route for [`VACANT_HOLD`], and stale connections to endpoints.
@@ -420,6 +444,7 @@ impl BuiltinPlane {
             running.port.pool.sweep(now);
         }
         self.shared.capacity.fit(self.ports.len());
+        self.shared.tunnels.tidy(now);
         self.shared.log_recovery(now);
         self.restore_redirects();
     }
@@ -502,6 +527,7 @@ impl BuiltinPlane {
             routes: self.routes.number,
             connections_open: self.shared.capacity.in_use(),
             connections_max: self.shared.capacity.max(),
+            tunnels: self.shared.tunnels.status(),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared

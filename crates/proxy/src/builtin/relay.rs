@@ -1,15 +1,19 @@
-//! The built-in proxy beside HAProxy or Envoy, for the ports that these cannot serve.
+//! The built-in proxy beside HAProxy or Envoy, for the ports that these cannot serve, and for the tunnels of other hosts.
 
 use std::sync::Arc;
 
 use routes::View;
 
-use crate::plane::{NextCheck, Plane, Report};
+use crate::{
+    kinds::Share,
+    plane::{NextCheck, Plane, Report},
+};
 
-/// Passes only the [relayed](routes::Routes::relayed) routes to a proxy, and starts it with the first of them.
+/// Passes only its share of the routes to a proxy, and starts it when there is something to serve.
 #[derive(Debug)]
 pub struct Relay<P> {
     proxy: P,
+    share: Share,
     is_started: bool,
     /// Number of the newest routes.
     routes: u64,
@@ -17,9 +21,10 @@ pub struct Relay<P> {
 
 impl<P> Relay<P> {
     /// Creates a relay that has not started `proxy`.
-    pub fn new(proxy: P) -> Self {
+    pub fn new(proxy: P, share: Share) -> Self {
         Self {
             proxy,
+            share,
             is_started: false,
             routes: 0,
         }
@@ -33,7 +38,7 @@ impl<P: Plane> Plane for Relay<P> {
         if std::mem::replace(&mut self.routes, view.routes.number) == self.routes {
             return None;
         }
-        let relayed = view.routes.relayed();
+        let relayed = self.share.of(&view.routes);
         self.is_started |= !relayed.is_empty();
         let proxy = self.is_started.then_some(&mut self.proxy)?;
         proxy.apply(&View::of_routes(relayed)).await
@@ -49,7 +54,9 @@ impl<P: Plane> Plane for Relay<P> {
 
     fn report(&self) -> Report {
         let mut report = self.proxy.report();
-        if !self.is_started {
+        if self.share == Share::None {
+            report.served = None;
+        } else if !self.is_started {
             report.served.get_or_insert_default().routes = self.routes;
         }
         report
@@ -70,7 +77,7 @@ mod tests {
     #[tokio::test]
     async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
         let proxy = BuiltinPlane::new(&Options::default(), [127, 77, 2, 1].into(), None);
-        let (status_rx, mut relay) = (proxy.status(), Relay::new(proxy));
+        let (status_rx, mut relay) = (proxy.status(), Relay::new(proxy, Share::Relayed));
         let served = |relay: &Relay<BuiltinPlane>| relay.report().served.unwrap().routes;
         let mut routes = Routes {
             by_port: [(25_080, Arc::default())].into(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use catalog::{Protocol, ProxyMode};
 use futures_util::future::BoxFuture;
 use problem::Problem;
-use routes::{PortMap, Routes};
+use routes::{Destination, PortMap, Routes, Tunneled};
 use serde::{Deserialize, Serialize};
 
 use super::request_metrics::RequestStatus;
@@ -37,6 +37,34 @@ pub struct PlaneStatus {
     /// Lines of the access log that were dropped, since they came faster than they could be
     /// written.
     pub access_lines_dropped: u64,
+    /// Tunnels; `None` without a gossip key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tunnels: Option<TunnelStatus>,
+}
+
+/// Status of the tunnels of one proxy. A stream is a connection of another host's client to an instance of this host, or
+/// all its UDP sessions with one.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TunnelStatus {
+    /// TLS connections to and from other hosts, idle ones included.
+    pub connections_open: u64,
+    /// Handshakes that succeeded, in both directions.
+    pub handshakes_total: u64,
+    /// Incoming handshakes that failed, such as those without a valid key.
+    pub rejected_total: u64,
+    /// Streams open now.
+    pub streams_open: u64,
+    /// Streams requested.
+    pub streams_total: u64,
+    /// Streams refused: this host does not announce the instance, or cannot connect to it.
+    pub streams_refused: u64,
+    /// Bytes of streams to instances.
+    pub to_instances_bytes: u64,
+    /// Bytes of streams back to other hosts.
+    pub to_hosts_bytes: u64,
+    /// Hosts that have recently rejected a handshake, with the reason.
+    pub failures: BTreeMap<SocketAddr, String>,
 }
 
 impl PlaneStatus {
@@ -74,8 +102,20 @@ impl PlaneStatus {
 impl Detail for PlaneStatus {
     fn problems(&self) -> Vec<Problem> {
         let ports = self.ports.iter().chain(self.udp.iter());
+        let failures = self.tunnels.iter().flat_map(|tunnels| &tunnels.failures);
+        let failures = failures.map(|(address, reason)| {
+            Problem::warning(
+                "tunnel",
+                format!("the host at {address} rejects the tunnels of this one"),
+            )
+            .about(address)
+            .because(format!("they have no common gossip key: {reason}"))
+            .fix("start both agents with the current line of this command")
+            .run("sidecar join-token")
+        });
         ports
             .filter_map(|(number, port)| Some(port.problem()?.about(number)))
+            .chain(failures)
             .collect()
     }
 
@@ -93,7 +133,10 @@ impl Detail for PlaneStatus {
                 let total = requests.map(|requests| requests.buckets.iter().sum());
                 let failed = requests.map(|requests| requests.failed);
                 port.merge(EndpointTraffic {
-                    address: endpoint.address,
+                    address: endpoint
+                        .tunnel
+                        .map_or(endpoint.address, |tunnel| tunnel.address),
+                    via: endpoint.tunnel.map(|_| endpoint.address),
                     requests_total: total.unwrap_or(endpoint.connections_total),
                     in_flight: Some(endpoint.connections_open),
                     failed: failed.or(Some(endpoint.connect_failures)),
@@ -159,8 +202,11 @@ impl PortStatus {
 /// Status of one endpoint of a ServicePort.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointStatus {
-    /// Address of the endpoint.
+    /// Address of the endpoint, or of its tunnel.
     pub address: SocketAddr,
+    /// The instance behind the tunnel, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<Tunneled>,
     /// Connections open now, those being opened included; in http and ws mode requests in flight.
     pub connections_open: u64,
     /// Established connections.
@@ -181,6 +227,16 @@ pub struct EndpointStatus {
     /// Request metrics; `None` in tcp mode.
     #[serde(default)]
     pub requests: Option<RequestStatus>,
+}
+
+impl EndpointStatus {
+    /// Identity of the endpoint, as [`routes::Endpoint::destination`].
+    pub fn destination(&self) -> Destination {
+        Destination {
+            address: self.address,
+            tunnel: self.tunnel,
+        }
+    }
 }
 
 /// State of the listener of a ServicePort.

@@ -4,6 +4,7 @@
 mod datagrams;
 mod http;
 mod idle;
+mod tunnels;
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -34,6 +35,7 @@ struct Rig {
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
+    acceptor: Acceptor,
 }
 
 impl Rig {
@@ -53,6 +55,7 @@ impl Rig {
         let (views_tx, views_rx) = watch::channel(View::of_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, bind, None);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
+        let acceptor = plane.acceptor();
         let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
         Self {
             bind,
@@ -60,6 +63,7 @@ impl Rig {
             status_rx,
             shutdown,
             plane,
+            acceptor,
         }
     }
 

@@ -2,16 +2,18 @@
 //! the pool while connections last.
 
 use std::{
-    net::SocketAddr,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
+
+use routes::Destination;
 
 use super::{
     connection::is_host_silent,
     http::{h1::pool::H1Pool, h2::pool::H2Pool},
     latch::Latch,
     request_metrics::RequestMetrics,
+    tunnel::datagrams::CarrierSlot,
 };
 
 /// Latencies below this are treated as equal: a single response that a busy machine delays must not move traffic.
@@ -24,7 +26,7 @@ const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
 /// Endpoint with its state.
 #[derive(Debug)]
 pub(super) struct Upstream {
-    pub(super) address: SocketAddr,
+    pub(super) destination: Destination,
     /// Open connections in tcp mode, otherwise requests in flight; including those that are still connecting.
     pub(super) open: AtomicU64,
     pub(super) total: AtomicU64,
@@ -38,6 +40,8 @@ pub(super) struct Upstream {
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
     pub(super) h2_pool: H2Pool,
+    /// Stream for UDP sessions, if it is behind a tunnel.
+    pub(super) carrier: CarrierSlot,
     latency: Latency,
     created: Instant,
     /// Time of the last sign of life, in milliseconds after the creation.
@@ -49,10 +53,10 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    pub(super) fn new(address: SocketAddr) -> Self {
+    pub(super) fn new(destination: Destination) -> Self {
         let created = Instant::now();
         Self {
-            address,
+            destination,
             open: AtomicU64::new(0),
             total: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -62,6 +66,7 @@ impl Upstream {
             requests: RequestMetrics::default(),
             h1_pool: H1Pool::default(),
             h2_pool: H2Pool::default(),
+            carrier: CarrierSlot::default(),
             latency: Latency::new(created),
             created,
             heard_millis: AtomicU64::new(0),
@@ -80,7 +85,7 @@ impl Upstream {
         {
             return is_silent;
         }
-        let is_silent = is_host_silent(self.address, limit).await;
+        let is_silent = is_host_silent(self.destination.address, limit).await;
         *host = Some((Instant::now(), is_silent));
         is_silent
     }
@@ -180,12 +185,14 @@ mod tests {
     async fn refusing_host_is_alive_and_unresponsive_host_is_silent() {
         const LIMIT: Duration = Duration::from_millis(200);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let upstream = Upstream::new(listener.local_addr().unwrap());
+        let upstream = Upstream::new(listener.local_addr().unwrap().into());
         assert!(!upstream.is_host_silent(LIMIT).await);
         // With a full accept queue the kernel drops SYNs.
         rustix::net::listen(&listener, 0).unwrap();
         let mut waiting = Vec::new();
-        while let Ok(Ok(stream)) = timeout(LIMIT, TcpStream::connect(upstream.address)).await {
+        while let Ok(Ok(stream)) =
+            timeout(LIMIT, TcpStream::connect(upstream.destination.address)).await
+        {
             waiting.push(stream);
         }
         assert!(upstream.is_host_silent(LIMIT).await);
@@ -213,7 +220,7 @@ mod tests {
     #[test]
     fn cost_grows_with_requests_in_flight_relative_to_the_weight() {
         let now = Instant::now();
-        let upstream = Upstream::new(([127, 0, 0, 1], 1).into());
+        let upstream = Upstream::new(std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into());
         let idle = upstream.cost(1.0, now);
         upstream.open.store(4, Relaxed);
         assert_eq!(upstream.cost(1.0, now), idle * 5.0);

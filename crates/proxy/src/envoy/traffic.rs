@@ -154,6 +154,7 @@ fn endpoint(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
     };
     Some(EndpointTraffic {
         address: SocketAddr::new(at.address, at.port_value),
+        via: None,
         requests_total: host.stat(total),
         in_flight: Some(host.stat(open)),
         failed: Some(host.stat(failed)),

@@ -89,6 +89,7 @@ fn count(
         sums.insert(server, (total, sum_ms));
         let endpoint = EndpointTraffic {
             address,
+            via: None,
             requests_total: total,
             in_flight: Some(number("scur")),
             failed: Some(number("econ") + number("eresp")),

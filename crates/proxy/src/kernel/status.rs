@@ -82,6 +82,7 @@ impl Detail for KernelStatus {
             for endpoint in &port.endpoints {
                 let endpoint = EndpointTraffic {
                     address: endpoint.address,
+                    via: None,
                     requests_total: endpoint.connections,
                     in_flight: None,
                     failed: None,

@@ -3,6 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use api::schema;
+use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::{Problem, Reporter};
 use proxy::{
@@ -52,6 +53,9 @@ impl Agent {
         let bind_ip = (kind.builtin != Share::None).then(|| self.start_planes(kind, &planes));
         if bind_ip.is_none() {
             info!("no data plane: SIDECAR_PROXY is none");
+            if self.config.gossip_security.keys != GossipKeys::None {
+                self.start_builtin(kind.builtin, self.config.bind_ip, &planes);
+            }
         }
         self.start_xds(&planes, bind_ip.filter(|_| kind.name == EnvoyPlane::NAME));
         self.start_succession(planes.clone(), bind_ip);
@@ -64,11 +68,7 @@ impl Agent {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind.name == EnvoyPlane::NAME);
         let bind = self.bind(of_envoy.unwrap_or(config.bind_ip), kind.title);
-        let builtin = self.builtin(bind);
-        match kind.builtin {
-            Share::All => self.tasks.spawn(planes.drive(builtin)),
-            _ => self.tasks.spawn(planes.drive(Relay::new(builtin))),
-        };
+        self.start_builtin(kind.builtin, bind, planes);
         (kind.start)(Setup {
             planes,
             tasks: &self.tasks,
@@ -83,6 +83,14 @@ impl Agent {
             },
         });
         bind
+    }
+
+    fn start_builtin(&self, share: Share, bind: IpAddr, planes: &Planes) {
+        let builtin = self.builtin(bind);
+        match share {
+            Share::All => self.tasks.spawn(planes.drive(builtin)),
+            _ => self.tasks.spawn(planes.drive(Relay::new(builtin, share))),
+        };
     }
 
     /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar. `bind` is present
@@ -118,6 +126,7 @@ impl Agent {
             },
             access_log: self.config.proxy_access_log.clone(),
             gossip_port: self.config.gossip_bind.port(),
+            gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
         };
         #[cfg(target_os = "linux")]
         {
@@ -153,8 +162,7 @@ impl Agent {
             #[cfg(target_os = "linux")]
             {
                 if kind.builtin != Share::All {
-                    let keeps_relay = bind.is_some() && !routes.relayed().is_empty();
-                    worker::stop_previous(port, keeps_relay).await;
+                    worker::stop_previous(port, &kind.builtin.of(&routes)).await;
                     kernel::detach(port);
                 }
                 // Without a data plane, HAProxy stays for a `haproxy-api`.
@@ -219,6 +227,7 @@ impl Agent {
         self.host_tx.send_modify(|host| {
             host.bind = Some(bind);
             host.can_redirect = can_redirect;
+            host.has_other_proxy = self.config.proxy.builtin == Share::Relayed;
         });
     }
 

@@ -62,7 +62,7 @@ impl Agent {
         let config = self
             .gossip_config(advertised, keys.as_deref(), &stored.members)
             .await?;
-        let started = memberlist::start(config, Arc::new(state)).await;
+        let started = self.start_member(config, Arc::new(state), views_rx).await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
                 anyhow::Error::from(AgentPort::Gossip.problem(*addr, source))
@@ -145,13 +145,16 @@ impl Agent {
         members: &KnownMembers,
     ) -> anyhow::Result<memberlist::Config> {
         let config = &self.config;
-        let meta = metadata::write(&config.cluster_name, &config.locality)?;
+        let mut meta = metadata::write(&config.cluster_name, &config.locality)?;
         let security = &config.gossip_security;
         let document = keys.map(KeyStore::document);
         let keyring = match &document {
             Some(document) => Some(document.keyring()),
             None => key_file::load(&security.keys).await?,
         };
+        if keyring.is_some() && cfg!(target_os = "linux") {
+            meta = metadata::with_tunnels(&meta, security.is_private);
+        }
         let (verify_incoming, verify_outgoing) = match &document {
             Some(document) => (document.verifies_incoming(), document.verifies_outgoing()),
             None => (security.verify_incoming, security.verify_outgoing),

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, build,
+    OWN_EXECUTABLE, Settings, build, gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
@@ -100,7 +100,11 @@ enum Link {
     /// No worker is connected; with the error of the last attempt.
     Down(Option<DriverError>),
     Up(Connection),
-    InAgent(Box<BuiltinPlane>),
+    /// With the task that passes tunnels to it.
+    InAgent(
+        Box<BuiltinPlane>,
+        #[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>,
+    ),
 }
 
 #[derive(Debug)]
@@ -121,7 +125,7 @@ impl Plane for WorkerPlane {
     }
 
     async fn check(&mut self) -> NextCheck {
-        if let Link::InAgent(proxy) = &mut self.link {
+        if let Link::InAgent(proxy, _) = &mut self.link {
             return proxy.check().await;
         }
         let shutdown = self.shutdown.clone();
@@ -130,7 +134,7 @@ impl Plane for WorkerPlane {
 
     async fn end(self, leaving: bool) {
         match self.link {
-            Link::InAgent(proxy) => proxy.end(leaving).await,
+            Link::InAgent(proxy, _) => proxy.end(leaving).await,
             Link::Up(mut connection) if leaving => {
                 let limit = self.settings.options.limits.drain_deadline + STOP_MARGIN;
                 let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
@@ -145,7 +149,7 @@ impl Plane for WorkerPlane {
     fn report(&self) -> Report {
         match &self.link {
             Link::Up(connection) => connection.status_rx.borrow().report(),
-            Link::InAgent(proxy) => proxy.report(),
+            Link::InAgent(proxy, _) => proxy.report(),
             Link::Down(error) => Report {
                 trouble: error.as_ref().map(DriverError::problem),
                 ..Arc::<PlaneStatus>::default().report()
@@ -156,7 +160,7 @@ impl Plane for WorkerPlane {
     async fn event(&mut self) -> NextCheck {
         match &mut self.link {
             Link::Down(_) => std::future::pending().await,
-            Link::InAgent(proxy) => proxy.event().await,
+            Link::InAgent(proxy, _) => proxy.event().await,
             Link::Up(connection) => {
                 connection.status_rx.changed().await.err()?;
                 let error = (&mut connection.receiver).await;
@@ -187,7 +191,7 @@ impl WorkerPlane {
         }
         match &mut self.link {
             Link::Down(_) => self.restarts.pending(),
-            Link::InAgent(proxy) => proxy.apply(self.view.as_ref()?).await,
+            Link::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
             Link::Up(Connection { to, sent, .. }) => {
                 let routes = &self.view.as_ref()?.routes;
                 let change = match sent.replace(routes.clone()) {
@@ -217,7 +221,10 @@ impl WorkerPlane {
             }
             Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
-                Link::InAgent(BuiltinPlane::new(&settings.options, settings.bind, None).into())
+                let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
+                let tunnels =
+                    tokio::spawn(gossip_port::serve(settings.gossip_port, proxy.acceptor()));
+                Link::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {
                 self.restarts.delay();
@@ -235,9 +242,9 @@ impl WorkerPlane {
     }
 }
 
-/// Stops the worker of a predecessor with another data plane, and waits until its ports are free. With `keeps_relay`, a
-/// worker that only has ports which other data planes leave out continues.
-pub async fn stop_previous(gossip_port: u16, keeps_relay: bool) {
+/// Stops the worker of a predecessor with another data plane, and waits until its ports are free. A worker
+/// continues if it occupies no ports but those of the `relayed` routes, which other data planes leave out.
+pub async fn stop_previous(gossip_port: u16, relayed: &Routes) {
     let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
         return;
     };
@@ -248,12 +255,15 @@ pub async fn stop_previous(gossip_port: u16, keeps_relay: bool) {
         loop {
             if let FromWorker::Status(change) = read(&mut stream).await? {
                 change.apply(&mut status);
-                // Beside another data plane it has only ports that the other one leaves out.
-                let is_relay = keeps_relay && !(status.udp.is_empty() && status.ports.is_empty());
-                let occupies = |port: &Arc<PortStatus>| {
-                    port.listen == ListenState::Listening && !port.redirected
+                let is_serving =
+                    !(status.udp.is_empty() && status.ports.is_empty() && status.tunnels.is_none());
+                let is_relay = is_serving && !relayed.is_empty();
+                let occupies = |(number, port): (&u16, &Arc<PortStatus>)| {
+                    let is_kept =
+                        port.redirected || (!is_stopping && relayed.by_port.contains_key(number));
+                    port.listen == ListenState::Listening && !is_kept
                 };
-                let leaves_ports = !status.ports.values().any(occupies);
+                let leaves_ports = !status.ports.iter().any(occupies);
                 if leaves_ports && (is_stopping || is_relay) {
                     return Ok::<_, io::Error>(());
                 }
@@ -300,7 +310,7 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let stdin = stream.into_std()?.into();
             if let Err(error) = start_worker(settings, stdin, true).await {
                 warn!(%error, "cannot replace the running proxy");
-                stop_previous(settings.gossip_port, false).await;
+                stop_previous(settings.gossip_port, &Routes::default()).await;
                 start_worker(settings, socket::listen(&name)?, false).await?;
             }
         }

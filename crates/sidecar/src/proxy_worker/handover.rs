@@ -3,8 +3,7 @@
 //! the old one on its own thread.
 
 use std::{
-    io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
-    mem::MaybeUninit,
+    io::{self, Read as _, Write as _},
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
@@ -12,18 +11,14 @@ use std::{
     time::Duration,
 };
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
-
 use serde::Deserialize;
 
-use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
+use super::{
+    messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame},
+    socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors},
+};
 use proxy::builtin::Listeners;
 
-/// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
-const SOCKETS_PER_MESSAGE: usize = 128;
 /// Timeout of each read by the new worker, and of each write by the old one.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,7 +56,14 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
     };
     let mut sockets = Vec::new();
     while sockets.len() < 1 + state.ports.len() + state.udp_ports.len() {
-        sockets.extend(receive_sockets(stream)?);
+        let (_, batch) = receive_descriptors(stream.as_fd())?;
+        if batch.is_empty() {
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "no sockets received",
+            ));
+        }
+        sockets.extend(batch);
     }
     let mut sockets = sockets.into_iter();
     let control = sockets.next().ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -104,47 +106,8 @@ fn send_sockets(
         .chain(listeners.tcp.values().map(|socket| socket.as_fd()))
         .chain(listeners.udp.values().map(|socket| socket.as_fd()))
         .collect();
-    for batch in sockets.chunks(SOCKETS_PER_MESSAGE) {
-        let mut space =
-            [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_PER_MESSAGE))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !control.push(SendAncillaryMessage::ScmRights(batch)) {
-            return Err(io::Error::other("a batch of sockets is too large"));
-        }
-        // A message with descriptors needs at least one byte of data.
-        let sent = sendmsg(
-            stream,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
-        if sent == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-    }
-    Ok(())
-}
-
-/// Receives one batch. Reads one byte at a time, since the descriptors belong to the byte that they were sent with.
-fn receive_sockets(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_PER_MESSAGE))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut byte = [0];
-    let mut bytes = [IoSliceMut::new(&mut byte)];
-    let received = recvmsg(stream, &mut bytes, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let mut sockets = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(batch) = message {
-            sockets.extend(batch);
-        }
-    }
-    if received.bytes == 0 || sockets.is_empty() {
-        return Err(io::Error::new(
-            io::ErrorKind::UnexpectedEof,
-            "no sockets received",
-        ));
-    }
-    Ok(sockets)
+    let mut batches = sockets.chunks(DESCRIPTORS_MAX);
+    batches.try_for_each(|batch| send_descriptors(stream.as_fd(), 0, batch))
 }
 
 #[cfg(test)]

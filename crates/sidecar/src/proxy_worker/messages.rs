@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use proxy::builtin::{PlaneStatus, PortStatus};
-use routes::{PortMap, Route, Routes};
+use routes::{PortMap, Route, Routes, Tunnels};
 
 /// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -73,6 +73,50 @@ pub(super) struct HandoverState {
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
     /// The same for the UDP sockets, which follow those of `ports`.
     pub(super) udp_ports: Vec<u16>,
+    /// Routes with tunnels, of TCP and of UDP. The maps above have them without their tunnels, for a worker of an older version:
+    /// it would send the data of clients to the gossip port.
+    pub(super) tunneled: [BTreeMap<u16, Arc<Route>>; 2],
+    pub(super) tunnels: Arc<Tunnels>,
+}
+
+impl HandoverState {
+    pub(super) fn of(routes: &Routes) -> Self {
+        let mut state = Self {
+            host: routes.host,
+            tunnels: routes.tunnels.clone(),
+            ..Self::default()
+        };
+        let plain = [
+            (&routes.by_port, &mut state.routes),
+            (&routes.udp, &mut state.udp_routes),
+        ];
+        for ((routes, plain), tunneled) in plain.into_iter().zip(&mut state.tunneled) {
+            for (port, route) in routes {
+                let mut direct = route.clone();
+                if route.instances().any(|endpoint| endpoint.tunnel.is_some()) {
+                    let Route {
+                        endpoints, reserve, ..
+                    } = Arc::make_mut(&mut direct);
+                    endpoints.retain(|endpoint| endpoint.tunnel.is_none());
+                    reserve.retain(|endpoint| endpoint.tunnel.is_none());
+                    tunneled.insert(*port, route.clone());
+                }
+                plain.insert(*port, direct);
+            }
+        }
+        state
+    }
+
+    pub(super) fn into_routes(self) -> Routes {
+        let [tcp, udp] = self.tunneled;
+        Routes {
+            by_port: self.routes.into_iter().chain(tcp).collect(),
+            udp: self.udp_routes.into_iter().chain(udp).collect(),
+            host: self.host,
+            tunnels: self.tunnels,
+            ..Routes::default()
+        }
+    }
 }
 
 /// Difference between two sets of routes; `set` and `remove` are those of TCP ports.
@@ -86,6 +130,8 @@ pub(super) struct RoutesChange {
     pub(super) udp: Change<Route>,
     pub(super) host: Option<IpAddr>,
     pub(super) number: u64,
+    /// `None` if they are unchanged.
+    pub(super) tunnels: Option<Arc<Tunnels>>,
 }
 
 /// Difference between two statuses; `set` and `remove` are those of TCP ports.
@@ -112,6 +158,7 @@ impl RoutesChange {
             udp: Change::between(&before.udp, &new.udp),
             host: new.host,
             number: new.number,
+            tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
         }
     }
 
@@ -125,6 +172,9 @@ impl RoutesChange {
         self.udp.apply(&mut routes.udp);
         routes.host = self.host;
         routes.number = self.number;
+        if let Some(tunnels) = self.tunnels {
+            routes.tunnels = tunnels;
+        }
     }
 }
 
@@ -277,7 +327,10 @@ mod tests {
             id: "id".to_owned(),
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
-            tunnel: None,
+            tunnel: (host == 2).then_some(routes::Tunneled {
+                address: ([172, 17, 0, 2], port).into(),
+                tag: u64::MAX,
+            }),
         });
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
@@ -292,6 +345,10 @@ mod tests {
             by_port: by_port.into_iter().collect(),
             udp: udp.into_iter().collect(),
             host,
+            tunnels: Arc::new(Tunnels {
+                is_expected: host.is_some(),
+                ..Tunnels::default()
+            }),
             ..Routes::default()
         })
     }
@@ -311,6 +368,14 @@ mod tests {
             prop_assert!(change.set.iter().all(|(port, it)| old.by_port.get(port) != Some(it)));
             carried(&change).apply(&mut held);
             prop_assert_eq!(&held, &new);
+        }
+
+        #[test]
+        fn hand_over_keeps_all_routes_and_hides_tunnels_from_older_workers(routes in routes()) {
+            let state = carried(&HandoverState::of(&routes));
+            let mut known = state.routes.values().chain(state.udp_routes.values());
+            prop_assert!(known.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
+            prop_assert_eq!(state.into_routes(), routes);
         }
 
         #[test]

@@ -9,12 +9,15 @@
 //! If the binary or the settings have changed, the agent starts a new worker, which inherits the listening sockets,
 //! so that the ports stay open. The old worker exits after its last connection closes ([`handover`]).
 //!
+//! Tunnels of other hosts arrive at the [`gossip_port`], which agent and worker share.
+//!
 //! Only Linux has abstract sockets. On other systems the built-in proxy runs in the agent.
 //!
 //! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it, also keeps ports
 //! open, but closes connections and loses requests on persistent ones.
 
 mod driver;
+mod gossip_port;
 mod handover;
 mod logs;
 mod messages;
@@ -29,7 +32,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     driver::{WorkerPlane, stop_previous},
+    gossip_port::GossipPort,
     serve::run,
+    socket::is_running,
 };
 use crate::config::LogFormat;
 use proxy::builtin::Options;

@@ -1,13 +1,9 @@
 //! Worker side of the worker protocol: the data plane, its control socket, and the connection to the agent.
 
 use std::{
-    collections::BTreeMap,
     io,
     net::SocketAddr,
-    os::{
-        fd::{AsFd as _, OwnedFd},
-        unix::net::{UnixListener as StdUnixListener, UnixStream as StdUnixStream},
-    },
+    os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -28,7 +24,7 @@ use tracing::{info, warn};
 use super::{
     Settings,
     driver::worker_hello,
-    handover,
+    gossip_port, handover,
     logs::Logs,
     messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
     socket,
@@ -40,7 +36,7 @@ use proxy::{
     kernel,
     plane::Planes,
 };
-use routes::{PortMap, Route, Routes, View};
+use routes::View;
 
 /// Pause after a failed accept at the control socket.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -79,7 +75,7 @@ pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
     let runtime = runtime.enable_all().build()?;
     let outcome = runtime.block_on(async {
         let worker = Worker::start(settings, state, inherited, logs);
-        let control = control_socket(control)?;
+        let control = socket::adopt(control)?;
         let null = std::fs::File::options()
             .read(true)
             .write(true)
@@ -90,12 +86,6 @@ pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
     });
     runtime.shutdown_background();
     outcome
-}
-
-fn control_socket(socket: OwnedFd) -> io::Result<UnixListener> {
-    let socket = StdUnixListener::from(socket);
-    socket.set_nonblocking(true)?;
-    UnixListener::from_std(socket)
 }
 
 struct Worker {
@@ -120,13 +110,7 @@ struct Session {
 
 impl Worker {
     fn start(settings: &Settings, state: HandoverState, inherited: Listeners, logs: Logs) -> Self {
-        let routes = Routes {
-            by_port: state.routes.into_iter().collect(),
-            udp: state.udp_routes.into_iter().collect(),
-            host: state.host,
-            ..Routes::default()
-        };
-        let (views_tx, views_rx) = watch::channel(View::of_routes(routes));
+        let (views_tx, views_rx) = watch::channel(View::of_routes(state.into_routes()));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
         // Sockets with another bind address are closed.
@@ -145,6 +129,8 @@ impl Worker {
         let mut planes = Planes::new(views_rx, stop.child_token());
         planes.leaving = stop.clone();
         planes.reports_problems = false;
+        let tunnels = gossip_port::serve(settings.gossip_port, plane.acceptor());
+        tokio::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
         Self {
             session: Session {
                 hello: worker_hello(settings),
@@ -185,13 +171,7 @@ impl Worker {
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();
         let routes = self.session.views_tx.borrow().routes.clone();
-        let state = HandoverState {
-            routes: by_port(&routes.by_port),
-            udp_routes: by_port(&routes.udp),
-            host: routes.host,
-            ports: Vec::new(),
-            udp_ports: Vec::new(),
-        };
+        let state = HandoverState::of(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);
         let given = tokio::task::spawn_blocking(move || {
             handover::send_state(&stream, control.as_fd(), &listeners, state)
@@ -201,11 +181,6 @@ impl Worker {
         }
         Ok(self.plane.await?)
     }
-}
-
-fn by_port(routes: &PortMap<Route>) -> BTreeMap<u16, Arc<Route>> {
-    let routes = routes.iter();
-    routes.map(|(port, it)| (*port, it.clone())).collect()
 }
 
 /// Stops the worker on SIGTERM or SIGINT.

@@ -1,11 +1,24 @@
-//! Control socket of the worker: its name, connecting to it, and the check of the peer's user.
+//! Control socket of the worker: its name, connecting to it, the check of the peer's user, and the passing of descriptors.
 
-use std::{io, os::fd::OwnedFd, os::unix::net::UnixStream};
+use std::{
+    io::{self, IoSlice, IoSliceMut},
+    mem::MaybeUninit,
+    os::{
+        fd::{BorrowedFd, OwnedFd},
+        unix::net::{UnixListener, UnixStream},
+    },
+};
 
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
 const BACKLOG: i32 = 8;
+/// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
+pub(super) const DESCRIPTORS_MAX: usize = 128;
 
 /// Error of the control socket.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +70,7 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
 }
 
 /// Whether a worker of this user runs, even if it does not accept connections now.
-pub(super) fn is_running(gossip_port: u16) -> bool {
+pub fn is_running(gossip_port: u16) -> bool {
     matches!(
         connect(&name(gossip_port)),
         Ok(_) | Err(SocketError::Other { .. })
@@ -70,6 +83,58 @@ pub(super) fn listen(name: &str) -> io::Result<OwnedFd> {
     socket.bind(&address(name)?)?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
+}
+
+/// Registers a listening socket with the runtime.
+pub(super) fn adopt(socket: OwnedFd) -> io::Result<tokio::net::UnixListener> {
+    let socket = UnixListener::from(socket);
+    socket.set_nonblocking(true)?;
+    tokio::net::UnixListener::from_std(socket)
+}
+
+/// Sends one byte with at most [`DESCRIPTORS_MAX`] descriptors.
+pub(super) fn send_descriptors(
+    to: BorrowedFd<'_>,
+    byte: u8,
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+        return Err(io::Error::other("a batch of sockets is too large"));
+    }
+    match sendmsg(
+        to,
+        &[IoSlice::new(&[byte])],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )? {
+        0 => Err(io::ErrorKind::WriteZero.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Receives one byte, and the descriptors that were sent with it.
+pub(super) fn receive_descriptors(from: BorrowedFd<'_>) -> io::Result<(u8, Vec<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    let received = recvmsg(
+        from,
+        &mut [IoSliceMut::new(&mut byte)],
+        &mut control,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
+    let mut descriptors = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(batch) = message {
+            descriptors.extend(batch);
+        }
+    }
+    match received.bytes {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok((byte[0], descriptors)),
+    }
 }
 
 /// Returns the user ID of the peer.

@@ -94,6 +94,7 @@ fn plane() -> PlaneStatus {
         ..RequestStatus::default()
     };
     let endpoint = EndpointStatus {
+        tunnel: None,
         address: "10.0.0.1:80".parse().unwrap(),
         connections_open: 0,
         connections_total: 1,

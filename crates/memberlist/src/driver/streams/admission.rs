@@ -1,13 +1,14 @@
 //! Admission of incoming connections, with limits in total and per address. Connections over a
-//! limit are closed before anything is read.
+//! limit are closed before anything is read. On a shared port, TLS connections go to the application
+//! first: they must not use up the limits of gossip.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::net::TcpListener;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -17,6 +18,11 @@ use crate::driver::sockets;
 /// Maximum number of incoming connections, in total and per address.
 pub(super) const INBOUND_MAX: usize = 256;
 const INBOUND_PER_ADDRESS_MAX: usize = 16;
+/// Maximum number of connections on a shared port that wait for their first byte, and the time for it. Others count as gossip.
+const SILENT_MAX: usize = 512;
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// First byte of a TLS connection. No gossip stream begins with it: that is a message type or a label's mark.
+const TLS_HANDSHAKE: u8 = 0x16;
 /// Pause after a failed accept, doubled each time up to one second.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 
@@ -42,11 +48,13 @@ impl Drop for ConnectionSlot {
 pub(in crate::driver) async fn accept(
     streams: Arc<Streams>,
     listener: TcpListener,
+    tls_tx: Option<mpsc::Sender<TcpStream>>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
     let mut pause = ACCEPT_PAUSE;
     let mut is_logged = false;
+    let silent = Arc::new(Semaphore::new(SILENT_MAX));
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -61,17 +69,24 @@ pub(in crate::driver) async fn accept(
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
-                match streams.admit(peer) {
-                    Some(admitted) => {
-                        let streams = streams.clone();
-                        let serve = async move {
-                            streams.serve(stream, peer).await;
-                            drop(admitted);
-                        };
-                        tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
+                let turn = tls_tx
+                    .as_ref()
+                    .map(|_| silent.clone().try_acquire_owned().ok());
+                let (streams, tls_tx) = (streams.clone(), tls_tx.clone());
+                // Without a shared port, connections are admitted in their order.
+                let admitted = turn.is_none().then(|| streams.admit(peer));
+                let serve = async move {
+                    if let Some((tls_tx, turn)) = tls_tx.zip(turn)
+                        && is_tls(&stream, turn).await
+                    {
+                        return drop(tls_tx.try_send(stream));
                     }
-                    None => streams.stats.update(|stats| stats.streams_refused += 1),
-                }
+                    match admitted.unwrap_or_else(|| streams.admit(peer)) {
+                        Some(_admitted) => streams.serve(stream, peer).await,
+                        None => streams.stats.update(|stats| stats.streams_refused += 1),
+                    }
+                };
+                tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
@@ -82,6 +97,15 @@ pub(in crate::driver) async fn accept(
             }
         }
     }
+}
+
+/// Returns whether a connection begins with a TLS handshake. Without a `turn`, it has only a moment.
+async fn is_tls(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> bool {
+    let patience = turn.as_ref().map_or(ACCEPT_PAUSE, |_| FIRST_BYTE_TIMEOUT);
+    let mut first = [0];
+    // An error appears again in the next read.
+    let _ = tokio::time::timeout(patience, stream.peek(&mut first)).await;
+    first == [TLS_HANDSHAKE]
 }
 
 impl Streams {

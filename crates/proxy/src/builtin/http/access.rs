@@ -4,7 +4,7 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     os::unix::fs::MetadataExt as _,
     path::Path,
     sync::{
@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use routes::Destination;
 use serde::Serialize;
 
 use crate::builtin::listener::Port;
@@ -49,7 +50,7 @@ struct AccessLine {
     /// Absent when the client disconnected before the response.
     status: Option<u16>,
     /// Absent when the proxy itself responded.
-    endpoint: Option<SocketAddr>,
+    endpoint: Option<String>,
     attempts: usize,
     head_ms: Option<f64>,
     duration_ms: f64,
@@ -107,13 +108,13 @@ impl AccessRecord {
     pub(super) fn record_response(
         &mut self,
         status: u16,
-        endpoint: Option<SocketAddr>,
+        endpoint: Option<Destination>,
         attempts: usize,
     ) {
         let after = millis(self.started.elapsed());
         if let Some(line) = &mut self.line {
             line.status = Some(status);
-            line.endpoint = endpoint;
+            line.endpoint = endpoint.map(|endpoint| endpoint.to_string());
             line.attempts = attempts;
             line.head_ms = Some(after);
         }

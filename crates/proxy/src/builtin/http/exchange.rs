@@ -193,7 +193,7 @@ impl Exchange<'_> {
         if let Some(record) = &mut self.record {
             record.record_response(
                 status,
-                Some(attempt.selected.address()),
+                Some(attempt.selected.destination()),
                 self.attempts.count,
             );
         }

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::builtin::{Shared, connection, listener::Port};
+use crate::builtin::{Shared, connection, copy::byte_counters, link::Socket, listener::Port};
 
 /// Time without a word from a new client after which the server may be the one to begin. HTTP clients send their
 /// request at once, and people hardly notice it.
@@ -78,8 +78,9 @@ pub(super) async fn serve_silent(
     let greeting = async {
         let (endpoint, selected) = connection::connect(port, shared).await?;
         let mut beginning = [0; RESPONSE.len()];
-        let count = endpoint.peek(&mut beginning).await.ok()?;
-        (count > 0 && beginning != RESPONSE).then_some((endpoint, selected))
+        let count = endpoint.socket().read(&mut beginning).await.ok()?;
+        (count > 0 && beginning != RESPONSE)
+            .then(|| (endpoint, selected, beginning[..count].to_vec()))
     };
     let first = async {
         tokio::select! {
@@ -90,12 +91,17 @@ pub(super) async fn serve_silent(
         }
     };
     let greeting = timeout(shared.limits.client_timeout, first).await.ok()?;
-    let Some((endpoint, selected)) = greeting else {
+    let Some((endpoint, selected, beginning)) = greeting else {
         return Some(client);
     };
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.news.notify_one();
     }
+    byte_counters(&port.counts, selected.upstream())
+        .1
+        .add(beginning.len());
+    // A failure appears in the relay.
+    let _ = Socket::Tcp(&client).write(&beginning).await;
     connection::relay(client, endpoint, &selected, port, shared).await;
     None
 }

@@ -7,16 +7,15 @@
 
 use std::{
     io,
-    net::SocketAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use tokio::net::TcpStream;
+use routes::Destination;
 
 use super::{error::ProxyError, h1::HeadError};
 use crate::builtin::{
-    Shared, balance::SelectedEndpoint, connection, listener::Port, upstream::Upstream,
+    Shared, balance::SelectedEndpoint, connection, link::Link, listener::Port, upstream::Upstream,
 };
 
 /// Reason why an attempt produced no response.
@@ -64,7 +63,7 @@ impl Attempt<'_> {
     ///
     /// # Errors
     /// When the endpoint refuses, or does not accept in time.
-    pub(super) async fn dial(&self) -> io::Result<TcpStream> {
+    pub(super) async fn dial(&self) -> io::Result<Link> {
         let unheard_max = Some(self.shared.limits.unheard_max);
         connection::dial(&self.selected, self.port, self.shared, unheard_max).await
     }
@@ -81,7 +80,7 @@ impl Attempt<'_> {
             }
             AttemptError::Final(ProxyError::ResponseTooLarge) => {
                 self.port
-                    .log_large_response(self.selected.address(), HeadError::TooLarge);
+                    .log_large_response(self.selected.destination(), HeadError::TooLarge);
             }
             AttemptError::Vanished => pool.record_host_failure(&self.selected, Instant::now()),
             AttemptError::Lost | AttemptError::Final(ProxyError::ConnectionTerminated)
@@ -108,9 +107,9 @@ pub(super) struct Attempts<'a> {
     /// Number of attempts so far.
     pub(super) count: usize,
     /// Endpoints that could not be reached.
-    tried: Vec<SocketAddr>,
+    tried: Vec<Destination>,
     /// Endpoints that lost the request.
-    lost: Vec<SocketAddr>,
+    lost: Vec<Destination>,
     /// Whether the request is not repeated after another lost connection.
     was_repeated: bool,
     /// Whether only endpoints are left that lost the request.
@@ -188,7 +187,7 @@ impl<'a> Attempts<'a> {
         failure: AttemptError,
     ) -> Result<(), ProxyError> {
         match failure {
-            AttemptError::Unsent | AttemptError::Stale => self.tried.push(upstream.address),
+            AttemptError::Unsent | AttemptError::Stale => self.tried.push(upstream.destination),
             AttemptError::Delayed(waited) => {
                 self.started += waited;
                 self.count -= 1;
@@ -207,7 +206,7 @@ impl<'a> Attempts<'a> {
                 if is_final || !self.is_repeatable {
                     return Err(ProxyError::ConnectionTerminated);
                 }
-                self.lost.push(upstream.address);
+                self.lost.push(upstream.destination);
             }
             AttemptError::Final(error) => {
                 if matches!(
@@ -229,7 +228,7 @@ impl<'a> Attempts<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::{collections::BTreeMap, net::SocketAddr};
 
     use super::*;
     use crate::builtin::Options;
@@ -237,7 +236,7 @@ mod tests {
     fn port(endpoints: u8) -> Port {
         let port = Port::new(([127, 0, 0, 1], 80).into());
         let addresses = (1..=endpoints).map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
-        let weights: BTreeMap<_, _> = addresses.map(|address| (address, 100)).collect();
+        let weights: BTreeMap<_, _> = addresses.map(|address| (address.into(), 100)).collect();
         port.pool.replace(&weights);
         port
     }
@@ -253,7 +252,7 @@ mod tests {
                 Ok(attempt) => attempt,
                 Err(error) => return (hosts, error),
             };
-            let SocketAddr::V4(address) = attempt.selected.address() else {
+            let SocketAddr::V4(address) = attempt.selected.destination().address else {
                 unreachable!("all are IPv4");
             };
             hosts.push(address.ip().octets()[3]);

@@ -1,4 +1,4 @@
-//! TCP stream that counts the bytes it transfers.
+//! Connection that counts the bytes it transfers.
 
 use std::{
     io::{self, IoSlice},
@@ -11,12 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::builtin::{listener::Port, lock, upstream::Upstream};
+use crate::builtin::{link::Link, listener::Port, lock, upstream::Upstream};
 
 /// Maximum total length of several pieces that are copied together, in bytes: a head and a small
 /// body.
@@ -34,10 +31,10 @@ pub(super) enum ByteCounter {
     Endpoint(Arc<Upstream>),
 }
 
-/// TCP stream with byte counters.
+/// Connection with byte counters.
 #[derive(Debug)]
 pub(super) struct CountedStream {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Link,
     pub(super) byte_counter: ByteCounter,
     /// Bytes that were read from the stream earlier.
     pub(super) early: Bytes,
@@ -81,7 +78,14 @@ impl AsyncRead for CountedStream {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        match &mut self.stream {
+            // It needs no initialised buffer.
+            Link::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
+            link => {
+                let count = ready!(link.socket().poll_read(cx, buffer.initialize_unfilled()))?;
+                buffer.advance(count);
+            }
+        }
         let received = &buffer.filled()[before..];
         let count = received.len() as u64;
         self.byte_counter.read().fetch_add(count, Relaxed);
@@ -99,11 +103,11 @@ impl AsyncRead for CountedStream {
 
 impl AsyncWrite for CountedStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        let polled = self.stream.socket().poll_write(cx, bytes);
         self.wrote(polled)
     }
 
@@ -114,19 +118,23 @@ impl AsyncWrite for CountedStream {
     ) -> Poll<io::Result<usize>> {
         // A plain write with a small copy costs less than a vectored write in the kernel.
         let length: usize = bytes.iter().map(|it| it.len()).sum();
-        let stream = Pin::new(&mut self.stream);
-        let polled = match bytes {
-            [only] => stream.poll_write(cx, only),
-            _ if length <= GATHERED_BYTES_MAX => {
+        let polled = match (bytes, &mut self.stream) {
+            ([only], link) => link.socket().poll_write(cx, only),
+            (_, link) if length <= GATHERED_BYTES_MAX => {
                 let mut gathered = [0; GATHERED_BYTES_MAX];
                 let mut end = 0;
                 for part in bytes {
                     gathered[end..end + part.len()].copy_from_slice(part);
                     end += part.len();
                 }
-                stream.poll_write(cx, &gathered[..end])
+                link.socket().poll_write(cx, &gathered[..end])
             }
-            _ => stream.poll_write_vectored(cx, bytes),
+            (_, Link::Tcp(stream)) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            (_, link) => {
+                let parts: Vec<&[u8]> = bytes.iter().map(|part| &**part).collect();
+                ready!(link.socket().poll_flush(cx))?;
+                link.socket().poll_write(cx, &parts.concat())
+            }
         };
         self.wrote(polled)
     }
@@ -135,11 +143,11 @@ impl AsyncWrite for CountedStream {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.socket().poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.socket().poll_shutdown(cx)
     }
 }

@@ -13,10 +13,7 @@ use super::{
     head::Framing,
     socket::{Reader, Writer},
 };
-use crate::builtin::{
-    connection,
-    copy::{self, CopyError},
-};
+use crate::builtin::copy::{self, CopyError};
 
 /// Body that is read from one connection and written to another.
 #[derive(Debug)]
@@ -134,8 +131,8 @@ impl BodyRelay {
                 from.counter.fetch_add(count as u64, Relaxed);
                 to.counter.fetch_add(count as u64, Relaxed);
             };
-            connection::acknowledge(from.half.as_ref());
-            let count = copy::copy_up_to(from.half.as_ref(), to.half.as_ref(), most, moved).await?;
+            from.half.acknowledge();
+            let count = copy::copy_up_to(from.half, to.half, most, moved).await?;
             self.moved(count);
             if count < most {
                 self.end(out).map_err(CopyError::From)?;

@@ -5,16 +5,11 @@ use std::{
     cell::RefCell,
     io,
     ops::{Deref, DerefMut},
-    pin::Pin,
     task::{Context, Poll},
 };
 
-use tokio::{
-    io::{AsyncRead as _, ReadBuf},
-    net::tcp::ReadHalf,
-};
-
 use super::head::{HeadError, Parsed, check_length, may_contain_end};
+use crate::builtin::link::Socket;
 
 /// Size of one read, in bytes. Only a longer head makes a buffer grow.
 pub(super) const BUFFER_BYTES: usize = 16 * 1024;
@@ -90,17 +85,17 @@ impl ReadBuffer {
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut ReadHalf<'_>,
+        from: Socket<'_>,
     ) -> Poll<io::Result<usize>> {
         self.make_room();
-        let mut room = ReadBuf::new(&mut self.buffer[self.end..]);
-        let polled = Pin::new(from).poll_read(cx, &mut room);
-        let count = room.filled().len();
-        self.end += count;
+        let polled = from.poll_read(cx, &mut self.buffer[self.end..]);
+        if let Poll::Ready(Ok(count)) = polled {
+            self.end += count;
+        }
         if self.is_empty() {
             self.release();
         }
-        polled.map_ok(|()| count)
+        polled
     }
 
     fn make_room(&mut self) {

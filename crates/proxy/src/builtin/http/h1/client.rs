@@ -31,7 +31,7 @@ use super::{
     response::{self, Response, ResponseMessage},
     socket::{self, Reader, Writer},
 };
-use crate::builtin::{Shared, connection, copy};
+use crate::builtin::{Shared, connection, copy, link::Socket};
 
 /// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
 /// finished sending still gets responses that arrive soon, even from endpoints that would abort their work.
@@ -54,7 +54,12 @@ impl ClientConnection<'_> {
         };
         exchange.attempts.bound = self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        let (from, to) = socket::split(self.client, &mut self.read_buffer, received, sent);
+        let (from, to) = socket::split(
+            Socket::Tcp(self.client),
+            &mut self.read_buffer,
+            received,
+            sent,
+        );
         let mut request = H1Request {
             out: pending.out,
             rest: RequestRest { from, body },
@@ -133,9 +138,9 @@ impl<'a> Client for H1Client<'a> {
         if response.head.status == 101 {
             let tunnel = boxed_cold(self.tunnel(&mut link, request, exchange, attempt));
             if let Err(error) = tunnel.await {
-                tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.address(), %error,
+                tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.destination(), %error,
                     "an upgraded connection broke");
-                connection::reset(link.stream);
+                link.stream.reset();
             }
             return Ok(());
         }
@@ -150,7 +155,7 @@ impl<'a> Client for H1Client<'a> {
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         if !self.interim.is_empty() {
-            let (to, mut sent) = (self.to.half.as_ref(), 0);
+            let (to, mut sent) = (self.to.half, 0);
             let written = socket::poll_write(cx, to, &self.interim, &mut sent, self.to.counter);
             self.interim.drain(..sent);
             ready!(written).map_err(|_| ProxyError::ClientGone)?;
@@ -226,7 +231,7 @@ impl H1Client<'_> {
         }
         let mut body = BodyRelay::new(head.framing, head.form);
         if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {
-            tracing::debug!(endpoint = %attempt.selected.address(), %error, "malformed response body");
+            tracing::debug!(endpoint = %attempt.selected.destination(), %error, "malformed response body");
             return Err(ProxyError::ConnectionTerminated.into());
         }
         if !body.is_over() || !progress.is_whole() {
@@ -235,13 +240,13 @@ impl H1Client<'_> {
             drop(download);
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
-                    endpoint = %attempt.selected.address(), %error, "incomplete response body");
+                    endpoint = %attempt.selected.destination(), %error, "incomplete response body");
                 exchange.record_body(body.data_bytes, false);
                 return Ok(None);
             }
             // The endpoint may need the rest all the same, and the client may not read before it has sent it.
             let expects_rest = !progress.is_whole() && !awaits_continue;
-            if expects_rest && copy::shutdown_write(self.to.half.as_ref()).is_ok() {
+            if expects_rest && self.to.half.shutdown().await.is_ok() {
                 let rest = poll_fn(|cx| upload.poll_end(cx));
                 // Data that cannot be sent by then is useless.
                 let _ = boxed_cold(tokio::time::timeout(LINGER_MAX, rest)).await;
@@ -263,7 +268,7 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
-        connection::set_socket_options(&link.stream, None);
+        connection::set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
         exchange.record_body(0, true);
         exchange.record = None;
@@ -272,8 +277,14 @@ impl H1Client<'_> {
             to.write(early.bytes()).await?;
             early.consume(early.bytes().len());
         }
-        let client = self.to.half.as_ref();
-        copy::copy_bidirectional(client, &link.stream, attempt.port, attempt.upstream()).await?;
+        let client = self.to.half;
+        copy::copy_bidirectional(
+            client,
+            link.stream.socket(),
+            &attempt.port.counts,
+            attempt.upstream(),
+        )
+        .await?;
         self.next = NextStep::End(End::Closed);
         Ok(())
     }
@@ -288,7 +299,7 @@ impl RequestRest<'_> {
         progress: &Progress,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
-        let local = to.half.local_addr().map_err(|_| AttemptError::Lost)?;
+        let local = to.half.tcp().local_addr().map_err(|_| AttemptError::Lost)?;
         let sending = async {
             let mut out = WriteBuffer::new();
             progress.end(self.body.relay(&mut self.from, to, &mut out).await)?;
@@ -320,7 +331,10 @@ impl RequestRest<'_> {
             if reading.await.map_err(|_| ProxyError::ClientGone)? == 0 {
                 boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
                 progress.is_half_closed.store(true, Relaxed);
-                copy::shutdown_write(to.half.as_ref()).map_err(|_| ProxyError::ClientGone)?;
+                to.half
+                    .shutdown()
+                    .await
+                    .map_err(|_| ProxyError::ClientGone)?;
                 break;
             }
         }

@@ -43,7 +43,7 @@ impl<'a> H1Endpoint<'a> {
     ) -> (Self, Writer<'a>) {
         if progress.has_body {
             // The endpoint may read slowly.
-            connection::set_user_timeout(&link.stream, None);
+            connection::set_user_timeout(link.stream.tcp(), None);
         }
         let (from, to) = link.split(attempt.upstream());
         let endpoint = Self {
@@ -64,7 +64,7 @@ impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
     const IS_SHARED: bool = false;
 
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
-        let (to, counter) = (self.from.half.as_ref(), &self.attempt.upstream().sent_bytes);
+        let (to, counter) = (self.from.half, &self.attempt.upstream().sent_bytes);
         let written = ready!(socket::poll_write(
             cx,
             to,
@@ -95,12 +95,12 @@ impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
                 Ok(Some(head)) => {
                     if head.is_some() && self.is_watched {
                         let unheard_max = self.attempt.shared.limits.unheard_max;
-                        connection::set_socket_options(self.from.half.as_ref(), Some(unheard_max));
+                        connection::set_socket_options(self.from.half.tcp(), Some(unheard_max));
                     }
                     return Poll::Ready(Ok(head));
                 }
                 Err(error) => {
-                    let endpoint = self.attempt.selected.address();
+                    let endpoint = self.attempt.selected.destination();
                     tracing::debug!(%endpoint, %error, "malformed response head");
                     break ProxyError::of_response(error).into();
                 }
@@ -121,7 +121,7 @@ impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
     /// Leaves the watch to the kernel, which makes the connection fail.
     fn poll_host(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_watched, true) {
-            connection::watch_host(self.from.half.as_ref());
+            connection::watch_host(self.from.half.tcp());
         }
         Poll::Pending
     }

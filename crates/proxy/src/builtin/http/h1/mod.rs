@@ -57,7 +57,7 @@ use super::{
     foreign,
     timer::{self, Timer},
 };
-use crate::builtin::{Shared, listener::Port};
+use crate::builtin::{Shared, link::Socket, listener::Port};
 
 /// End of the exchange with a client, which determines how its connection is closed.
 #[derive(Debug)]
@@ -193,7 +193,12 @@ impl ClientConnection<'_> {
     fn split(&mut self) -> (Reader<'_>, Writer<'_>) {
         let counts = &self.port.counts;
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        socket::split(self.client, &mut self.read_buffer, received, sent)
+        socket::split(
+            Socket::Tcp(self.client),
+            &mut self.read_buffer,
+            received,
+            sent,
+        )
     }
 
     /// Waits for a request. Its first `known` bytes were examined before. `since` is the time at which the client

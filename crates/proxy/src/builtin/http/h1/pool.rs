@@ -4,17 +4,12 @@
 //! at a time and belong to one client; their pool is `h2::pool`.
 
 use std::{
-    future::poll_fn,
-    io::ErrorKind,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
-
-use tokio::net::TcpStream;
 
 use super::{
     super::{
@@ -25,7 +20,7 @@ use super::{
     buffer::ReadBuffer,
     socket::{self, Reader, Writer},
 };
-use crate::builtin::{connection, lock, upstream::Upstream};
+use crate::builtin::{connection, link::Link, lock, upstream::Upstream};
 
 /// Maximum number of idle connections to one endpoint.
 const IDLE_MAX: usize = 1024;
@@ -45,7 +40,7 @@ const LOGIN_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Connection to an endpoint while a request uses it.
 #[derive(Debug)]
 pub(super) struct H1Connection {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Link,
     pub(super) read_buffer: ReadBuffer,
     /// Whether it was opened for the current request.
     pub(super) is_fresh: bool,
@@ -74,7 +69,7 @@ pub(super) struct KeepAlive(pub(super) Option<u64>);
 
 #[derive(Debug)]
 struct IdleConnection {
-    stream: TcpStream,
+    stream: Link,
     /// Time until which the connection may get a request.
     until: Instant,
     /// The same for a request that cannot be repeated.
@@ -107,7 +102,7 @@ pub(in crate::builtin) struct H1Pool {
 }
 
 impl H1Connection {
-    pub(super) fn fresh(stream: TcpStream) -> Self {
+    pub(super) fn fresh(stream: Link) -> Self {
         Self {
             stream,
             read_buffer: ReadBuffer::default(),
@@ -129,12 +124,8 @@ impl H1Connection {
     ) -> Result<Self, AttemptError> {
         let waiting = &attempt.upstream().h1_pool;
         let surely = !attempt.is_repeatable;
-        let link = poll_fn(|cx| {
-            let own = login.and_then(|login| waiting.take(cx, now, false, Some(login.number)));
-            Poll::Ready(own.or_else(|| waiting.take(cx, now, surely, None)))
-        });
-        let link = link.await;
-        if let Some(link) = link {
+        let own = login.and_then(|login| waiting.take(now, false, Some(login.number)));
+        if let Some(link) = own.or_else(|| waiting.take(now, surely, None)) {
             return Ok(link);
         }
         let stream = boxed_cold(attempt.dial()).await;
@@ -151,7 +142,7 @@ impl H1Connection {
 
     pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
         let (received, sent) = (&upstream.received_bytes, &upstream.sent_bytes);
-        socket::split(&mut self.stream, &mut self.read_buffer, received, sent)
+        socket::split(self.stream.socket(), &mut self.read_buffer, received, sent)
     }
 
     /// Returns the connection to the pool after the response, if it can be reused.
@@ -163,7 +154,10 @@ impl H1Connection {
         attempt: &Attempt<'_>,
     ) {
         if progress.has_body && progress.is_whole() {
-            connection::set_user_timeout(&self.stream, Some(attempt.shared.limits.unheard_max));
+            connection::set_user_timeout(
+                self.stream.tcp(),
+                Some(attempt.shared.limits.unheard_max),
+            );
         }
         let is_reusable = progress.is_whole() && !progress.is_half_closed.load(Relaxed);
         if let Some(keep_alive) = keep_alive.filter(|_| is_reusable) {
@@ -178,7 +172,6 @@ impl H1Pool {
     /// returns `None` rather than a connection that may be about to close.
     pub(super) fn take(
         &self,
-        cx: &mut Context<'_>,
         now: Instant,
         surely: bool,
         login: Option<u64>,
@@ -191,7 +184,7 @@ impl H1Pool {
             }
             let link = links.remove(at);
             drop(links);
-            if now <= link.until && is_quiet(&link.stream, cx) {
+            if now <= link.until && link.stream.is_quiet() {
                 let mut link = H1Connection::fresh(link.stream);
                 link.is_fresh = false;
                 link.login = login;
@@ -234,19 +227,8 @@ impl H1Pool {
 
     /// Closes connections that the endpoint has closed and those that have expired.
     pub(in crate::builtin) fn sweep(&self, now: Instant) {
-        let mut cx = Context::from_waker(Waker::noop());
-        self.close(|link| now > link.until || !is_quiet(&link.stream, &mut cx));
+        self.close(|link| now > link.until || !link.stream.is_quiet());
     }
-}
-
-/// Returns whether a connection is open and has no unread data. Costs a system call only if the socket seems to be
-/// readable.
-fn is_quiet(stream: &TcpStream, cx: &mut Context<'_>) -> bool {
-    if stream.poll_read_ready(cx).is_pending() {
-        return true;
-    }
-    let said = stream.try_read(&mut [0]);
-    said.is_err_and(|it| it.kind() == ErrorKind::WouldBlock)
 }
 
 #[cfg(test)]
@@ -266,16 +248,17 @@ mod tests {
             (Some(600), 1_000, 30_000),
             (Some(0), 0, 0),
         ] {
-            let upstream = Upstream::new(address);
-            let mut cx = Context::from_waker(Waker::noop());
+            let upstream = Upstream::new(address.into());
             for (surely, longest) in [(true, sure), (false, most)] {
                 for (waited, is_taken) in [(longest, true), (longest + 1, false)] {
-                    let link = H1Connection::fresh(TcpStream::connect(address).await.unwrap());
+                    let link = H1Connection::fresh(Link::Tcp(
+                        tokio::net::TcpStream::connect(address).await.unwrap(),
+                    ));
                     let _endpoint = listener.accept().await.unwrap();
                     let (links, now) = (H1Pool::default(), Instant::now());
                     links.put(link, KeepAlive(keep_alive_secs), now, &upstream);
                     let later = now + Duration::from_millis(waited);
-                    let taken = links.take(&mut cx, later, surely, None).is_some();
+                    let taken = links.take(later, surely, None).is_some();
                     assert_eq!(taken, is_taken, "{keep_alive_secs:?} {surely} {waited}");
                 }
             }

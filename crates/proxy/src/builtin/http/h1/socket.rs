@@ -2,23 +2,18 @@
 
 use std::{
     future::poll_fn,
-    io::{self, ErrorKind},
+    io,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
-    task::{Context, Poll, ready},
-};
-
-use tokio::net::{
-    TcpStream,
-    tcp::{ReadHalf, WriteHalf},
+    task::{Context, Poll},
 };
 
 use super::buffer::ReadBuffer;
-use crate::builtin::connection;
+use crate::builtin::link::Socket;
 
 /// Receiving half of a connection.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
-    pub(super) half: ReadHalf<'a>,
+    pub(super) half: Socket<'a>,
     pub(super) buffer: &'a mut ReadBuffer,
     pub(super) counter: &'a AtomicU64,
 }
@@ -26,26 +21,25 @@ pub(super) struct Reader<'a> {
 /// Sending half of a connection.
 #[derive(Debug)]
 pub(super) struct Writer<'a> {
-    pub(super) half: WriteHalf<'a>,
+    pub(super) half: Socket<'a>,
     pub(super) counter: &'a AtomicU64,
 }
 
 /// Splits a connection that counts its bytes in `received` and `sent`.
 pub(super) fn split<'a>(
-    stream: &'a mut TcpStream,
+    half: Socket<'a>,
     buffer: &'a mut ReadBuffer,
     received: &'a AtomicU64,
     sent: &'a AtomicU64,
 ) -> (Reader<'a>, Writer<'a>) {
-    let (from, to) = stream.split();
     (
         Reader {
-            half: from,
+            half,
             buffer,
             counter: received,
         },
         Writer {
-            half: to,
+            half,
             counter: sent,
         },
     )
@@ -59,11 +53,11 @@ impl Reader<'_> {
         cx: &mut Context<'_>,
         is_in_body: bool,
     ) -> Poll<io::Result<usize>> {
-        let polled = self.buffer.poll_read(cx, &mut self.half);
+        let polled = self.buffer.poll_read(cx, self.half);
         if let Poll::Ready(Ok(count)) = polled {
             self.counter.fetch_add(count as u64, Relaxed);
         } else if polled.is_pending() && (is_in_body || !self.buffer.is_empty()) {
-            connection::acknowledge(self.half.as_ref());
+            self.half.acknowledge();
         }
         polled
     }
@@ -76,29 +70,20 @@ impl Writer<'_> {
     /// When the receiver is gone.
     pub(super) fn write(&self, bytes: &[u8]) -> impl Future<Output = io::Result<()>> {
         let mut sent = 0;
-        poll_fn(move |cx| poll_write(cx, self.half.as_ref(), bytes, &mut sent, self.counter))
+        poll_fn(move |cx| poll_write(cx, self.half, bytes, &mut sent, self.counter))
     }
 }
 
 /// Writes the bytes after the first `sent` ones, and adds their number to `sent` and `counter`.
 pub(super) fn poll_write(
     cx: &mut Context<'_>,
-    to: &TcpStream,
+    to: Socket<'_>,
     bytes: &[u8],
     sent: &mut usize,
     counter: &AtomicU64,
 ) -> Poll<io::Result<()>> {
-    while *sent < bytes.len() {
-        ready!(to.poll_write_ready(cx))?;
-        match to.try_write(&bytes[*sent..]) {
-            Ok(0) => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-            Ok(count) => {
-                *sent += count;
-                counter.fetch_add(count as u64, Relaxed);
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) => return Poll::Ready(Err(error)),
-        }
-    }
-    Poll::Ready(Ok(()))
+    let before = *sent;
+    let polled = to.poll_write_all(cx, bytes, sent);
+    counter.fetch_add((*sent - before) as u64, Relaxed);
+    polled
 }

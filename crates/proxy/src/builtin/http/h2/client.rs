@@ -37,7 +37,7 @@ use super::{
 use crate::builtin::{
     Shared,
     copy::CopyError,
-    listener::{CrowdedPort, Port},
+    listener::{Port, Tally},
 };
 
 /// Common state of the requests on one client connection.
@@ -209,7 +209,7 @@ impl H2Client<'_> {
         }
         let started = Instant::now();
         let is_full = shared.capacity.permits.available_permits() == 0;
-        let _waiting = is_full.then(|| CrowdedPort::new(&shared.crowded_ports));
+        let _waiting = is_full.then(|| Tally::new(&shared.crowded_ports));
         self.permit = tokio::select! {
             biased;
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),

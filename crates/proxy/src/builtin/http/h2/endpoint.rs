@@ -95,7 +95,7 @@ impl Endpoint<H2Client<'_>> for H2Endpoint<'_> {
         }
         let polled = Pin::new(&mut self.response).poll(cx);
         polled.map_ok(Some).map_err(|error| {
-            let endpoint = self.attempt.selected.address();
+            let endpoint = self.attempt.selected.destination();
             tracing::debug!(%endpoint, %error, "an HTTP/2 request broke");
             match error.reason().filter(|_| error.is_remote()) {
                 // The endpoint has not processed the request: it closes the connection, or is overloaded.

@@ -22,7 +22,7 @@ use super::{
     HEAD_BYTES_MAX, headers,
     stream::{ByteCounter, CountedStream},
 };
-use crate::builtin::{Shared, listener::Port};
+use crate::builtin::{Shared, link::Link, listener::Port};
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;
@@ -74,7 +74,7 @@ pub(super) async fn serve(
     shared: &Arc<Shared>,
 ) {
     let io = CountedStream {
-        stream: client,
+        stream: Link::Tcp(client),
         byte_counter: ByteCounter::Client(port.clone()),
         early: said,
         beginning: None,

@@ -24,7 +24,6 @@ use bytes::Bytes;
 use futures_util::future::Either;
 use h2::client::SendRequest;
 use tokio::{
-    net::TcpStream,
     sync::{OwnedMutexGuard, OwnedSemaphorePermit},
     time::timeout,
 };
@@ -36,7 +35,7 @@ use super::{
     },
     CONNECTION_WINDOW_BYTES, FRAMES_BUDGET, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES, StreamWindow,
 };
-use crate::builtin::{capacity::Capacity, lock, upstream::Upstream};
+use crate::builtin::{capacity::Capacity, link::Link, lock, upstream::Upstream};
 
 /// Time limit for an endpoint to show that it supports HTTP/2.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -137,7 +136,7 @@ impl H2Pool {
         &self,
         client: &Arc<LinkOwner>,
         upstream: &Arc<Upstream>,
-        dial: impl Future<Output = io::Result<TcpStream>>,
+        dial: impl Future<Output = io::Result<Link>>,
     ) -> io::Result<Option<ReservedStream>> {
         if let Some(known) = self.known(client) {
             return Ok(known);
@@ -216,7 +215,7 @@ impl H2Pool {
 /// # Errors
 /// Time before the next attempt, when the endpoint does not support HTTP/2.
 async fn handshake(
-    stream: TcpStream,
+    stream: Link,
     upstream: Arc<Upstream>,
     requests: Arc<AtomicUsize>,
 ) -> Result<SendRequest<Bytes>, Duration> {

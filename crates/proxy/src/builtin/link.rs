@@ -1,0 +1,214 @@
+//! Connection to an endpoint or a client: a TCP connection, or a stream in a tunnel.
+
+use std::{
+    future::poll_fn,
+    io::{self, ErrorKind, Read as _},
+    net::Shutdown,
+    task::{Context, Poll, ready},
+};
+
+use socket2::SockRef;
+use tokio::{io::Interest, net::TcpStream};
+
+use super::tunnel::{Channel, Stream};
+
+/// Owned connection. Dropping it ends the connection in order.
+#[derive(Debug)]
+pub(super) enum Link {
+    Tcp(TcpStream),
+    Tunnel(Stream),
+}
+
+/// Borrowed connection. One task may read and write at the same time.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Socket<'a> {
+    Tcp(&'a TcpStream),
+    Tunnel(&'a Channel),
+}
+
+impl Link {
+    pub(super) fn socket(&self) -> Socket<'_> {
+        match self {
+            Self::Tcp(stream) => Socket::Tcp(stream),
+            Self::Tunnel(stream) => Socket::Tunnel(stream.channel()),
+        }
+    }
+
+    /// See [`Socket::tcp`].
+    pub(super) fn tcp(&self) -> &TcpStream {
+        self.socket().tcp()
+    }
+
+    /// Closes with a reset, which no peer can mistake for the end of a complete transfer.
+    pub(super) fn reset(self) {
+        self.socket().abort();
+    }
+
+    /// Returns whether an idle connection is fit for another request: open, and without unread data. Costs a system call
+    /// only if the socket seems to be readable.
+    pub(super) fn is_quiet(&self) -> bool {
+        match self {
+            Self::Tcp(stream) => is_blocked(&stream.try_read(&mut [0])),
+            Self::Tunnel(stream) => stream.channel().is_quiet(),
+        }
+    }
+}
+
+impl<'a> Socket<'a> {
+    /// The TCP connection that carries it, for options and addresses.
+    pub(super) fn tcp(self) -> &'a TcpStream {
+        match self {
+            Self::Tcp(stream) => stream,
+            Self::Tunnel(channel) => channel.tcp(),
+        }
+    }
+
+    /// Reads into `buffer`, which has room. Returns the number of bytes, 0 after the sender's end.
+    pub(super) fn poll_read(
+        self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            let read = match self {
+                Self::Tcp(stream) => {
+                    ready!(stream.poll_read_ready(cx))?;
+                    try_read(stream, buffer)
+                }
+                Self::Tunnel(channel) => match channel.try_read(buffer) {
+                    read if is_blocked(&read) => {
+                        ready!(channel.tcp().poll_read_ready(cx))?;
+                        read
+                    }
+                    read => read,
+                },
+            };
+            if !is_blocked(&read) {
+                return Poll::Ready(read);
+            }
+        }
+    }
+
+    /// Takes as many bytes as possible without waiting. Only [`Self::poll_flush`] ensures that they are sent.
+    pub(super) fn try_write(self, bytes: &[u8]) -> io::Result<usize> {
+        let written = match self {
+            Self::Tcp(stream) => stream.try_write(bytes),
+            Self::Tunnel(channel) => channel.try_write(bytes),
+        };
+        match written {
+            Ok(0) if !bytes.is_empty() => Err(ErrorKind::WriteZero.into()),
+            written => written,
+        }
+    }
+
+    /// Like [`Self::try_write`], but waits for room.
+    pub(super) fn poll_write(self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.tcp().poll_write_ready(cx))?;
+            let written = self.try_write(bytes);
+            if !is_blocked(&written) {
+                return Poll::Ready(written);
+            }
+        }
+    }
+
+    /// Passes all written bytes to the kernel.
+    pub(super) fn poll_flush(self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Tcp(_) => Poll::Ready(Ok(())),
+            Self::Tunnel(channel) => channel.poll_flush(cx),
+        }
+    }
+
+    /// Writes and flushes the bytes after the first `sent` ones, and adds their number to `sent`.
+    pub(super) fn poll_write_all(
+        self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        sent: &mut usize,
+    ) -> Poll<io::Result<()>> {
+        while *sent < bytes.len() {
+            *sent += ready!(self.poll_write(cx, &bytes[*sent..]))?;
+        }
+        self.poll_flush(cx)
+    }
+
+    /// Closes the write half; the read half stays open.
+    pub(super) fn poll_shutdown(self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Tcp(stream) => {
+                Poll::Ready(match SockRef::from(stream).shutdown(Shutdown::Write) {
+                    // The peer is gone already. An error that matters appears in the other direction.
+                    Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
+                    result => result,
+                })
+            }
+            Self::Tunnel(channel) => {
+                channel.end()?;
+                channel.poll_flush(cx)
+            }
+        }
+    }
+
+    /// Reads into `buffer`, as [`Self::poll_read`].
+    pub(super) fn read(self, buffer: &mut [u8]) -> impl Future<Output = io::Result<usize>> {
+        poll_fn(move |cx| self.poll_read(cx, buffer))
+    }
+
+    /// Writes and flushes all bytes.
+    pub(super) fn write(self, bytes: &[u8]) -> impl Future<Output = io::Result<()>> {
+        let mut sent = 0;
+        poll_fn(move |cx| self.poll_write_all(cx, bytes, &mut sent))
+    }
+
+    /// Closes the write half, as [`Self::poll_shutdown`].
+    pub(super) fn shutdown(self) -> impl Future<Output = io::Result<()>> {
+        poll_fn(move |cx| self.poll_shutdown(cx))
+    }
+
+    /// Makes the close of the connection a reset.
+    pub(super) fn abort(self) {
+        if let Self::Tunnel(channel) = self {
+            channel.abort();
+        }
+        if let Err(error) = self.tcp().set_zero_linger() {
+            tracing::trace!(%error, "cannot reset a connection; closing it");
+        }
+    }
+
+    /// Acknowledges at once what was received. A sender that sends the rest of a message separately may wait for that
+    /// (Nagle's algorithm), and the kernel delays it by 40 ms on a connection that has had earlier requests.
+    pub(super) fn acknowledge(self) {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Tcp(stream) => {
+                if let Err(error) = SockRef::from(stream).set_tcp_quickack(true) {
+                    tracing::trace!(%error, "cannot acknowledge data at once");
+                }
+            }
+            #[cfg(not(target_os = "linux"))]
+            Self::Tcp(_) => {}
+            Self::Tunnel(channel) => channel.request_acknowledgement(),
+        }
+    }
+}
+
+/// Reads once. A short read means that the socket is now empty, which saves another call.
+pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    let socket = SockRef::from(from);
+    let mut partial = None;
+    let outcome = from.try_io(Interest::READABLE, || {
+        let count = (&*socket).read(buffer)?;
+        if (1..buffer.len()).contains(&count) {
+            partial = Some(count);
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        Ok(count)
+    });
+    partial.map_or(outcome, Ok)
+}
+
+/// Returns whether an operation has to wait for its socket.
+pub(super) fn is_blocked<T>(outcome: &io::Result<T>) -> bool {
+    matches!(outcome, Err(error) if error.kind() == ErrorKind::WouldBlock)
+}

@@ -1,0 +1,321 @@
+//! UDP sessions in a stream. All sessions with one instance share a stream, so a session costs no connection.
+//!
+//! A message is a session's number (4 bytes), a length (2 bytes), and a datagram. The length [`CLOSE`] stands for no datagram:
+//! the client ends the session, or the server reports that the instance refuses it. Datagrams that find a full queue are
+//! dropped, as by any router.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use socket2::SockRef;
+use tokio::{
+    io::Interest,
+    net::UdpSocket,
+    sync::{Notify, OwnedSemaphorePermit, mpsc},
+    task::coop,
+    time::timeout,
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{Channel, Socket};
+use crate::{
+    builtin::{
+        Shared,
+        connection::set_socket_options,
+        copy::byte_counters,
+        datagrams::{connect, is_refusal, receive, take_error},
+        upstream::Upstream,
+    },
+    lock,
+};
+
+/// Length that no datagram has.
+const CLOSE: u16 = u16::MAX;
+const HEADER_BYTES: usize = 6;
+/// Maximum size of the messages that wait for the stream.
+const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of replies that wait for the task of their session.
+const REPLIES_MAX: usize = 1024;
+/// Size of one read.
+const READ_BYTES: usize = 16 * 1024;
+
+/// Client side of one session. Dropping it ends the session.
+#[derive(Debug)]
+pub(in crate::builtin) struct Session {
+    number: u32,
+    carrier: Arc<Carrier>,
+    replies_rx: Mutex<mpsc::Receiver<Vec<u8>>>,
+}
+
+/// Place of the stream that new sessions with an endpoint use.
+#[derive(Debug, Default)]
+pub(in crate::builtin) struct CarrierSlot(Mutex<Weak<Carrier>>);
+
+/// Client side of a stream.
+#[derive(Debug, Default)]
+struct Carrier {
+    queue: Queue,
+    /// By number: the receiver of replies, and the token for a refusal. `None` after the end of the stream.
+    sessions: Mutex<Option<HashMap<u32, (mpsc::Sender<Vec<u8>>, CancellationToken)>>>,
+    next_number: AtomicU32,
+    /// Whether new sessions need another stream.
+    is_retired: AtomicBool,
+}
+
+/// Messages for the other side.
+#[derive(Debug, Default)]
+struct Queue {
+    bytes: Mutex<Vec<u8>>,
+    filled: Notify,
+}
+
+impl Session {
+    /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the instance refuses a
+    /// datagram, or if the tunnel fails.
+    pub(in crate::builtin) fn open(
+        slot: &CarrierSlot,
+        (address, tag): (SocketAddr, u64),
+        patience: Duration,
+        refused: &CancellationToken,
+        shared: &Arc<Shared>,
+    ) -> Self {
+        let (replies_tx, replies_rx) = mpsc::channel(REPLIES_MAX);
+        let mut slot = lock(&slot.0);
+        let join = |carrier: Arc<Carrier>| {
+            let number = carrier.next_number.fetch_add(1, Relaxed);
+            let mut sessions = lock(&carrier.sessions);
+            sessions
+                .as_mut()?
+                .insert(number, (replies_tx.clone(), refused.clone()));
+            drop(sessions);
+            Some((number, carrier))
+        };
+        let open = slot
+            .upgrade()
+            .filter(|carrier| !carrier.is_retired.load(Relaxed));
+        let (number, carrier) = open.and_then(join).unwrap_or_else(|| {
+            let carrier = Arc::new(Carrier {
+                sessions: Mutex::new(Some([(0, (replies_tx.clone(), refused.clone()))].into())),
+                next_number: AtomicU32::new(1),
+                ..Carrier::default()
+            });
+            *slot = Arc::downgrade(&carrier);
+            tokio::spawn(carrier.clone().run(address, tag, patience, shared.clone()));
+            (0, carrier)
+        });
+        let replies_rx = Mutex::new(replies_rx);
+        Self {
+            number,
+            carrier,
+            replies_rx,
+        }
+    }
+
+    /// Returns whether the queue has taken the datagram.
+    pub(in crate::builtin) fn send(&self, datagram: &[u8]) -> bool {
+        self.carrier.queue.push(self.number, Some(datagram))
+    }
+
+    /// Waits for a reply. Cancel safe.
+    pub(in crate::builtin) async fn receive(&self) -> io::Result<Vec<u8>> {
+        let reply = poll_fn(|cx| lock(&self.replies_rx).poll_recv(cx)).await;
+        reply.ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(sessions) = &mut *lock(&self.carrier.sessions) {
+            sessions.remove(&self.number);
+            self.carrier.queue.push(self.number, None);
+        }
+    }
+}
+
+impl Carrier {
+    async fn run(
+        self: Arc<Self>,
+        address: SocketAddr,
+        tag: u64,
+        patience: Duration,
+        shared: Arc<Shared>,
+    ) {
+        let carrying = async {
+            let stream = timeout(patience, shared.tunnels.open(address, tag)).await??;
+            let channel = stream.channel();
+            set_socket_options(channel.tcp(), Some(shared.limits.unheard_max));
+            let deliver = |number, reply: Option<&[u8]>| {
+                self.is_retired.store(channel.is_retired(), Relaxed);
+                let sessions = lock(&self.sessions);
+                match (sessions.as_ref().and_then(|all| all.get(&number)), reply) {
+                    (Some((replies_tx, _)), Some(reply)) => {
+                        drop(replies_tx.try_send(reply.to_vec()))
+                    }
+                    (Some((_, refused)), None) => refused.cancel(),
+                    (None, _) => {}
+                }
+            };
+            let is_done = || {
+                self.is_retired.store(channel.is_retired(), Relaxed);
+                lock(&self.sessions)
+                    .take_if(|sessions| sessions.is_empty())
+                    .is_some()
+            };
+            exchange(channel, &self.queue, deliver, is_done).await
+        };
+        if let Err(error) = carrying.await {
+            tracing::debug!(%address, %error, "a tunnel for datagrams has failed");
+        }
+        for (_, refused) in lock(&self.sessions)
+            .take()
+            .into_iter()
+            .flat_map(HashMap::into_values)
+        {
+            refused.cancel();
+        }
+    }
+}
+
+/// Server side: gives each session of a stream a socket to the instance, until the client ends the stream.
+pub(super) async fn serve(
+    channel: &Channel,
+    upstream: &Arc<Upstream>,
+    shared: &Arc<Shared>,
+) -> io::Result<()> {
+    let queue = Arc::<Queue>::default();
+    let mut sessions = HashMap::new();
+    let open = |number| {
+        let permit = shared.capacity.permits.clone().try_acquire_owned().ok()?;
+        let socket = Arc::new(connect(upstream.destination.address, shared).ok()?);
+        let replies = relay_replies(
+            socket.clone(),
+            number,
+            queue.clone(),
+            permit,
+            shared.clone(),
+        );
+        Some((socket, AbortOnDropHandle::new(tokio::spawn(replies))))
+    };
+    let deliver = |number, datagram: Option<&[u8]>| {
+        let Some(datagram) = datagram else {
+            return drop(sessions.remove(&number));
+        };
+        let session = match sessions.entry(number) {
+            Entry::Occupied(entry) => Some(entry.into_mut()),
+            Entry::Vacant(entry) => open(number).map(|session| entry.insert(session)),
+        };
+        match session.map(|(socket, _)| SockRef::from(&**socket).send(datagram)) {
+            Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
+                .0
+                .add(length),
+            Some(Err(error)) if !is_refusal(&error) => {}
+            _ => drop(queue.push(number, None)),
+        }
+    };
+    exchange(channel, &queue, deliver, || false).await
+}
+
+async fn relay_replies(
+    socket: Arc<UdpSocket>,
+    number: u32,
+    queue: Arc<Queue>,
+    _permit: OwnedSemaphorePermit,
+    shared: Arc<Shared>,
+) {
+    let pass = |reply: &[u8]| {
+        if queue.push(number, Some(reply)) {
+            shared
+                .tunnels
+                .counts
+                .to_clients_bytes
+                .fetch_add(reply.len() as u64, Relaxed);
+        }
+    };
+    while socket
+        .ready(Interest::READABLE | Interest::ERROR)
+        .await
+        .is_ok()
+    {
+        match take_error(&socket).and_then(|()| receive(&socket, pass)) {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
+            _ => coop::consume_budget().await,
+        }
+    }
+    queue.push(number, None);
+}
+
+/// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or, after a write, this side
+/// `is_done`.
+async fn exchange(
+    channel: &Channel,
+    queue: &Queue,
+    mut deliver: impl FnMut(u32, Option<&[u8]>),
+    is_done: impl Fn() -> bool,
+) -> io::Result<()> {
+    let socket = Socket::Tunnel(channel);
+    let sending = async {
+        loop {
+            queue.filled.notified().await;
+            let messages = std::mem::take(&mut *lock(&queue.bytes));
+            socket.write(&messages).await?;
+            if is_done() {
+                // The last session may have sent its datagrams during the write.
+                let messages = std::mem::take(&mut *lock(&queue.bytes));
+                return socket.write(&messages).await;
+            }
+        }
+    };
+    let receiving = async {
+        let (mut buffer, mut bytes) = (vec![0; READ_BYTES], Vec::new());
+        while let count @ 1.. = socket.read(&mut buffer).await? {
+            bytes.extend_from_slice(&buffer[..count]);
+            let mut rest = &bytes[..];
+            while let Some((number, datagram)) = next_message(&mut rest) {
+                deliver(number, datagram);
+            }
+            bytes.drain(..bytes.len() - rest.len());
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        sent = sending => sent,
+        received = receiving => received,
+    }
+}
+
+/// Removes the first message from `bytes`, if it is complete.
+fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
+    let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+    let length = Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE);
+    let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;
+    *bytes = rest;
+    Some((u32::from_be_bytes(number), length.map(|_| datagram)))
+}
+
+impl Queue {
+    /// Adds a datagram, or the end of a session. Returns `false` if there is no room.
+    fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
+        let length = datagram.map_or(Ok(CLOSE), |datagram| u16::try_from(datagram.len()));
+        let mut bytes = lock(&self.bytes);
+        // Ends have more room: without its end, a session keeps a socket for as long as the stream lasts.
+        let most = QUEUE_BYTES_MAX * if datagram.is_some() { 1 } else { 2 };
+        let Some(length) = length.ok().filter(|_| bytes.len() < most) else {
+            return false;
+        };
+        bytes.extend(number.to_be_bytes());
+        bytes.extend(length.to_be_bytes());
+        bytes.extend_from_slice(datagram.unwrap_or_default());
+        self.filled.notify_one();
+        true
+    }
+}

@@ -1,0 +1,223 @@
+//! Server side of tunnels: authenticates connections, and connects their streams to instances of this host.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    io::{self, ErrorKind},
+    pin::pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use catalog::Protocol;
+use tokio::{net::TcpStream, sync::oneshot, time::timeout};
+
+use super::{Channel, Request, Socket, Verdict, datagrams, outbound};
+use crate::{
+    builtin::{
+        Shared, connection, copy,
+        listener::{Tally, wait_for_turn},
+        upstream::Upstream,
+    },
+    lock,
+};
+
+/// First byte of a TLS connection: a handshake record. No stream of gossip begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// Time limit of a handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent handshakes. A further one ends the oldest, so that silent strangers lock nobody out.
+const HANDSHAKES_MAX: usize = 256;
+/// Maximum idle time of a connection; longer than that of the client, which should close it.
+const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration::from_secs(60));
+
+/// Entry of the built-in proxy for connections that arrive at the gossip port.
+#[derive(Debug, Clone)]
+pub struct Acceptor(pub(in crate::builtin) Arc<Shared>);
+
+/// Handshakes in progress, the oldest first. Dropping a sender ends its handshake.
+#[derive(Debug, Default)]
+pub(super) struct Handshakes {
+    running: Mutex<VecDeque<oneshot::Sender<()>>>,
+    /// Number of connections that wait for a request.
+    idle: AtomicU64,
+}
+
+impl Acceptor {
+    /// Serves a connection in the background. Resets it if it is no tunnel.
+    pub fn accept(&self, tcp: TcpStream) {
+        let shared = self.0.clone();
+        let evicted_rx = shared.tunnels.handshakes.begin();
+        self.0.connections.spawn(async move {
+            let channel = tokio::select! {
+                // Boxed, so that a handshake takes no room in the task of an established connection.
+                channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, establish(tcp, &shared))) => channel.ok()?,
+                _ = evicted_rx => None,
+                () = shared.retiring.cancelled() => None,
+            }?;
+            if let Err(error) = serve(&channel, &shared).await {
+                tracing::debug!(peer = %lock(&channel.peer).address, %error, "a tunnel has ended");
+            }
+            Some(())
+        });
+    }
+}
+
+impl Handshakes {
+    /// Returns a receiver that completes when the handshake has to make room.
+    fn begin(&self) -> oneshot::Receiver<()> {
+        let (evicted_tx, evicted_rx) = oneshot::channel();
+        let mut running = lock(&self.running);
+        running.retain(|evicted_tx| !evicted_tx.is_closed());
+        if running.len() >= HANDSHAKES_MAX {
+            running.pop_front();
+        }
+        running.push_back(evicted_tx);
+        evicted_rx
+    }
+}
+
+async fn establish(tcp: TcpStream, shared: &Shared) -> Option<Arc<Channel>> {
+    let (tunnels, mut first) = (&shared.tunnels, [0]);
+    tcp.peek(&mut first).await.ok()?;
+    if first != [TLS_HANDSHAKE] {
+        Socket::Tcp(&tcp).abort();
+        return None;
+    }
+    // A proxy that has just started gets its keys with its first routes.
+    let mut keyring_rx = tunnels.keyring_tx.subscribe();
+    let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
+    let ip = tcp.peer_addr().ok()?.ip().to_canonical();
+    connection::set_socket_options(&tcp, None);
+    match Channel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
+        Ok(channel) => tunnels.register(channel),
+        Err(error) => {
+            tracing::debug!(peer = %ip, %error, "rejected a tunnel");
+            tunnels.rejected_total.fetch_add(1, Relaxed);
+            None
+        }
+    }
+}
+
+/// Serves one stream after the other.
+async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
+    let tunnels = &shared.tunnels;
+    // The first request follows the handshake at once.
+    let mut patience = HANDSHAKE_TIMEOUT;
+    let mut retiring = pin!(shared.retiring.cancelled());
+    let mut cut_off = pin!(shared.cut_off.cancelled());
+    loop {
+        let idle = Tally::new(&tunnels.handshakes.idle);
+        let request = tokio::select! {
+            biased;
+            () = &mut retiring => return Ok(()),
+            request = timeout(patience, read_request(channel)) => request??,
+        };
+        drop(idle);
+        if channel.is_retired() {
+            return Ok(());
+        }
+        let mut stream = pin!(async {
+            if let Some(request) = request {
+                lock(&channel.peer).address.set_port(request.gossip_port);
+                serve_stream(channel, request.tag, shared).await?;
+            }
+            poll_fn(|cx| channel.poll_finish(cx)).await
+        });
+        tokio::select! {
+            biased;
+            served = &mut stream => served?,
+            () = &mut retiring => {
+                channel.announce_retirement();
+                return tokio::select! {
+                    served = stream => served,
+                    () = &mut cut_off => Err(io::Error::other("the proxy is stopping")),
+                };
+            }
+        }
+        if tunnels.handshakes.idle.load(Relaxed) >= tunnels.idle_max as u64 {
+            return Ok(());
+        }
+        patience = IDLE_TIME_MAX;
+    }
+}
+
+/// Returns `None` for an empty stream.
+async fn read_request(channel: &Channel) -> io::Result<Option<Request>> {
+    let (mut bytes, mut filled) = ([0; Request::BYTES], 0);
+    while filled < bytes.len() {
+        match Socket::Tunnel(channel).read(&mut bytes[filled..]).await? {
+            0 if filled == 0 => return Ok(None),
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            count => filled += count,
+        }
+    }
+    Ok(Some(Request::decode(bytes)))
+}
+
+async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::Result<()> {
+    let (counts, client) = (&shared.tunnels.counts, Socket::Tunnel(channel));
+    counts.total.fetch_add(1, Relaxed);
+    let refuse = async |verdict: Verdict| {
+        counts.unserved.fetch_add(1, Relaxed);
+        client.write(&[verdict as u8]).await
+    };
+    let target = lock(&shared.tunnels.targets).get(&tag).cloned();
+    let Some((target, upstream)) = target else {
+        return refuse(Verdict::Unknown).await;
+    };
+    let connecting = async {
+        let permit = wait_for_turn(target.address, shared).await;
+        let instance = match target.protocol {
+            Protocol::Tcp => Some(connection::connect_directly(target.address, shared).await?),
+            Protocol::Udp => None,
+        };
+        Ok::<_, io::Error>((permit, instance))
+    };
+    let Ok(Ok((_permit, instance))) = timeout(shared.limits.connect_timeout_last, connecting).await
+    else {
+        return refuse(Verdict::Refused).await;
+    };
+    let _open = Tally::new(&counts.open);
+    match instance {
+        Some(instance) => relay(channel, &instance, &upstream, shared).await,
+        None => {
+            client.write(&[Verdict::Connected as u8]).await?;
+            Box::pin(datagrams::serve(channel, &upstream, shared)).await
+        }
+    }
+}
+
+/// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.
+async fn relay(
+    channel: &Channel,
+    instance: &TcpStream,
+    upstream: &Upstream,
+    shared: &Shared,
+) -> io::Result<()> {
+    struct ResetOnDrop<'a>(Option<Socket<'a>>);
+    impl Drop for ResetOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.into_iter().for_each(Socket::abort);
+        }
+    }
+    let (client, instance) = (Socket::Tunnel(channel), Socket::Tcp(instance));
+    let mut unfinished = ResetOnDrop(Some(instance));
+    client.write(&[Verdict::Connected as u8]).await?;
+    connection::set_socket_options(instance.tcp(), None);
+    let counts = &shared.tunnels.counts;
+    let mut copying = pin!(copy::copy_bidirectional(client, instance, counts, upstream));
+    poll_fn(|cx| {
+        let copied = copying.as_mut().poll(cx);
+        if channel.take_acknowledgement_request() {
+            instance.acknowledge();
+        }
+        copied
+    })
+    .await?;
+    unfinished.0 = None;
+    Ok(())
+}

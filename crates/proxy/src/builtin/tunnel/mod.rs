@@ -1,0 +1,251 @@
+//! Tunnels: TLS 1.3 between the proxies of two hosts, at their gossip ports.
+//!
+//! A connection carries one stream at a time and then waits for the next one, so a new client needs no handshake. Streams
+//! of HTTP/2 would share a connection, but then a lost packet delays all of them, and a second flow control costs speed.
+//! With a connection of its own, a stream has the kernel's flow control and its detection of dead hosts.
+//!
+//! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns of a refusal before it
+//! sends data, and can try another endpoint.
+//!
+//! - [`keys`]: authentication. [`channel`]: encryption and frames.
+//! - [`outbound`], [`inbound`]: the two sides. [`datagrams`]: UDP sessions in a stream.
+
+mod channel;
+pub(super) mod datagrams;
+mod inbound;
+mod keys;
+mod outbound;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use net::backoff::Backoff;
+use routes::Target;
+use tokio::{sync::watch, time::timeout};
+
+pub(super) use self::{channel::Channel, outbound::Stream};
+pub use self::{inbound::Acceptor, keys::derive_key};
+use self::{inbound::Handshakes, keys::Keyring, outbound::Pool};
+use super::{
+    Options, TunnelStatus, link::Socket, listener::PortCounters, lock, upstream::Upstream,
+};
+
+/// Time for a peer to prove a valid key after the key of its connections is retired.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two attempts in that time.
+const PROOF_RETRY_MIN: Duration = Duration::from_millis(100);
+const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// Beginning of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Request {
+    /// The port of an instance: see [`routes::Tunneled::tag`].
+    tag: u64,
+    /// Port at which the client's host accepts tunnels.
+    gossip_port: u16,
+}
+
+/// First byte of the server in a stream. A client takes any other value as a refusal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Connected = 0,
+    /// The host does not announce the port.
+    Unknown = 1,
+    /// The instance does not accept the connection.
+    Refused = 2,
+}
+
+/// Tunnels of one proxy, in both directions.
+#[derive(Debug)]
+pub(super) struct Tunnels {
+    /// Source address of connections to other hosts, if gossip is bound to one.
+    source: Option<IpAddr>,
+    gossip_port: u16,
+    /// Maximum number of idle connections in each direction.
+    idle_max: usize,
+    settings: Mutex<Arc<routes::Tunnels>>,
+    /// `None` without keys.
+    keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
+    /// Ports of this host by tag.
+    targets: Mutex<BTreeMap<u64, (Target, Arc<Upstream>)>>,
+    /// Idle connections by the address of their server.
+    pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
+    /// All connections, for changes of the keys.
+    channels: Mutex<Vec<Weak<Channel>>>,
+    handshakes: Handshakes,
+    /// Counters of the streams of other hosts.
+    counts: PortCounters,
+    handshakes_total: AtomicU64,
+    rejected_total: AtomicU64,
+}
+
+impl Request {
+    const BYTES: usize = 10;
+
+    fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..8].copy_from_slice(&self.tag.to_be_bytes());
+        bytes[8..].copy_from_slice(&self.gossip_port.to_be_bytes());
+        bytes
+    }
+
+    fn decode([tag @ .., high, low]: [u8; Self::BYTES]) -> Self {
+        Self {
+            tag: u64::from_be_bytes(tag),
+            gossip_port: u16::from_be_bytes([high, low]),
+        }
+    }
+}
+
+impl Tunnels {
+    pub(super) fn new(options: &Options, idle_max: usize) -> Self {
+        Self {
+            source: options.gossip_ip,
+            gossip_port: options.gossip_port,
+            idle_max,
+            settings: Mutex::default(),
+            keyring_tx: watch::Sender::default(),
+            targets: Mutex::default(),
+            pools: Mutex::default(),
+            channels: Mutex::default(),
+            handshakes: Handshakes::default(),
+            counts: PortCounters::default(),
+            handshakes_total: AtomicU64::new(0),
+            rejected_total: AtomicU64::new(0),
+        }
+    }
+
+    /// Applies the keys and targets of new routes.
+    pub(super) fn follow(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
+        let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
+        if Arc::ptr_eq(&before, settings) {
+            return;
+        }
+        let mut targets = lock(&self.targets);
+        for (_, (_, gone)) in targets.extract_if(.., |tag, _| !settings.targets.contains_key(tag)) {
+            gone.retire();
+        }
+        for (tag, target) in &settings.targets {
+            let new = || (*target, Arc::new(Upstream::new(target.address.into())));
+            targets.entry(*tag).or_insert_with(new);
+        }
+        drop(targets);
+        if before.keys != settings.keys {
+            let keyring = Keyring::new(&settings.keys)
+                .inspect_err(|error| tracing::error!(%error, "cannot use the keys for tunnels"));
+            let keyring = keyring.ok().filter(|_| !settings.keys.is_empty());
+            self.keyring_tx.send_replace(keyring.map(Arc::new));
+            self.review();
+        }
+    }
+
+    /// Namespace from which this address is reached, unless it is this process's own.
+    pub(super) fn namespace(&self, ip: IpAddr) -> Option<catalog::Namespace> {
+        lock(&self.settings).namespaces.get(&ip).copied()
+    }
+
+    /// Closes expired connections, and forgets closed ones.
+    pub(super) fn tidy(&self, now: Instant) {
+        lock(&self.pools).retain(|_, pool| pool.sweep(now) || Arc::strong_count(pool) > 1);
+        lock(&self.channels).retain(|channel| channel.strong_count() > 0);
+    }
+
+    /// Closes the idle connections to other hosts.
+    pub(super) fn close_idle(&self) {
+        lock(&self.pools).values().for_each(|pool| pool.clear());
+    }
+
+    /// `None` without keys.
+    pub(super) fn status(&self) -> Option<TunnelStatus> {
+        self.keyring()?;
+        let pools = lock(&self.pools);
+        let failures = pools
+            .iter()
+            .filter_map(|(address, pool)| Some((*address, pool.failure()?)));
+        Some(TunnelStatus {
+            connections_open: lock(&self.channels).len() as u64,
+            handshakes_total: self.handshakes_total.load(Relaxed),
+            rejected_total: self.rejected_total.load(Relaxed),
+            streams_open: self.counts.open.load(Relaxed),
+            streams_total: self.counts.total.load(Relaxed),
+            streams_refused: self.counts.unserved.load(Relaxed),
+            to_instances_bytes: self.counts.to_endpoints_bytes.load(Relaxed),
+            to_hosts_bytes: self.counts.to_clients_bytes.load(Relaxed),
+            failures: failures.collect(),
+        })
+    }
+
+    fn keyring(&self) -> Option<Arc<Keyring>> {
+        self.keyring_tx.borrow().clone()
+    }
+
+    fn has_valid_key(&self, channel: &Channel) -> bool {
+        let keyring = self.keyring();
+        keyring.is_some_and(|keyring| keyring.contains(&lock(&channel.peer).key))
+    }
+
+    /// Registers a new connection. Returns `None` if its key was retired during the handshake.
+    fn register(&self, channel: Channel) -> Option<Arc<Channel>> {
+        let channel = Arc::new(channel);
+        lock(&self.channels).push(Arc::downgrade(&channel));
+        self.handshakes_total.fetch_add(1, Relaxed);
+        self.has_valid_key(&channel).then_some(channel)
+    }
+
+    /// Retires the connections whose key is no longer valid. Their streams go on if the peer's host proves a valid key in a new
+    /// handshake. Otherwise it was expelled, and they are cut.
+    fn review(self: &Arc<Self>) {
+        let channels = Vec::from_iter(lock(&self.channels).iter().filter_map(Weak::upgrade));
+        let mut by_peer = BTreeMap::<_, Vec<_>>::new();
+        for channel in channels
+            .iter()
+            .filter(|channel| !self.has_valid_key(channel))
+        {
+            channel.retire();
+            let address = lock(&channel.peer).address;
+            by_peer
+                .entry(address)
+                .or_default()
+                .push(Arc::downgrade(channel));
+        }
+        for (address, channels) in by_peer {
+            let tunnels = self.clone();
+            tokio::spawn(async move {
+                let key = timeout(PROOF_TIMEOUT, tunnels.request_proof(address)).await;
+                let key = key.ok().flatten();
+                if key.is_none() {
+                    tracing::info!(peer = %address, "closing tunnels of a host without a valid gossip key");
+                }
+                for channel in channels.iter().filter_map(Weak::upgrade) {
+                    match &key {
+                        Some(key) => lock(&channel.peer).key.clone_from(key),
+                        None => channel.cut(),
+                    }
+                }
+            });
+        }
+    }
+
+    /// Returns a valid key that the host at `address` proves; `None` if it has none.
+    async fn request_proof(&self, address: SocketAddr) -> Option<keys::PublicKey> {
+        let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
+        while address.port() != 0 {
+            match self.connect(address).await {
+                Ok(channel) => return Some(lock(&channel.peer).key.clone()),
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
+                Err(_) => tokio::time::sleep_until(retries.delay()).await,
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,277 @@
+//! Client side of tunnels: opens streams, and keeps idle connections to each host.
+
+use std::{
+    future::poll_fn,
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, Waker},
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    runtime::Handle,
+    sync::Semaphore,
+    time::timeout,
+};
+
+use super::{Channel, Request, Socket, Tunnels, Verdict};
+use crate::{builtin::connection::set_socket_options, lock};
+
+/// Maximum idle time of a connection.
+pub(super) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
+/// Maximum number of idle connections to one host.
+const IDLE_PER_HOST_MAX: usize = 512;
+/// Maximum number of concurrent handshakes with one host.
+const HANDSHAKES_PER_HOST_MAX: usize = 64;
+/// Number of new connections that a stream tries. One that an agent or a proxy accepts as it ends is closed.
+const ATTEMPTS_MAX: usize = 3;
+/// Time for the server to end a stream that the client has closed.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Data that the server can pass on without waiting for the instance: the smallest send buffer of Linux.
+const BUFFERED_BYTES_MAX: usize = 16 * 1024;
+/// Time for which a failed handshake is reported, unless another one succeeds.
+const FAILURE_HOLD: Duration = Duration::from_secs(30);
+
+/// Idle connections of this process.
+static IDLE: AtomicUsize = AtomicUsize::new(0);
+
+/// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for the next one.
+#[derive(Debug)]
+pub(in crate::builtin) struct Stream {
+    channel: Arc<Channel>,
+    pool: Arc<Pool>,
+}
+
+/// Connections to one host.
+#[derive(Debug)]
+pub(super) struct Pool {
+    /// The most recently used one is the last.
+    idle: Mutex<Vec<IdleChannel>>,
+    /// Maximum number of idle connections to all hosts.
+    idle_max: usize,
+    handshakes: Semaphore,
+    /// Time and reason of the last handshake, if the host has rejected it.
+    failure: Mutex<Option<(Instant, String)>>,
+}
+
+#[derive(Debug)]
+struct IdleChannel {
+    channel: Arc<Channel>,
+    since: Instant,
+}
+
+impl Tunnels {
+    /// Opens a stream to the port with this `tag` on the host at `address`.
+    ///
+    /// # Errors
+    /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
+    pub(in crate::builtin) async fn open(
+        &self,
+        address: SocketAddr,
+        tag: u64,
+    ) -> io::Result<Stream> {
+        let new = || Arc::new(Pool::new(self.idle_max));
+        let pool = lock(&self.pools).entry(address).or_insert_with(new).clone();
+        let gossip_port = self.gossip_port;
+        let mut attempts = 0;
+        loop {
+            let channel = match pool.take() {
+                Some(channel) => Ok(channel),
+                None => {
+                    attempts += 1;
+                    // Boxed, so that a handshake takes no room in the task of every connection.
+                    Box::pin(self.add_channel(address, &pool)).await
+                }
+            };
+            let requested = async {
+                let channel = channel?;
+                let verdict = request(&channel, Request { tag, gossip_port }).await?;
+                Ok::<_, io::Error>((channel, verdict))
+            };
+            match requested.await {
+                Ok((channel, verdict)) => {
+                    let stream = Stream { channel, pool };
+                    return refusal(verdict).map_or(Ok(stream), Err);
+                }
+                Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns a new connection, or one that has become idle during the wait for other handshakes.
+    async fn add_channel(&self, address: SocketAddr, pool: &Pool) -> io::Result<Arc<Channel>> {
+        let _turn = pool.handshakes.acquire().await;
+        if let Some(channel) = pool.take() {
+            return Ok(channel);
+        }
+        let channel = self.connect(address).await;
+        let rejection = channel
+            .as_ref()
+            .err()
+            .filter(|error| error.kind() == ErrorKind::PermissionDenied);
+        *lock(&pool.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
+        channel
+    }
+
+    /// Connects to a host with the first key that it accepts.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if it accepts none.
+    pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<Arc<Channel>> {
+        let mut rejection =
+            io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
+        for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
+            // The first message is ready before the connection, so that the peer's agent need not wait for it.
+            let client = client?;
+            let tcp = self
+                .connect_tcp(address)
+                .await
+                .map_err(|error| match error.kind() {
+                    // A firewall's verdict is none on the key.
+                    ErrorKind::PermissionDenied => io::Error::other(error),
+                    _ => error,
+                })?;
+            set_socket_options(&tcp, None);
+            match Channel::establish(tcp, client, address).await {
+                Ok(channel) => {
+                    return self
+                        .register(channel)
+                        .ok_or_else(|| ErrorKind::ConnectionReset.into());
+                }
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => rejection = error,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(rejection)
+    }
+
+    /// Connects from the address of gossip, by which peers admit this host.
+    async fn connect_tcp(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(source) = self.source.filter(|ip| ip.is_ipv4() == address.is_ipv4()) {
+            socket.bind((source, 0).into())?;
+        }
+        socket.connect(address).await
+    }
+}
+
+/// Sends a request, and returns the byte of the verdict.
+async fn request(channel: &Channel, request: Request) -> io::Result<u8> {
+    let (socket, mut verdict) = (Socket::Tunnel(channel), [0]);
+    socket.write(&request.encode()).await?;
+    match socket.read(&mut verdict).await? {
+        0 => Err(ErrorKind::UnexpectedEof.into()),
+        _ => Ok(verdict[0]),
+    }
+}
+
+fn refusal(verdict: u8) -> Option<io::Error> {
+    let reason = match verdict {
+        _ if verdict == Verdict::Connected as u8 => return None,
+        _ if verdict == Verdict::Unknown as u8 => "its host does not announce it",
+        _ => "its host cannot connect to it",
+    };
+    Some(io::Error::new(ErrorKind::ConnectionRefused, reason))
+}
+
+/// Returns whether the peer has closed a connection, so that another one may work.
+fn is_closed(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+    )
+}
+
+impl Stream {
+    pub(in crate::builtin) fn channel(&self) -> &Channel {
+        &self.channel
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        if self.channel.is_aborted() {
+            return;
+        }
+        let (channel, pool) = (self.channel.clone(), self.pool.clone());
+        // The server may still be passing a long stream on to a slow instance, and the next request would wait for that. The
+        // end of an empty stream shows that it is done.
+        let mut streams = 1 + usize::from(channel.sent_bytes() > BUFFERED_BYTES_MAX);
+        let mut release = move |cx: &mut Context<'_>| {
+            while streams > 0 {
+                if std::task::ready!(channel.poll_finish(cx)).is_err() {
+                    return Poll::Ready(());
+                }
+                streams -= 1;
+            }
+            pool.put(channel.clone());
+            Poll::Ready(())
+        };
+        if release(&mut Context::from_waker(Waker::noop())).is_pending()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(async move { timeout(FINISH_TIMEOUT, poll_fn(release)).await });
+        }
+    }
+}
+
+impl Pool {
+    fn new(idle_max: usize) -> Self {
+        Self {
+            idle: Mutex::default(),
+            idle_max,
+            handshakes: Semaphore::new(HANDSHAKES_PER_HOST_MAX),
+            failure: Mutex::default(),
+        }
+    }
+
+    fn take(&self) -> Option<Arc<Channel>> {
+        let mut idle = std::iter::from_fn(|| lock(&self.idle).pop());
+        let found = idle.find(|idle| idle.channel.is_quiet())?;
+        Some(found.channel.clone())
+    }
+
+    fn put(&self, channel: Arc<Channel>) {
+        let mut idle = lock(&self.idle);
+        let has_room = idle.len() < IDLE_PER_HOST_MAX && IDLE.load(Relaxed) < self.idle_max;
+        if has_room && !channel.is_retired() {
+            IDLE.fetch_add(1, Relaxed);
+            let since = Instant::now();
+            idle.push(IdleChannel { channel, since });
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.idle).clear();
+    }
+
+    /// Closes connections that have expired or that the server has closed. Returns whether anything is left.
+    pub(super) fn sweep(&self, now: Instant) -> bool {
+        let age = |since| now.saturating_duration_since(since);
+        let mut idle = lock(&self.idle);
+        idle.retain(|idle| age(idle.since) < IDLE_TIME_MAX && idle.channel.is_quiet());
+        let mut failure = lock(&self.failure);
+        failure.take_if(|(since, _)| age(*since) >= FAILURE_HOLD);
+        !idle.is_empty() || failure.is_some()
+    }
+
+    /// Reason why the host has rejected the last handshake, if it has.
+    pub(super) fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone().map(|(_, reason)| reason)
+    }
+}
+
+impl Drop for IdleChannel {
+    fn drop(&mut self) {
+        IDLE.fetch_sub(1, Relaxed);
+    }
+}

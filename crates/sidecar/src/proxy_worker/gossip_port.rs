@@ -1,0 +1,278 @@
+//! The gossip port as the entrance of tunnels, shared by agent and worker.
+//!
+//! The agent accepts all connections, and passes those with TLS to the worker over a Unix socket. Established tunnels then do
+//! not depend on the agent. For new ones, the agent lends the listener to the worker, which accepts while no agent is connected,
+//! and returns the listener to the next agent. So the port is never closed during a restart.
+//!
+//! An older agent, or Go Sidecar, cannot start while the worker has the port. So the listener is lent only by a host that expects
+//! tunnels, and for [`HOLD`].
+//!
+//! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with [`Message::Listener`] if it has
+//! one, and then [`Message::NoListener`]. These messages must stay the same in all versions.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{SocketAddr, TcpListener as StdTcpListener},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
+
+use net::backoff::Backoff;
+use proxy::builtin::Acceptor;
+use routes::View;
+use tokio::{
+    io::Interest,
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until, timeout},
+};
+use tracing::debug;
+
+use super::socket::{self, receive_descriptors, send_descriptors};
+
+/// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one dead by then.
+const HOLD: Duration = Duration::from_secs(120);
+/// Time for a worker to respond, and to start.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pauses between attempts to reach a worker, to open its socket, or to accept.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Message {
+    /// With the listener.
+    Listener = 0,
+    /// From the worker: it has closed its listener. From the agent: the worker has to close it.
+    NoListener = 1,
+    /// With a connection.
+    Tunnel = 2,
+}
+
+fn name(gossip_port: u16) -> String {
+    format!("sidecar-tunnels-{gossip_port}")
+}
+
+/// Agent side.
+#[derive(Debug)]
+pub struct GossipPort {
+    port: u16,
+    worker: Option<UnixStream>,
+    /// Whether this host expects tunnels.
+    is_expected: bool,
+    /// Whether the connected worker has the listener.
+    is_lent: bool,
+    retries: Backoff,
+}
+
+impl GossipPort {
+    /// Takes the port back from a running worker. Returns the listener, if the worker had it.
+    pub async fn reclaim(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
+        let connection = match StdTcpListener::bind(address).map(drop) {
+            // A worker that does not respond delays no start.
+            Ok(()) => None,
+            Err(_) => connect(address.port()).await.ok(),
+        };
+        let (worker, listener) = connection.unzip();
+        let listener = listener.flatten();
+        let port = Self {
+            port: address.port(),
+            worker,
+            is_expected: listener.is_some(),
+            is_lent: false,
+            retries: Backoff::new(RETRY_MIN, RETRY_MAX),
+        };
+        (port, listener)
+    }
+
+    /// Passes tunnels to the worker, and lends it the `listener`, until gossip ends.
+    pub async fn share(
+        mut self,
+        listener: StdTcpListener,
+        mut tunnels_rx: mpsc::Receiver<TcpStream>,
+        mut views_rx: watch::Receiver<Arc<View>>,
+    ) {
+        // A tunnel that waits for a worker, with its deadline.
+        let mut waiting: Option<(TcpStream, Instant)> = None;
+        loop {
+            let tunnel = waiting.as_ref().map(|(tunnel, _)| tunnel);
+            let retry = self.update_worker(&listener, tunnel).await.err();
+            if retry.is_none() {
+                waiting = None;
+            } else if tunnels_rx.is_closed() {
+                return;
+            } else if waiting
+                .take_if(|(_, deadline)| *deadline <= Instant::now())
+                .is_some()
+            {
+                debug!("no proxy process accepts tunnels");
+                while tunnels_rx.try_recv().is_ok() {}
+            }
+            tokio::select! {
+                tunnel = tunnels_rx.recv(), if waiting.is_none() => match tunnel {
+                    Some(tunnel) => waiting = Some((tunnel, Instant::now() + WORKER_TIMEOUT)),
+                    None => return,
+                },
+                Ok(()) = views_rx.changed() => {
+                    let view = views_rx.borrow_and_update();
+                    if view.is_routing {
+                        self.is_expected = view.routes.tunnels.is_expected;
+                    }
+                }
+                // The worker sends nothing but the end of the connection.
+                Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
+                () = net::task::until(retry) => {}
+            }
+        }
+    }
+
+    /// Connects to the worker if it needs anything, lends or withdraws the listener, and passes a tunnel.
+    ///
+    /// # Errors
+    /// The time of the next attempt.
+    async fn update_worker(
+        &mut self,
+        listener: &StdTcpListener,
+        tunnel: Option<&TcpStream>,
+    ) -> Result<(), Instant> {
+        let worker = match (self.worker.take(), self.retries.pending()) {
+            (Some(worker), _) => worker,
+            (None, _) if !self.is_expected && tunnel.is_none() => return Ok(()),
+            (None, Some(retry)) => return Err(retry),
+            (None, None) => {
+                self.is_lent = false;
+                connect(self.port)
+                    .await
+                    .map_err(|_| self.retries.delay())?
+                    .0
+            }
+        };
+        let loan = (self.is_lent != self.is_expected).then(|| match self.is_expected {
+            true => (Message::Listener, Some(listener.as_fd())),
+            false => (Message::NoListener, None),
+        });
+        let tunnel = tunnel.map(|tunnel| (Message::Tunnel, Some(tunnel.as_fd())));
+        for (message, descriptor) in loan.into_iter().chain(tunnel) {
+            send(&worker, message, descriptor)
+                .await
+                .map_err(|_| self.retries.delay())?;
+        }
+        (self.worker, self.is_lent) = (Some(worker), self.is_expected);
+        self.retries.reset();
+        Ok(())
+    }
+}
+
+/// Connects to the worker. Returns the listener, if the worker had it.
+async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
+    let worker = UnixStream::from_std(socket::connect(&name(port)).map_err(io::Error::other)?)?;
+    let mut listener = None;
+    while let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??
+        && byte != Message::NoListener as u8
+    {
+        listener = descriptor.map(Into::into);
+    }
+    Ok((worker, listener))
+}
+
+/// Worker side: passes tunnels to `acceptor`, without end.
+pub(super) async fn serve(port: u16, acceptor: Acceptor) {
+    let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
+    // A predecessor has the socket for a moment after the hand-over.
+    let entrance = loop {
+        match socket::listen(&name(port)).and_then(socket::adopt) {
+            Ok(entrance) => break entrance,
+            Err(_) => sleep_until(retries.delay()).await,
+        }
+    };
+    let mut listener = None;
+    loop {
+        let agent = tokio::select! {
+            biased;
+            agent = accept_agent(&entrance) => agent,
+            Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
+        };
+        // Only one agent runs at a time, and its connection ends with it.
+        if let Err(error) = serve_agent(&agent, &mut listener, &acceptor).await {
+            debug!(%error, "no agent accepts tunnels");
+        }
+    }
+}
+
+async fn accept_agent(entrance: &UnixListener) -> UnixStream {
+    loop {
+        match entrance.accept().await {
+            Ok((agent, _))
+                if agent
+                    .peer_cred()
+                    .is_ok_and(|peer| socket::is_trusted(peer.uid())) =>
+            {
+                return agent;
+            }
+            Ok(_) => {}
+            Err(_) => tokio::time::sleep(RETRY_MAX).await,
+        }
+    }
+}
+
+async fn serve_agent(
+    agent: &UnixStream,
+    listener: &mut Option<OwnedFd>,
+    acceptor: &Acceptor,
+) -> io::Result<()> {
+    if let Some(listener) = listener {
+        send(agent, Message::Listener, Some(listener.as_fd())).await?;
+    }
+    // The agent may want to listen at another address.
+    *listener = None;
+    send(agent, Message::NoListener, None).await?;
+    loop {
+        match receive(agent).await? {
+            (byte, Some(tunnel)) if byte == Message::Tunnel as u8 => {
+                TcpStream::from_std(tunnel.into())
+                    .into_iter()
+                    .for_each(|tunnel| acceptor.accept(tunnel));
+            }
+            (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
+            // A tunnel for which this process had no descriptor left, or a message of a later version.
+            _ => {}
+        }
+    }
+}
+
+/// Accepts in place of the agent, and then closes the listener. Returns `None` at once without one. Cancel safe.
+async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &Acceptor) -> Option<()> {
+    let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
+    let accepting = async {
+        loop {
+            match own.accept().await {
+                Ok((tunnel, _)) => acceptor.accept(tunnel),
+                Err(_) => tokio::time::sleep(RETRY_MIN).await,
+            }
+        }
+    };
+    let _: Result<(), _> = timeout(HOLD, accepting).await;
+    *listener = None;
+    Some(())
+}
+
+async fn send(
+    to: &UnixStream,
+    message: Message,
+    descriptor: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let sending = to.async_io(Interest::WRITABLE, || {
+        send_descriptors(to.as_fd(), message as u8, descriptor.as_slice())
+    });
+    timeout(WORKER_TIMEOUT, sending)
+        .await
+        .map_err(|_| ErrorKind::TimedOut)?
+}
+
+/// Cancel safe.
+async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+    let receiving = from.async_io(Interest::READABLE, || receive_descriptors(from.as_fd()));
+    receiving
+        .await
+        .map(|(byte, mut descriptors)| (byte, descriptors.pop()))
+}
