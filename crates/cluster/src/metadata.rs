@@ -201,6 +201,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn tunnels_are_announced_without_hiding_other_fields() {
+        let plain = write(TUNNELS_ONLY, &Locality::default()).unwrap();
+        assert!(
+            !plain.contains(TUNNELS_ONLY),
+            "a name cannot imitate the field"
+        );
+        for (is_private, field) in [(false, TUNNELS), (true, TUNNELS_ONLY)] {
+            let announced = Membership {
+                cluster: None,
+                seeds: 7,
+            };
+            let meta = with_membership(with_tunnels(&plain, is_private).as_bytes(), announced);
+            assert!(str::from_utf8(&meta).unwrap().contains(field));
+            assert!(tests_reach(&meta) && supports_queries(&meta));
+            assert_eq!(membership(&meta), Some(announced));
+        }
+    }
+
+    #[test]
     fn metadata_identifies_the_program() {
         let ours = write("lab \"7\"", &Locality::default()).unwrap();
         assert_eq!(

@@ -290,6 +290,29 @@ impl Routes {
         })
     }
 
+    /// Returns the routes without the endpoints behind tunnels, for a proxy that would send its clients' data to gossip ports.
+    #[must_use]
+    pub fn without_tunnels(&self) -> Self {
+        let mut routes = self.clone();
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let all = self.of_protocol(protocol).iter();
+            for (port, route) in all.filter(|(_, route)| route.is_private) {
+                let mut route = Route::clone(route);
+                route.endpoints.retain(|endpoint| endpoint.tunnel.is_none());
+                route.reserve.retain(|endpoint| endpoint.tunnel.is_none());
+                if route.is_vacant() {
+                    route.endpoints.append(&mut route.reserve);
+                }
+                let routes = routes.of_protocol_mut(protocol);
+                match route.is_vacant() && route.mode == ProxyMode::Tcp {
+                    true => routes.remove(port),
+                    false => routes.insert(*port, Arc::new(route)),
+                };
+            }
+        }
+        routes
+    }
+
     /// Returns the routes without the steps in which the part of returning near instances grows.
     #[must_use]
     pub fn with_final_weights(&self) -> Self {

@@ -1,3 +1,5 @@
+mod tunnels;
+
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{

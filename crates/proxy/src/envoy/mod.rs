@@ -140,8 +140,10 @@ impl Plane for EnvoyPlane {
             self.read_settings().await;
         }
         // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
-        let direct = self.is_needed.then(|| view.routes.direct());
-        let routes = direct.as_ref().unwrap_or(&view.routes);
+        let routes = &match self.is_needed {
+            true => view.routes.direct(),
+            false => Arc::new(view.routes.without_tunnels()),
+        };
         self.composer.follow(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
             hosts.want(&self.composer.hostnames());

@@ -100,9 +100,13 @@ impl StateDocument {
 /// Adds a record to a state. The sender has already applied its view of dead hosts to the records, so all hosts count
 /// as members here. The clock is that of the record, so that no record is from the future.
 ///
-/// The document has no places of hosts, and the companion may run anywhere. So no instance is near.
+/// The document has no places of hosts, and the companion may run anywhere. So no instance is near, and no private port
+/// can be reached.
 fn add(state: &mut State, mut record: Service, monotonic: Instant) {
     record.locality = None;
+    if let Some(ports) = &mut record.ports {
+        ports.retain(|port| !port.is_private());
+    }
     let now = Now {
         wall: record.updated,
         monotonic,
@@ -303,6 +307,15 @@ mod tests {
         mirror.apply_fetched(document, 0);
         let routes = Routes::of(&mirror.snapshot().unwrap());
         assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
+    }
+
+    #[test]
+    fn private_port_takes_no_route_from_published_ones() {
+        let text = state(1, &["web", "web"]).replace("9001", "9000");
+        let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
+        let document = StateDocument::read(&text, Instant::now()).unwrap();
+        let route = &Routes::of(&document.snapshot).by_port[&9000];
+        assert_eq!((route.endpoints.len(), route.is_relayed()), (1, false));
     }
 
     #[test]

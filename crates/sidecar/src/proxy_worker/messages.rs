@@ -73,42 +73,31 @@ pub(super) struct HandoverState {
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
     /// The same for the UDP sockets, which follow those of `ports`.
     pub(super) udp_ports: Vec<u16>,
-    /// Routes with tunnels, of TCP and of UDP. The maps above have them without their tunnels, for a worker of an older version:
-    /// it would send the data of clients to the gossip port.
-    pub(super) tunneled: [BTreeMap<u16, Arc<Route>>; 2],
+    /// Private routes, of TCP and of UDP. The maps above have them without tunnels, for a worker of an older version.
+    pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
 }
 
 impl HandoverState {
     pub(super) fn of(routes: &Routes) -> Self {
-        let mut state = Self {
+        let select = |routes: &PortMap<Route>, is_wanted: fn(&Route) -> bool| {
+            let wanted = routes.iter().filter(|(_, route)| is_wanted(route));
+            wanted.map(|(port, route)| (*port, route.clone())).collect()
+        };
+        let direct = routes.without_tunnels();
+        Self {
+            routes: select(&direct.by_port, |_| true),
+            udp_routes: select(&direct.udp, |_| true),
+            private: [&routes.by_port, &routes.udp]
+                .map(|routes| select(routes, |route| route.is_private)),
             host: routes.host,
             tunnels: routes.tunnels.clone(),
             ..Self::default()
-        };
-        let plain = [
-            (&routes.by_port, &mut state.routes),
-            (&routes.udp, &mut state.udp_routes),
-        ];
-        for ((routes, plain), tunneled) in plain.into_iter().zip(&mut state.tunneled) {
-            for (port, route) in routes {
-                let mut direct = route.clone();
-                if route.instances().any(|endpoint| endpoint.tunnel.is_some()) {
-                    let Route {
-                        endpoints, reserve, ..
-                    } = Arc::make_mut(&mut direct);
-                    endpoints.retain(|endpoint| endpoint.tunnel.is_none());
-                    reserve.retain(|endpoint| endpoint.tunnel.is_none());
-                    tunneled.insert(*port, route.clone());
-                }
-                plain.insert(*port, direct);
-            }
         }
-        state
     }
 
     pub(super) fn into_routes(self) -> Routes {
-        let [tcp, udp] = self.tunneled;
+        let [tcp, udp] = self.private;
         Routes {
             by_port: self.routes.into_iter().chain(tcp).collect(),
             udp: self.udp_routes.into_iter().chain(udp).collect(),
@@ -335,6 +324,7 @@ mod tests {
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
             mode: catalog::ProxyMode::Ws,
+            is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
             endpoints,
             ..Route::default()
         });

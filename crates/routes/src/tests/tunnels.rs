@@ -1,0 +1,175 @@
+//! Routes to private ports, and between private hosts.
+
+use catalog::{Access, TunnelHost, TunnelKey};
+
+use super::*;
+
+const CONTAINER: &str = "172.17.0.2:80";
+const TUNNELED: &str = "172.17.0.2:80 via 10.0.0.2:7946";
+
+/// An instance at [`CONTAINER`], with the ServicePort 9500.
+fn container(host: &str, name: &str, access: Access) -> Service {
+    let mut service = instance(host, name, name, 1, &[(9500, 80)]);
+    for port in service.ports.iter_mut().flatten() {
+        (port.ip, port.access) = ("172.17.0.2".into(), access);
+    }
+    service
+}
+
+fn host(has_key: bool, is_private: bool) -> LocalHost {
+    LocalHost {
+        tunnel_keys: Vec::from_iter(has_key.then_some(TunnelKey([1; 32]))),
+        is_private,
+        ..LocalHost::default()
+    }
+}
+
+fn peer(last: u8, is_private: bool) -> Option<TunnelHost> {
+    let address = ([10, 0, 0, last], 7946).into();
+    Some(TunnelHost {
+        address,
+        is_private,
+    })
+}
+
+fn state(own: &str, services: &[Service]) -> State {
+    let mut state = State::new(own, "test");
+    let now = Now {
+        wall: seconds(1_000),
+        monotonic: Instant::now(),
+    };
+    for service in services {
+        state.apply(service.clone(), Author::Own, now).unwrap();
+    }
+    state
+}
+
+fn derive(router: &mut Router, state: &State, host: &LocalHost) -> Routes {
+    router.set_host(host);
+    router.follow(state.snapshot()).clone()
+}
+
+fn destinations(routes: &Routes) -> Vec<String> {
+    let endpoints = routes.by_port.values().flat_map(|route| &route.endpoints);
+    endpoints
+        .map(|endpoint| endpoint.destination().to_string())
+        .collect()
+}
+
+#[test]
+fn way_to_another_host_follows_access_keys_and_privacy() {
+    use Access::{Local, Public, Tunnel};
+    use ExclusionReason::{NoKey, NoTunnel};
+    // One router and one state for each access, so that the changes between the rows are followed, too.
+    let (mut router, mut known) = (Router::default(), None);
+    for (access, own, other, expected) in [
+        (Public, host(true, false), peer(2, false), Ok(CONTAINER)),
+        (Public, host(true, false), peer(2, true), Ok(TUNNELED)),
+        (Public, host(false, false), peer(2, true), Ok(CONTAINER)),
+        (Public, host(true, true), peer(2, false), Ok(TUNNELED)),
+        (Public, host(true, true), None, Err(NoTunnel)),
+        (Public, host(true, false), None, Ok(CONTAINER)),
+        (Tunnel, host(true, false), None, Err(NoTunnel)),
+        (Tunnel, host(true, false), peer(2, false), Ok(TUNNELED)),
+        (Tunnel, host(false, false), peer(2, false), Err(NoKey)),
+        (Local, host(true, false), None, Err(NoKey)),
+    ] {
+        known.take_if(|(of_state, _)| *of_state != access);
+        let (_, state) = known.get_or_insert_with(|| {
+            router = Router::default();
+            (access, state("here", &[container("there", "web", access)]))
+        });
+        state.set_tunnel_host("there", other);
+        let routes = derive(&mut router, state, &own);
+        let (routed, excluded) = match expected.clone() {
+            Ok(destination) => (vec![destination], vec![]),
+            Err(reason) => (vec![], vec![(9500, "web", reason)]),
+        };
+        assert_eq!(
+            destinations(&routes),
+            routed,
+            "{access:?} {own:?} {other:?}"
+        );
+        assert_eq!(reasons(&routes), excluded);
+        assert_eq!(
+            routes.relayed().by_port.len(),
+            usize::from(expected == Ok(TUNNELED))
+        );
+    }
+}
+
+#[test]
+fn containers_with_one_address_on_three_hosts_are_three_endpoints() {
+    let services = ["here", "there", "yonder"].map(|host| container(host, "web", Access::Tunnel));
+    let mut state = state("here", &services);
+    state.set_tunnel_host("there", peer(2, false));
+    state.set_tunnel_host("yonder", peer(3, false));
+    let routes = derive(&mut Router::default(), &state, &host(true, false));
+    assert_eq!(
+        destinations(&routes),
+        [CONTAINER, TUNNELED, "172.17.0.2:80 via 10.0.0.3:7946"]
+    );
+    assert_eq!(destinations(&routes.without_tunnels()), [CONTAINER]);
+    assert!(Arc::new(routes).direct().by_port.is_empty());
+}
+
+#[test]
+fn tag_of_a_sender_names_only_that_port_of_that_service_and_host() {
+    let web = container("there", "web", Access::Tunnel);
+    let mut sender = state("here", std::slice::from_ref(&web));
+    sender.set_tunnel_host("there", peer(2, false));
+    let routes = derive(&mut Router::default(), &sender, &host(true, false));
+    let tag = routes.by_port[&9500].endpoints[0].tunnel.unwrap().tag;
+    let with_status = |status| Service {
+        status,
+        ..web.clone()
+    };
+    for (own, service, is_target) in [
+        ("there", web.clone(), true),
+        ("there", with_status(Status::Draining), true),
+        ("there", with_status(Status::Tombstone), false),
+        (
+            "there",
+            container("there", "database", Access::Tunnel),
+            false,
+        ),
+        ("yonder", container("yonder", "web", Access::Tunnel), false),
+        ("yonder", web.clone(), false),
+    ] {
+        let routes = derive(
+            &mut Router::default(),
+            &state(own, &[service]),
+            &host(true, false),
+        );
+        let address = routes
+            .tunnels
+            .targets
+            .get(&tag)
+            .map(|target| target.address.to_string());
+        assert_eq!(address.as_deref(), is_target.then_some(CONTAINER));
+    }
+}
+
+#[test]
+fn published_ports_expect_tunnels_only_beside_a_private_host_and_never_at_loopback() {
+    let mut hidden = instance("here", "2", "admin", 1, &[(9600, 81)]);
+    hidden
+        .ports
+        .iter_mut()
+        .flatten()
+        .for_each(|port| port.ip = "127.0.0.1".into());
+    let mut state = state("here", &[container("here", "web", Access::Public), hidden]);
+    let mut router = Router::default();
+    for is_private in [false, true, false] {
+        state.set_tunnel_host("there", peer(2, is_private));
+        let tunnels = derive(&mut router, &state, &host(true, false)).tunnels;
+        assert_eq!(
+            (tunnels.targets.len(), tunnels.is_expected),
+            (1, is_private)
+        );
+    }
+    assert_eq!(
+        derive(&mut router, &state, &host(false, false)).tunnels,
+        Arc::default()
+    );
+}
