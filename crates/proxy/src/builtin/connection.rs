@@ -174,7 +174,7 @@ pub(super) async fn dial(
     })?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(Instant::now());
-    set_socket_options(stream.tcp(), unheard_max);
+    stream.set_options(unheard_max);
     Ok(stream)
 }
 

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{net::TcpStream, task::coop, time::timeout};
+use tokio::{task::coop, time::timeout};
 
 use super::{
     connection::{KEEPALIVE_SHORT, set_keepalive, wait_for_host_loss},
@@ -120,14 +120,15 @@ pub(super) async fn copy_bidirectional(
     tokio::select! {
         biased;
         copied = copying => Ok(copied?),
-        lost = lose_host(endpoint.tcp(), upstream) => lost,
+        lost = lose_host(endpoint, upstream) => lost,
     }
 }
 
 /// Fails once the endpoint has left the routes and its host is gone. A running host acknowledges, even if its agent or
 /// the instance has ended.
-async fn lose_host(endpoint: &TcpStream, upstream: &Upstream) -> io::Result<()> {
+async fn lose_host(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
+    let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &KEEPALIVE_SHORT);
     // Boxed, so that it takes no room in the task of every connection.
     Box::pin(wait_for_host_loss(endpoint.local_addr()?, upstream)).await;

@@ -4,13 +4,18 @@ use std::{
     future::poll_fn,
     io::{self, ErrorKind, Read as _},
     net::Shutdown,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
-use super::tunnel::{Channel, Stream};
+use super::{
+    connection::set_socket_options,
+    tunnel::{Channel, Stream},
+};
 
 /// Owned connection. Dropping it ends the connection in order.
 #[derive(Debug)]
@@ -39,6 +44,20 @@ impl Link {
         self.socket().tcp()
     }
 
+    /// Calls [`set_socket_options`] for a new connection, unless it is in a tunnel that still has these options.
+    pub(super) fn set_options(&self, unheard_max: Option<Duration>) {
+        let is_due = match self {
+            Self::Tcp(_) => true,
+            Self::Tunnel(stream) => stream
+                .channel()
+                .has_other_options
+                .swap(unheard_max.is_some(), Relaxed),
+        };
+        if is_due || unheard_max.is_some() {
+            set_socket_options(self.socket().carrier(), unheard_max);
+        }
+    }
+
     /// Closes with a reset, which no peer can mistake for the end of a complete transfer.
     pub(super) fn reset(self) {
         self.socket().abort();
@@ -57,6 +76,13 @@ impl Link {
 impl<'a> Socket<'a> {
     /// The TCP connection that carries it, for options and addresses.
     pub(super) fn tcp(self) -> &'a TcpStream {
+        if let Self::Tunnel(channel) = self {
+            channel.has_other_options.store(true, Relaxed);
+        }
+        self.carrier()
+    }
+
+    fn carrier(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
             Self::Tunnel(channel) => channel.tcp(),
@@ -104,7 +130,7 @@ impl<'a> Socket<'a> {
     /// Like [`Self::try_write`], but waits for room.
     pub(super) fn poll_write(self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.tcp().poll_write_ready(cx))?;
+            ready!(self.carrier().poll_write_ready(cx))?;
             let written = self.try_write(bytes);
             if !is_blocked(&written) {
                 return Poll::Ready(written);

@@ -9,7 +9,7 @@ use std::{
     future::poll_fn,
     io::{self, BufRead as _, ErrorKind, IoSlice, Write},
     net::{Shutdown, SocketAddr},
-    sync::Mutex,
+    sync::{Mutex, atomic::AtomicBool},
     task::{Context, Poll, ready},
 };
 
@@ -49,6 +49,8 @@ pub(in crate::builtin) struct Channel {
     tcp: TcpStream,
     state: Mutex<State>,
     pub(super) peer: Mutex<Peer>,
+    /// Whether a stream may have changed the options of the socket.
+    pub(in crate::builtin) has_other_options: AtomicBool,
 }
 
 /// The other side of a connection.
@@ -122,6 +124,7 @@ impl Channel {
         Ok(Self {
             tcp,
             peer: Mutex::new(Peer { address, key }),
+            has_other_options: AtomicBool::new(false),
             state: Mutex::new(State {
                 tls,
                 unread: Vec::new(),

@@ -152,7 +152,10 @@ impl Carrier {
         let carrying = async {
             let stream = timeout(patience, shared.tunnels.open(address, tag)).await??;
             let channel = stream.channel();
-            set_socket_options(channel.tcp(), Some(shared.limits.unheard_max));
+            set_socket_options(
+                Socket::Tunnel(channel).tcp(),
+                Some(shared.limits.unheard_max),
+            );
             let deliver = |number, reply: Option<&[u8]>| {
                 self.is_retired.store(channel.is_retired(), Relaxed);
                 let sessions = lock(&self.sessions);
