@@ -304,7 +304,7 @@ fn labels_that_match_nothing_and_hostile_ones_are_remarked_on_and_harm_nobody() 
         let said = remarks(&agent, "slips");
         let wanted = [
             "ServicePort_81",
-            "not published; publish it with -p 81",
+            "not exposed; add --expose 81",
             "HealtCheck",
             "did you mean HealthCheck?",
         ];

@@ -19,7 +19,7 @@ fn target(name: &str, port: u16) -> Value {
     })
 }
 
-/// Four containers: two with a service, one that is hidden, and one without a published port.
+/// Four containers: two with a service, one that is hidden, and one without a ServicePort.
 fn containers(engine: &Engine) {
     let reached = ["-P", "-l", "ServicePort_80=9500"];
     for (name, options) in [
@@ -86,7 +86,7 @@ fn the_start_tells_all_in_a_dozen_lines_and_the_next_host_joins_by_its_command()
         &[
             &found,
             "shy: its label SidecarDiscover=false hides it",
-            "inner: it publishes no port",
+            "inner: it has no label ServicePort_80",
             "docker.sock",
         ],
         &["static file", "services=2"],

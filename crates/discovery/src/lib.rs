@@ -59,7 +59,7 @@ pub struct Instance {
     pub engine_health: Option<EngineHealth>,
     /// URL that receives every change in the cluster.
     pub listener: Option<String>,
-    /// TCP ports of a container, in order of the container port; empty for other instances.
+    /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<Binding>,
     /// Whether it is stopping or paused: it serves only if its service has no other instance.
     pub is_leaving: bool,
@@ -223,6 +223,8 @@ pub struct Settings {
     pub hostname: String,
     /// Address of this host in records. When it changes, sources send a new complete listing.
     pub advertise_rx: watch::Receiver<std::net::IpAddr>,
+    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    pub has_gossip_key: bool,
     /// Receives the status of the sources.
     pub status_tx: watch::Sender<Sources>,
     /// Receives the ports that containers of this host publish.

@@ -149,6 +149,7 @@ impl Supervisor {
                     naming: settings.docker_naming,
                     rules: settings.docker_rules,
                     hold: settings.docker_hold,
+                    has_gossip_key: settings.has_gossip_key,
                     sources_tx,
                     host_tx: settings.host_tx,
                     hostname,

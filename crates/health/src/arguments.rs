@@ -1,9 +1,9 @@
 //! Templates in check arguments: Go's `text/template` over the instance, with the functions that Go
 //! Sidecar defines. The language is `gotemplate`'s; the data and the functions are here.
 
-use std::{cell::RefCell, fmt, net::IpAddr};
+use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 
-use catalog::{Protocol, Service};
+use catalog::{Port, Protocol, Service};
 use gotemplate::{Functions, Parameter, Template, Value};
 
 use catalog::template_context::{Instance, real_port};
@@ -47,6 +47,9 @@ impl fmt::Display for PortCall {
 ///
 /// `{{ host }}` is `advertise_ip`, `{{ container }}` the record's host name, `{{ tcp N }}` and
 /// `{{ udp N }}` the real port behind service port N, or -1; the dot is the record.
+///
+/// Both `host` and `container` are the address of the private ports if the template names only such ports, or if the
+/// instance has no others.
 pub(super) fn evaluate(
     source: &str,
     service: &Service,
@@ -58,39 +61,60 @@ pub(super) fn evaluate(
             missing: Vec::new(),
         });
     }
-    let missing = RefCell::new(Vec::new());
+    let host = advertise_ip.to_string();
+    let (evaluated, mut named) = execute(source, service, &host, &service.hostname)?;
+    if named.is_empty() {
+        named.extend(service.port_list());
+    }
+    match named.first() {
+        Some(port) if named.iter().all(|port| port.is_private()) => {
+            Ok(execute(source, service, &port.ip, &port.ip)?.0)
+        }
+        _ => Ok(evaluated),
+    }
+}
+
+/// Executes a template with these values of `host` and `container`. Also returns the ports that it names.
+fn execute<'a>(
+    source: &str,
+    service: &'a Service,
+    host: &str,
+    container: &str,
+) -> Result<(Evaluated, BTreeSet<&'a Port>), ArgumentsError> {
+    let (missing, named) = (RefCell::new(Vec::new()), RefCell::new(BTreeSet::new()));
     let port = |protocol| {
-        let missing = &missing;
+        let (missing, named) = (&missing, &named);
         move |arguments: &[Value]| {
             let number = arguments[0].as_int();
-            let port = real_port(service, number, protocol);
-            if let (Some(-1), Some(number)) = (port.as_int(), number) {
+            let found = number
+                .and_then(|number| u16::try_from(number).ok())
+                .and_then(|number| service.port_for_service_port(number, protocol));
+            named.borrow_mut().extend(found);
+            if let (None, Some(number)) = (found, number) {
                 let call = PortCall { protocol, number };
                 let mut missing = missing.borrow_mut();
                 if missing.len() < MISSING_MAX && !missing.contains(&call) {
                     missing.push(call);
                 }
             }
-            Ok(port)
+            Ok(real_port(service, number, protocol))
         }
     };
     let functions = Functions::new()
-        .with("host", &[], |_| Ok(advertise_ip.to_string().into()))
-        .with("container", &[], |_| Ok(service.hostname.as_str().into()))
+        .with("host", &[], |_| Ok(host.into()))
+        .with("container", &[], |_| Ok(container.into()))
         .with("tcp", &[Parameter::Int64], port(Protocol::Tcp))
         .with("udp", &[Parameter::Int64], port(Protocol::Udp));
     let template = Template::parse("check", source, &functions.names())?;
     let text = template.execute(&Value::object(Instance::new(service)), &functions)?;
     drop(functions);
-    Ok(Evaluated {
-        text,
-        missing: missing.into_inner(),
-    })
+    let missing = missing.into_inner();
+    Ok((Evaluated { text, missing }, named.into_inner()))
 }
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Port, Status};
+    use catalog::{Access, Status};
 
     use super::*;
 
@@ -101,7 +125,7 @@ mod tests {
             port,
             service_port,
             ip: "10.20.0.11".to_owned(),
-            access: catalog::Access::Public,
+            access: Access::Public,
         };
         Service {
             id: "a1b2c3d4e5f6".to_owned(),
@@ -236,6 +260,30 @@ mod tests {
         ] {
             let text = text(source).unwrap_err();
             assert!(text.contains(error), "{source}: {text}");
+        }
+    }
+
+    #[test]
+    fn host_is_the_container_for_private_ports() {
+        let private = Port {
+            kind: "tcp".to_owned(),
+            port: 80,
+            service_port: 9500,
+            ip: "172.17.0.2".to_owned(),
+            access: Access::Tunnel,
+        };
+        let (mut mixed, mut only) = (record(), record());
+        mixed.ports.get_or_insert_default().push(private.clone());
+        only.ports = Some(vec![private]);
+        for (service, source, output) in [
+            (&mixed, "{{ host }}:{{ tcp 9500 }}", "172.17.0.2:80"),
+            (&mixed, "{{ container }}:{{ tcp 9500 }}", "172.17.0.2:80"),
+            (&mixed, "{{ host }}:{{ tcp 9000 }}", "10.20.0.11:32791"),
+            (&mixed, "{{ host }}:8080", "10.20.0.11:8080"),
+            (&only, "{{ host }}:8080", "172.17.0.2:8080"),
+        ] {
+            let evaluated = evaluate(source, service, "10.20.0.11".parse().unwrap());
+            assert_eq!(evaluated.unwrap().text, output, "{source}");
         }
     }
 

@@ -375,7 +375,8 @@ impl CheckPlan {
     }
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
-        if let Some(authority) = port::default_authority(instance, defaults.advertise_ip) {
+        let authority = port::default_authority(instance, defaults.advertise_ip);
+        if let Some(authority) = authority.filter(|_| !port::is_unchecked(instance)) {
             let endpoint = &defaults.default_endpoint;
             let slash = if endpoint.starts_with('/') { "" } else { "/" };
             let mut url = format!("http://{authority}{slash}{endpoint}");
@@ -392,7 +393,10 @@ impl CheckPlan {
         ));
         // Few programs have the path of the default check.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
-        let is_open = is_routed && spec.args.is_none() && spec.headers.0.is_empty();
+        let is_open = is_routed
+            && self.kind == CheckKind::HttpGet
+            && spec.args.is_none()
+            && spec.headers.0.is_empty();
         self.default = Some(if is_open {
             notice.set(KIND, "Tcp")
         } else {
@@ -505,7 +509,8 @@ fn repaired(
     let Some(port) = port::default_port(instance).filter(|_| notice.edits.is_empty()) else {
         return notice;
     };
-    let is_at_host = port.service_port != 0 && port.ip == defaults.advertise_ip.to_string();
+    let is_at_host = port.service_port != 0
+        && (port.is_private() || port.ip == defaults.advertise_ip.to_string());
     if kind != CheckKind::HttpGet || !is_at_host {
         return notice.set(KIND, "Tcp").remove(ARGS);
     }
@@ -532,7 +537,7 @@ fn addressed(
         port::default_authority(instance, defaults.advertise_ip).ok_or_else(|| {
             format!(
                 "{} needs host:port as its argument (HealthCheckArgs), because the instance has no \
-                 TCP port; set it, publish a port with -p, or add one to Ports in the static file",
+                 TCP port; set it, add a ServicePort label, or add a port to Ports in the static file",
                 kind.as_str()
             )
         })

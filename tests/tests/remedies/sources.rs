@@ -43,7 +43,11 @@ const MISTAKES: [(&str, &str, &str); 24] = [
         "-P -l ServicePort_80=PORT -l HealthCheck=HttpGet",
         "needs a URL",
     ),
-    ("unpublished", "-l ServicePort_80=PORT TCP", "not published"),
+    (
+        "private",
+        "-l ServicePort_80=PORT -l HealthCheck=HttpGet",
+        "needs a URL",
+    ),
     (
         "host-port",
         "-p 18080:80 -l ServicePort_18080=PORT TCP",

@@ -2,7 +2,7 @@
 //!
 //! The rules are those of Go Sidecar's labels, with these differences: a published port is announced only
 //! with an address of its own binding, duplicate ports are merged, a container can be announced by its own
-//! address, and labels without effect or with dangerous values are reported with a remedy (`remedy`,
+//! address, a labelled port needs no publication, and labels without effect or with dangerous values are reported with a remedy (`remedy`,
 //! `typos`).
 
 mod ports;
@@ -63,6 +63,8 @@ pub(super) const DOCKER_CHECK: &str = "Docker";
 pub(super) const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 /// The network of containers that share the host's.
 const HOST_NETWORK: &str = "host";
+/// The network of containers that have none.
+const NO_NETWORK: &str = "none";
 /// Maximum length of the value of a label about checks, in bytes.
 const CHECK_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of complaints about one container, which may have thousands of labels.
@@ -100,8 +102,10 @@ pub(super) struct MappingContext<'a> {
     pub(super) naming: &'a Naming,
     /// Rules for labels.
     pub(super) rules: &'a LabelRules,
-    /// The container that owns the network of this one; `None` if that is its own.
-    pub(super) network_owner: Option<&'a Container>,
+    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    pub(super) has_gossip_key: bool,
+    /// Address of the container's private ports; `None` means its first one.
+    pub(super) private_ip: Option<IpAddr>,
 }
 
 /// Result of mapping a container.
@@ -131,7 +135,7 @@ fn ignored(label: &str, value: &str, reason: &str) -> Remark {
     Remark::new(format!("label {label}={:?} {reason}", shown(value))).remove(label)
 }
 
-/// Whether a container is announced by its own address, which changes with its networks.
+/// Whether all ports of a container are announced at its own address, which changes with its networks.
 pub(super) fn follows_networks(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
@@ -153,7 +157,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     let name = context.naming.name(container);
     // The order is that of their correction: each may end the complaints after it.
     warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
-    let ports = ports::ports(container, context.advertise_ip, &mut warnings);
+    let mut ports = ports::ports(container, context.advertise_ip, &mut warnings);
+    ports.add_private(container, context);
     warnings.extend(remedy::port_labels(container, context).take(WARNINGS_MAX));
     let service = Service {
         id: short_id(&container.id).to_owned(),

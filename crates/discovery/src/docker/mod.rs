@@ -69,6 +69,8 @@ pub struct DockerConfig {
     pub hostname: String,
     /// Address of ports that are published on all addresses.
     pub advertise_ip: IpAddr,
+    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    pub has_gossip_key: bool,
     /// Receives the status of the source.
     pub sources_tx: watch::Sender<Sources>,
     /// Receives the ports that containers publish.
@@ -76,16 +78,14 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    fn context<'a>(
-        &'a self,
-        network_owner: Option<&'a types::Container>,
-    ) -> labels::MappingContext<'a> {
+    fn context(&self) -> labels::MappingContext<'_> {
         labels::MappingContext {
             hostname: &self.hostname,
             advertise_ip: self.advertise_ip,
             naming: &self.naming,
             rules: &self.rules,
-            network_owner,
+            has_gossip_key: self.has_gossip_key,
+            private_ip: None,
         }
     }
 }

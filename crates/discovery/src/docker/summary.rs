@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{
     diagnose::absence,
-    types::{Container, short_id},
+    types::{Container, SERVICE_PORT, short_id},
 };
 use crate::Instance;
 
@@ -55,15 +55,14 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
     if ports.any(|port| port.service_port != 0) {
         return None;
     }
-    let published = container.ports().iter().find(|it| it.public().is_some());
-    Some(match published {
-        Some(port) => format!("it has no label ServicePort_{}", port.private()),
-        None if container.network_owner().is_some() => {
-            "it names no port of the container whose network it uses (label ServicePort_PORT)"
-                .to_owned()
-        }
-        None => "it publishes no port (-p or -P)".to_owned(),
-    })
+    let mut labels = container.labels();
+    if labels.any(|(label, _)| label.starts_with(SERVICE_PORT)) {
+        return Some("its ServicePort labels have no effect".to_owned());
+    }
+    let listed = container.ports().iter();
+    let first = listed.min_by_key(|port| (port.public().is_none(), port.private()));
+    let port = first.map_or_else(|| "PORT".to_owned(), |port| port.private().to_string());
+    Some(format!("it has no label {SERVICE_PORT}{port}"))
 }
 
 #[cfg(test)]
@@ -80,7 +79,8 @@ mod tests {
             advertise_ip: "10.20.0.11".parse().unwrap(),
             naming: &Naming::default(),
             rules: &crate::docker::LabelRules::default(),
-            network_owner: None,
+            has_gossip_key: true,
+            private_ip: None,
         };
         let instances = listing.containers.iter();
         let instances = instances.filter_map(|it| labels::map_container(it, context).instance);
@@ -110,8 +110,8 @@ mod tests {
         ]);
         assert_eq!(
             told(&containers),
-            "4 containers, 1 of them with a reachable ServicePort; inner: it publishes no port (-p \
-             or -P); plain: it has no label ServicePort_80; shy: its label SidecarDiscover=false \
+            "4 containers, 2 of them with a reachable ServicePort; \
+             plain: it has no label ServicePort_80; shy: its label SidecarDiscover=false \
              hides it"
         );
         let many = (0..20).map(|number| container(&format!("c{number}"), &json!({}), None));

@@ -570,7 +570,7 @@ pub(super) struct Inspected {
     pub(super) image: Option<String>,
     /// Ports that the container publishes under fixed numbers, also while it does not run.
     pub(super) port_bindings: Vec<PortBinding>,
-    /// All ports that it publishes when it runs. One without a fixed number has that of the container's port.
+    /// All ports that it has when it runs. One that is published without a fixed number has that of the container's port.
     pub(super) ports: Vec<PublishedPort>,
     /// End of the last run by the engine's clock, in nanoseconds since the epoch.
     pub(super) ended_at: Option<i64>,
@@ -698,13 +698,17 @@ pub(super) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         .filter_map(|(private, binding)| PublishedPort::of_stopped(private, Some(binding)));
     let publishes_all = host_config.publish_all_ports == Some(true);
     let exposed = config.exposed_ports.iter().flatten();
-    let random = exposed
-        .filter(|(private, _)| publishes_all && bindings().all(|(bound, _)| bound != *private))
-        .filter_map(|(private, _)| PublishedPort::of_stopped(private, None));
+    let others = exposed
+        .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
+        .filter_map(|(private, _)| PublishedPort::of_stopped(private, None))
+        .map(|port| PublishedPort {
+            public: port.public.filter(|_| publishes_all),
+            ..port
+        });
     Ok(Inspected {
         is_restarted: raw.restart_count > Some(0),
         port_bindings: port_bindings.collect(),
-        ports: fixed.chain(random).collect(),
+        ports: fixed.chain(others).collect(),
         ended_at: nanos(state.finished_at),
         is_out_of_memory: state.is_out_of_memory == Some(true),
         running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),

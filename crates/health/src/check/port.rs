@@ -17,10 +17,15 @@ const SERVICE_PORT_EXAMPLE: u16 = 10080;
 /// Host and port of the instance's [`default_port`]. A port without an address of its own is checked at
 /// `advertise_ip`. A container with all published ports left out is checked at its own address.
 pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
-    let Some(port) = default_port(instance) else {
-        let mut endpoints = instance.bindings.iter().flat_map(Binding::endpoints);
-        return endpoints.next().map(|endpoint| endpoint.to_string());
-    };
+    let port = default_port(instance);
+    let mut endpoints = instance.bindings.iter().flat_map(Binding::endpoints);
+    if let Some(endpoint) = endpoints
+        .next()
+        .filter(|_| port.is_none_or(Port::is_private))
+    {
+        return Some(endpoint.to_string());
+    }
+    let port = port?;
     let address = match (port.ip.as_str(), port.ip.parse::<IpAddr>()) {
         ("", _) => bracketed(advertise_ip),
         (_, Ok(address)) if address.is_unspecified() => bracketed(advertise_ip),
@@ -31,7 +36,7 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
 }
 
 /// The first TCP port with a ServicePort; without one, the first TCP port. Ports of a container are
-/// taken in order of the container port, since engines list them in any order.
+/// taken in order of the container port, since engines list them in any order. Private ports come last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
@@ -39,12 +44,20 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
         let binding = binding_of(instance, port)?;
         Some((binding.container_port, binding.host, binding.port))
     };
-    let offered = tcp.clone().filter(|port| port.service_port != 0);
-    offered.min_by_key(order).or_else(|| tcp.min_by_key(order))
+    tcp.min_by_key(|port| (port.is_private(), port.service_port == 0, order(port)))
+}
+
+/// Whether an instance without a check of its own gets none, as its public ports are those of UDP. A failing request to a
+/// private port would take them out of service.
+pub(super) fn is_unchecked(instance: &Instance) -> bool {
+    let ports = instance.service.port_list();
+    ports.iter().any(|port| !port.is_private())
+        && instance.bindings.is_empty()
+        && default_port(instance).is_none_or(Port::is_private)
 }
 
 fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {
-    let address = Service::address_of(port)?;
+    let address = Service::address_of(port).filter(|_| !port.is_private())?;
     let mut bindings = instance.bindings.iter();
     bindings.find(|it| it.accepts(address, port.port))
 }
@@ -60,6 +73,11 @@ pub(super) fn container_endpoints(
         "" => Some(IpAddr::from(Ipv4Addr::LOCALHOST)),
         host => host.parse::<IpAddr>().ok(),
     };
+    let is_private =
+        |port: &Port| port.is_private() && port.port == address.port && port.ip == address.host;
+    if instance.service.port_list().iter().any(is_private) {
+        return None;
+    }
     let mut bindings = instance.bindings.iter();
     let binding = bindings.find(|it| match ip {
         Some(ip) => it.accepts(ip, address.port),

@@ -6,6 +6,7 @@ use api::webhooks::{self, Dispatcher};
 use catalog::Change;
 use discovery::{Listeners, SourceEvent, SourceName};
 use health::{Checks, HealthConfig, LocalUpdate};
+use keys::key_file::GossipKeys;
 use net::{connector::Dialer, http_client::HttpClient};
 use routes::View;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -58,6 +59,7 @@ impl Agent {
             static_file: self.config.static_file.clone(),
             hostname: self.config.node_name.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
+            has_gossip_key: self.config.gossip_security.keys != GossipKeys::None,
             status_tx: self.statuses.sources_tx.clone(),
             host_tx: self.host_tx.clone(),
             reload_rx: self.reloads_tx.subscribe(),

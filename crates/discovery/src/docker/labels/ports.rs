@@ -4,12 +4,20 @@
 //! binding stands for the advertise address if both are of one family: since Docker 20.10 the same
 //! number may lead to another container in the other family. Engines that list no address (Podman)
 //! mean both.
+//!
+//! A port that has a ServicePort and is not published is private: it has the container's own address and number.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+};
 
-use catalog::{Port, Protocol};
+use catalog::{Access, Port, Protocol};
 
-use super::{HOST_NETWORK, NETWORK, SERVICE_PORT, container_port, ignored, remedy};
+use super::{
+    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, follows_networks, ignored,
+    remedy,
+};
 use crate::{
     Remark,
     binding::{Binding, HostAddress, without_brackets},
@@ -24,7 +32,7 @@ const BINDINGS_MAX: usize = 1024;
 /// The ports of one container.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// Ports of the record, in the engine's order, without duplicates.
+    /// Ports of the record, in the engine's order and without duplicates; private ones last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
     pub(super) bindings: Vec<Binding>,
@@ -50,7 +58,60 @@ pub(super) fn ports(
     ports.sorted()
 }
 
+/// The ports of a container that have a ServicePort and are not published, unless their labels are mistakes. A port that
+/// is not exposed is one of TCP.
+pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+    let mut private = BTreeSet::new();
+    for (label, value) in container.labels() {
+        let port = label.strip_prefix(SERVICE_PORT).and_then(container_port);
+        let Some(port) = port.filter(|port| {
+            service_port(container, *port) != 0
+                && is_unpublished(container, *port)
+                && remedy::unpublished(container, *port, value).is_none()
+        }) else {
+            continue;
+        };
+        let exposed = container
+            .ports()
+            .iter()
+            .filter(|listed| listed.private() == port);
+        let mut protocols = exposed.filter_map(|listed| Protocol::parse(listed.kind()));
+        private.insert((port, protocols.next().unwrap_or(Protocol::Tcp)));
+        private.extend(protocols.map(|protocol| (port, protocol)));
+    }
+    private
+}
+
+/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
+pub(super) fn is_unpublished(container: &Container, port: u16) -> bool {
+    let is_published = |listed: &PublishedPort| {
+        listed.private() == port
+            && listed.public().is_some()
+            && Protocol::parse(listed.kind()).is_some()
+    };
+    !follows_networks(container) && !container.ports().iter().any(is_published)
+}
+
 impl Ports {
+    /// Adds the [`private_ports`]. A container that has crashed has no address, and gets the unspecified one.
+    pub(super) fn add_private(&mut self, container: &Container, context: MappingContext<'_>) {
+        let ip = context.private_ip.or_else(|| container.addresses().next());
+        let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let access = match context.has_gossip_key {
+            true => Access::Tunnel,
+            false => Access::Local,
+        };
+        for (port, protocol) in private_ports(container) {
+            self.announced.push(Port {
+                kind: protocol.as_str().to_owned(),
+                port,
+                service_port: service_port(container, port),
+                ip: ip.to_string(),
+                access,
+            });
+        }
+    }
+
     fn add_published(
         &mut self,
         container: &Container,
@@ -85,7 +146,7 @@ impl Ports {
                 port,
                 service_port,
                 ip,
-                access: catalog::Access::Public,
+                access: Access::Public,
             });
         }
     }
@@ -119,7 +180,7 @@ impl Ports {
                 port,
                 service_port: service_port(container, port),
                 ip: ip.to_owned(),
-                access: catalog::Access::Public,
+                access: Access::Public,
             });
         }
     }

@@ -10,8 +10,8 @@ use catalog::Protocol;
 use problem::shell_word;
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, SWARM_SERVICE, container_port,
-    follows_networks, ignored,
+    HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored,
+    ports::is_unpublished,
 };
 use crate::{
     Edit, Remark,
@@ -45,13 +45,10 @@ pub(super) fn port_labels(
                     .fold(remark, |remark, port| remark.set(&label_of(*port), value)),
             );
         };
-        let is_published = |listed: &PublishedPort| {
-            listed.private() == port
-                && listed.public().is_some()
-                && Protocol::parse(listed.kind()).is_some()
-        };
-        if !follows_networks(container) && !container.ports().iter().any(is_published) {
-            return Some(unpublished(container, context, port, value));
+        if is_unpublished(container, port)
+            && let Some(remark) = unpublished(container, port, value)
+        {
+            return Some(remark);
         }
         let (reason, meant) = match value.parse() {
             Ok(number) if context.rules.agent_ports.contains(&number) => {
@@ -84,43 +81,38 @@ fn spare_port(service: &str, port: u16) -> u16 {
     SPARE_PORTS + service.bytes().fold(port, mix) % 10_000
 }
 
-/// Remark for the label of container port `port`, which is not published. Docker refuses `-p` for a container in the
-/// network of another one.
-fn unpublished(
-    container: &Container,
-    context: MappingContext<'_>,
-    port: u16,
-    value: &str,
-) -> Remark {
+/// Remark for the label of container port `port`, which is not published; `None` if that is a private port.
+///
+/// The label of a port that is not exposed is a mistake if it fits another port. It then claims no ServicePort, which may
+/// be that of a working service. `--expose` overrules this.
+pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Option<Remark> {
     let label = label_of(port);
-    let remark = |hint: &str| {
+    let remark = |state: &str, hint: &str| {
         Remark::new(format!(
-            "label {label} has no effect: container port {port} is not published; {hint}"
+            "label {label} has no effect: container port {port} is not {state}; {hint}"
         ))
     };
     let is_in = |network| container.networks().any(|(name, _)| name == network);
-    let exposed = container
-        .ports()
-        .iter()
-        .find(|listed| listed.private() == port);
-    let mut published = container
-        .ports()
-        .iter()
-        .filter(|listed| listed.public().is_some());
-    let open = if exposed.is_some() {
-        Vec::new()
-    } else {
-        unlabelled_ports(container)
-    };
-    let moved = |hint: &str, to, value| remark(hint).remove(&label).set(&label_of(to), value);
     if is_in(HOST_NETWORK) {
-        remark("the container shares the host's network").set(NETWORK, HOST_NETWORK)
-    } else if let Some(owner) = context.network_owner.map(Container::display_name) {
-        remark(&format!(
-            "container {owner} owns the network and has to publish it: start {owner} with -p {port}"
-        ))
-    } else if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
-        moved("name and value are swapped", inner, port.to_string())
+        let remark = remark("published", "the container shares the host's network");
+        return Some(remark.set(NETWORK, HOST_NETWORK));
+    } else if is_in(NO_NETWORK) {
+        return Some(remark("published", "the container has no network"));
+    }
+    let mut listed = container.ports().iter();
+    let mut published = listed.clone().filter(|listed| listed.public().is_some());
+    if listed.any(|listed| listed.private() == port) {
+        return None;
+    }
+    let open = unlabelled_ports(container);
+    let moved = |hint: String, to, value: &str| {
+        let remark = remark("exposed", &hint).remove(&label);
+        Some(remark.set(&label_of(to), value))
+    };
+    let expose = format!("add --expose {port}");
+    if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
+        let hint = format!("{expose}, unless name and value are swapped");
+        moved(hint, inner, &port.to_string())
     } else if let Some(listed) = published
         .clone()
         .find(|listed| listed.public() == Some(port))
@@ -129,31 +121,14 @@ fn unpublished(
             "{port} is the port on the host, but the label needs the port in the container: {}",
             label_of(listed.private())
         );
-        moved(&hint, listed.private(), value.to_owned())
+        moved(hint, listed.private(), value)
     } else if let [only] = open[..]
         && published.any(|listed| listed.private() == only)
     {
-        moved(
-            &format!("publish it with -p {port}, unless the program listens on {only}"),
-            only,
-            value.to_owned(),
-        )
-    } else if is_in("none") {
-        remark("the container has no network")
-    } else if let Some(hint) = routed(container, context.advertise_ip) {
-        remark(&hint)
+        let hint = format!("{expose}, unless the program listens on {only}");
+        moved(hint, only, value)
     } else {
-        let hint = match container.label(SWARM_SERVICE) {
-            Some(_) => "the swarm's ingress network does not count".to_owned(),
-            None => format!(
-                "publish it with -p {port} or -P{}, or announce the container's own address with the label SidecarNetwork",
-                condition(container, context.advertise_ip)
-            ),
-        };
-        remark(&hint).edit(Edit::Publish(
-            port,
-            format!("{port}{}", exposed.map_or("", suffix)),
-        ))
+        None
     }
 }
 

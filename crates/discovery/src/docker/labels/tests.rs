@@ -1,5 +1,6 @@
 //! Tests of the mapping from labels to instances, one container at a time.
 
+use catalog::Access;
 use expect_test::{Expect, expect};
 use serde_json::{Value, json};
 
@@ -14,7 +15,8 @@ fn mapped(container: &Value) -> MappedContainer {
         advertise_ip: "10.20.0.11".parse().unwrap(),
         naming: &Naming::default(),
         rules: &LabelRules::default(),
-        network_owner: None,
+        has_gossip_key: true,
+        private_ip: None,
     };
     map_container(&listing.containers[0], host)
 }
@@ -44,9 +46,14 @@ fn check(container: &Value, expect: Expect) {
                     port,
                     service_port,
                     ip,
-                    ..
+                    access,
                 } = port;
-                text += &format!("{ip}:{port}/{kind} <- {service_port}\n");
+                let private = if *access == Access::Tunnel {
+                    " private"
+                } else {
+                    ""
+                };
+                text += &format!("{ip}:{port}/{kind} <- {service_port}{private}\n");
             }
             if check != CheckSpec::default() {
                 text += &format!("{check:?}\n");
@@ -221,15 +228,82 @@ fn service_port_labels_that_cannot_work_are_complained_about_once() {
             10.20.0.11:32770/tcp <- 0
             10.20.0.11:32771/tcp <- 0
             10.20.0.11:32772/tcp <- 0
+            0.0.0.0:81/tcp <- 10081 private
             ! label ServicePort_ has no effect: "" is not a container port from 1 to 65535
             ! label ServicePort_080 has no effect: "080" is not a container port from 1 to 65535
             ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_81 has no effect: container port 81 is not published; publish it with -p 81 or -P, or announce the container's own address with the label SidecarNetwork
             ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
             ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
             ! label ServicePort_web has no effect: "web" is not a container port from 1 to 65535
         "#]],
     );
+}
+
+/// A container with the address 172.17.0.2.
+fn on_bridge(labels: Value, ports: &[(&str, u16, u16, &str)]) -> Value {
+    let mut container = container(labels, ports);
+    container["NetworkSettings"] = json!({"Networks": {"bridge": {"IPAddress": "172.17.0.2"}}});
+    container
+}
+
+#[test]
+fn labelled_ports_that_are_not_published_are_private() {
+    check(
+        &on_bridge(
+            json!({"ServicePort_53": "10053", "ServicePort_80": "10080", "ServicePort_81": "10081",
+                   "ServicePort_82": "10082", "ServicePort_83": "0", "ServicePort_84": "ten",
+                   "ServicePort_514": "10514"}),
+            &[
+                ("", 53, 0, "udp"),
+                ("", 53, 0, "tcp"),
+                ("", 514, 0, "udp"),
+                ("0.0.0.0", 80, 32768, "tcp"),
+                ("", 80, 0, "udp"),
+                // The gateway mode `routed`.
+                ("0.0.0.0", 82, 0, "tcp"),
+                ("", 443, 0, "tcp"),
+            ],
+        ),
+        expect![[r#"
+            a1b2c3d4e5f6 "acme/web:1.8.2" http
+            10.20.0.11:32768/tcp <- 10080
+            172.17.0.2:53/tcp <- 10053 private
+            172.17.0.2:53/udp <- 10053 private
+            172.17.0.2:81/tcp <- 10081 private
+            172.17.0.2:82/tcp <- 10082 private
+            172.17.0.2:514/udp <- 10514 private
+            ! label ServicePort_84="ten" is not a port from 0 to 65535 and is ignored
+        "#]],
+    );
+}
+
+#[test]
+fn a_label_that_fits_another_port_claims_no_service_port_unless_its_own_is_exposed() {
+    for (value, published, hint) in [
+        ("80", 0, "swapped"),
+        ("9500", 8080, "the port on the host"),
+        ("9500", 32768, "listens on 80"),
+    ] {
+        let labels = json!({ "ServicePort_8080": value });
+        let ports = [("", 80, published, "tcp"), ("", 8080, 0, "tcp")];
+        let claims = |mapped: &MappedContainer| {
+            let ports = mapped.instance.as_ref().unwrap().service.port_list();
+            ports.iter().any(|port| port.service_port != 0)
+        };
+        let mistaken = mapped(&on_bridge(labels.clone(), &ports[..1]));
+        assert!(!claims(&mistaken), "{hint}");
+        assert!(mistaken.warnings[0].text.contains(hint), "{mistaken:?}");
+        let exposed = mapped(&on_bridge(labels, &ports));
+        assert!(claims(&exposed) && exposed.warnings.is_empty(), "{hint}");
+    }
+}
+
+#[test]
+fn a_listener_may_have_a_private_port() {
+    let labels = json!({"ServicePort_80": "9500", "SidecarListener": "9500"});
+    let instance = mapped(&on_bridge(labels, &[])).instance.unwrap();
+    let url = "http://172.17.0.2:80/sidecar/update";
+    assert_eq!(instance.listener.as_deref(), Some(url));
 }
 
 #[test]

@@ -386,6 +386,7 @@ impl Source {
 pub(super) fn config(endpoint: Endpoint) -> DockerConfig {
     let advertise_ip = "10.20.0.11".parse().unwrap();
     DockerConfig {
+        has_gossip_key: false,
         endpoint,
         naming: Naming::default(),
         rules: LabelRules::default(),

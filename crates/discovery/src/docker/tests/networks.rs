@@ -91,26 +91,13 @@ async fn a_container_is_announced_with_the_ports_of_the_one_whose_network_it_use
 }
 
 #[tokio::test]
-async fn a_port_that_is_not_published_has_a_remedy_that_works() {
+async fn a_port_that_the_owner_does_not_publish_is_private() {
     let user = user_of(B, container(A, "web", 0), 2);
     let mut owner = vpn(9111, 1);
     owner["Ports"] = json!([]);
-    let mut engine = FakeEngine::start(vec![user, owner]);
+    let engine = FakeEngine::start(vec![user, owner]);
     let mut source = Source::start(engine.endpoint());
-    assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web []"]);
-    let said = remarks(&source);
-    assert!(said.contains("start vpn_1 with -p 80"), "{said}");
-    let mut stream = engine.event_stream().await;
-
-    let mut task = container(A, "web", 0);
-    task["Ports"] = json!([]);
-    task["Labels"]["com.docker.swarm.service.name"] = json!("shop");
-    *engine.containers.lock().await = vec![task];
-    send(&mut stream, &["?\n"]).await;
-    source.listing().await;
-    let said = remarks(&source);
-    let command = "docker service update --publish-rm 80 --publish-add mode=host,target=80 shop";
-    assert!(said.contains(command), "{said}");
+    assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [80]"]);
 }
 
 #[tokio::test]

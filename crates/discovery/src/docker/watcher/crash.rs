@@ -113,7 +113,7 @@ impl DockerWatcher {
         if let Some(image) = inspected.image {
             described.set_image(image);
         }
-        let mapped = labels::map_container(&described, self.config.context(None)).instance;
+        let mapped = labels::map_container(&described, self.config.context()).instance;
         let Some(mut instance) = mapped.filter(|_| !is_signal) else {
             self.ended.insert(id.to_owned());
             return None;

@@ -48,7 +48,7 @@ impl DockerWatcher {
         let bound = self.client.binds_both_families();
         let bound = bound.then(|| container.bound_to_both_families());
         let container = bound.as_ref().unwrap_or(container);
-        let mut mapped = labels::map_container(container, self.config.context(owner));
+        let mut mapped = labels::map_container(container, self.config.context());
         if let Some(instance) = mapped
             .instance
             .as_mut()
@@ -73,7 +73,7 @@ impl DockerWatcher {
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
-        let correction = Correction::find(container, self.config.context(owner), health, known);
+        let correction = Correction::find(container, self.config.context(), health, known);
         let is_user = |other: &Container| other.network_owner() == Some(&container.id);
         let has_users = self.has_users(&container.id) || listed.iter().any(is_user);
         let (remedy, command) = self.advice(container, &correction, has_users).await;
@@ -199,7 +199,8 @@ mod tests {
                 advertise_ip: "10.20.0.11".parse().unwrap(),
                 naming: &Naming::default(),
                 rules: &crate::docker::LabelRules::default(),
-                network_owner: None,
+                has_gossip_key: true,
+                private_ip: None,
             };
             labels::map_container(&listing.containers[0], context)
                 .instance

@@ -182,3 +182,50 @@ fn a_call_without_a_port_names_the_service_port_that_was_meant() {
         assert!(notices(&plan).ends_with(remedy), "{}", notices(&plan));
     }
 }
+
+/// Adds a private port 80 with the ServicePort 9500.
+fn with_private(mut instance: Instance) -> Instance {
+    instance.service.ports.get_or_insert_default().push(Port {
+        kind: "tcp".to_owned(),
+        port: 80,
+        service_port: 9500,
+        ip: "172.17.0.2".to_owned(),
+        access: catalog::Access::Local,
+    });
+    instance
+}
+
+#[test]
+fn a_private_port_is_checked_at_the_address_of_the_container() {
+    let default = planned(&with_private(container(&[], None, "")));
+    assert_eq!(default.check.to_string(), "http://172.17.0.2:80/");
+    // Port 80 of the host leads to another port of the container.
+    let published = [("", 80, 8080, 10080)];
+    for (ports, args) in [(&[][..], ""), (&published, "{{ host }}:{{ tcp 9500 }}")] {
+        let plan = planned(&with_private(container(ports, Some("Tcp"), args)));
+        assert_eq!(plan.check.to_string(), "172.17.0.2:80");
+        assert!(matches!(
+            plan.check,
+            Check::Tcp {
+                container: None,
+                ..
+            }
+        ));
+        assert_eq!(notices(&plan), "");
+    }
+}
+
+#[test]
+fn a_private_port_does_not_change_the_default_check_of_published_ones() {
+    let mut udp = container(&[("", 32770, 53, 10053)], None, "");
+    udp.service.ports.as_mut().unwrap()[0].kind = "udp".to_owned();
+    udp.bindings.clear();
+    for instance in [
+        container(&[("", 32770, 443, 10443)], None, ""),
+        container(&[("", 32770, 9000, 0)], None, ""),
+        udp,
+    ] {
+        let before = planned(&instance);
+        assert_eq!(planned(&with_private(instance)), before);
+    }
+}

@@ -131,26 +131,11 @@ fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
             "gateway_mode_ipv4=routed",
         ),
         (
-            json!([routed("0.0.0.0"), routed("::")]),
-            "app",
-            &ipv4,
-            IPV4,
-            "gateway_mode_ipv4=routed",
-        ),
-        (
             json!([port("0.0.0.0", 32770), routed("::")]),
             "app",
             &ipv4,
             IPV6,
             "gateway_mode_ipv6=routed",
-        ),
-        (json!([]), "bridge", &ipv4, IPV4, "with -p 80 or -P, or"),
-        (
-            json!([]),
-            "app",
-            &ipv4,
-            IPV4,
-            "with -p 80 or -P (in a network with gateway mode nat), or",
         ),
         (
             json!([port("::", 32770)]),
@@ -179,7 +164,8 @@ fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
             advertise_ip: advertise_ip.parse().unwrap(),
             naming: &Naming::default(),
             rules: &crate::docker::LabelRules::default(),
-            network_owner: None,
+            has_gossip_key: true,
+            private_ip: None,
         };
         let warnings = map_container(&container, context).warnings;
         let text = warnings[0].to_string();
