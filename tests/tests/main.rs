@@ -69,6 +69,7 @@ mod systemd;
 mod terminal;
 mod two_hosts_docker;
 mod two_hosts_one_name;
+mod unpublished_ports;
 mod upgrade;
 mod wait;
 mod weights;

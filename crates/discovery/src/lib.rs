@@ -227,7 +227,7 @@ pub struct Settings {
     pub has_gossip_key: bool,
     /// Receives the status of the sources.
     pub status_tx: watch::Sender<Sources>,
-    /// Receives the ports that containers of this host publish.
+    /// Receives the ports that containers of this host publish, and the namespaces of isolated ones.
     pub host_tx: watch::Sender<LocalHost>,
     /// Changes when files are to be read again at once.
     pub reload_rx: watch::Receiver<u64>,

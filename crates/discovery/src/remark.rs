@@ -64,4 +64,6 @@ pub struct Guidance {
     pub command: String,
     /// Whether its source reports a restart loop, which explains any failure of its check.
     pub is_restarting: bool,
+    /// Whether its source reports ports that this host cannot reach, which explains a check that cannot run.
+    pub is_unreachable: bool,
 }

@@ -422,6 +422,12 @@ impl CheckPlan {
             CheckKind::Kubernetes => kinds::kubernetes(instance).map_err(Remark::new),
             _ => self.check_of_arguments(instance, defaults),
         };
+        if check.is_err() && instance.guidance.is_unreachable {
+            // Advice about its arguments would mislead: they name a port that was left out.
+            let reason = "this host cannot connect to the container".to_owned();
+            self.check = Check::Unusable { reason };
+            return;
+        }
         self.check = check.unwrap_or_else(
             |Remark {
                  text: reason,

@@ -34,7 +34,7 @@ pub use self::check::remarks;
 use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
 use discovery::{Instance, Listeners, SourceEvent, SourceName};
-use net::{connector::Dialer, reaper::ProcessReaper, resolver::Resolver};
+use net::{connector::Dialer, reaper::ProcessReaper};
 
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,13 +96,13 @@ pub struct HealthConfig {
 /// status changes. When this returns, no check is running, and no process of one.
 pub async fn run(
     config: HealthConfig,
-    resolver: Resolver,
+    dialer: Dialer,
     events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     updates_tx: mpsc::Sender<LocalUpdate>,
     shutdown: CancellationToken,
 ) {
     let orphans = ProcessReaper::default();
-    let probe = Prober::new(Dialer::new(resolver), orphans.clone());
+    let probe = Prober::new(dialer, orphans.clone());
     let _orphans = AbortOnDropHandle::new(tokio::spawn(orphans.run(shutdown.clone())));
     engine::run(config, probe, events_rx, updates_tx, shutdown).await;
 }

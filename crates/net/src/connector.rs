@@ -3,7 +3,14 @@
 //! No pool and no retries: a check must open the connection that clients of the service would have
 //! to open. The protocol over a connection belongs to `http_client` and the other checks.
 
-use std::{fmt, future::Future, io, net::Ipv6Addr, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::Future,
+    io,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use rustls::{
     ClientConfig,
@@ -20,6 +27,7 @@ use tokio_rustls::TlsConnector;
 use super::{
     descriptors::is_shortage,
     half_open,
+    namespace::{Entrance, tcp_socket},
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
@@ -30,6 +38,17 @@ pub struct Dialer {
     resolver: Resolver,
     /// Settings for every application protocol.
     tls: Arc<OnceCell<ClientConfig>>,
+    entrances: Option<Entrances>,
+}
+
+/// Finds the entrance for an address that is reached only from inside its network namespace.
+#[derive(Clone)]
+struct Entrances(Arc<dyn Fn(IpAddr) -> Option<Entrance> + Send + Sync>);
+
+impl fmt::Debug for Entrances {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Entrances")
+    }
 }
 
 /// Application protocol of an encrypted connection, offered to the server by ALPN.
@@ -222,10 +241,10 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
 
 /// Connects to the first address that accepts. A shortage on this host ends the attempts: the error of a later address
 /// would look like one of the peer.
-async fn connect_any<T>(
+async fn connect_any<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     deadline: Deadline,
-    connect: impl AsyncFn(SocketAddr) -> io::Result<T>,
+    connect: impl Fn(SocketAddr) -> F,
 ) -> Result<T, DialError> {
     // The resolver never returns an empty list. If it did, this would report a timeout.
     let mut failure = deadline.missed("resolving its host").into();
@@ -251,7 +270,18 @@ impl Dialer {
         Self {
             resolver,
             tls: Arc::default(),
+            entrances: None,
         }
+    }
+
+    /// Connects from inside a network namespace to the addresses for which `find` returns an entrance.
+    #[must_use]
+    pub fn entering(
+        self,
+        find: impl Fn(IpAddr) -> Option<Entrance> + Send + Sync + 'static,
+    ) -> Self {
+        let entrances = Some(Entrances(Arc::new(find)));
+        Self { entrances, ..self }
     }
 
     /// The same, trusting these certificates instead of the system's.
@@ -283,7 +313,10 @@ impl Dialer {
     ) -> Result<Self, String> {
         let config = trusted_certs::client_config(certificates, names)?.with_no_client_auth();
         let tls = Arc::new(OnceCell::new_with(Some(config)));
-        Ok(Self { resolver, tls })
+        Ok(Self {
+            tls,
+            ..Self::new(resolver)
+        })
     }
 
     /// Connects to an address of the host. Each address gets an equal share of the remaining time.
@@ -296,7 +329,11 @@ impl Dialer {
         deadline: Deadline,
     ) -> Result<TcpStream, DialError> {
         let found = self.endpoints(address, deadline).await?;
-        connect_any(&found, deadline, TcpStream::connect).await
+        let connect = |address| async move {
+            let (socket, address) = tcp_socket(address, self.entrance(address))?;
+            socket.connect(address).await
+        };
+        connect_any(&found, deadline, connect).await
     }
 
     /// The same without a connection for the server, see [`half_open`]. Returns the address that accepts.
@@ -309,8 +346,15 @@ impl Dialer {
         deadline: Deadline,
     ) -> Result<SocketAddr, DialError> {
         let found = self.endpoints(address, deadline).await?;
-        let test = async |address| half_open::test(address).await.map(|()| address);
+        let test = |address| async move {
+            let tested = half_open::test_behind(address, self.entrance(address)).await;
+            tested.map(|()| address)
+        };
         connect_any(&found, deadline, test).await
+    }
+
+    fn entrance(&self, address: SocketAddr) -> Option<Entrance> {
+        self.entrances.as_ref()?.0(address.ip())
     }
 
     async fn endpoints(

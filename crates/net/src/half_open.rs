@@ -9,31 +9,31 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{task::JoinSet, time::timeout};
 
-/// Succeeds if a socket listens at `address`.
-///
-/// # Errors
-/// That of `connect`.
-#[cfg(target_os = "linux")]
-pub async fn test(address: SocketAddr) -> io::Result<()> {
-    let socket = match address {
-        SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
-    };
-    // Linux delays the acknowledgement by up to 200 ms (`TCP_DELACK_MAX`). A system that only resembles it may not know the
-    // option, and then the server gets the connection.
-    let _ = rustix::net::sockopt::set_tcp_quickack(&socket, false);
-    // Closing the socket sends a reset.
-    socket.set_zero_linger()?;
-    socket.connect(address).await.map(drop)
-}
+use crate::namespace::{Entrance, tcp_socket};
 
 /// Succeeds if a socket listens at `address`.
 ///
 /// # Errors
 /// That of `connect`.
-#[cfg(not(target_os = "linux"))]
 pub async fn test(address: SocketAddr) -> io::Result<()> {
-    tokio::net::TcpStream::connect(address).await.map(drop)
+    test_behind(address, None).await
+}
+
+/// The same behind `entrance`, if there is one.
+///
+/// # Errors
+/// That of [`tcp_socket`] or `connect`.
+pub async fn test_behind(address: SocketAddr, entrance: Option<Entrance>) -> io::Result<()> {
+    let (socket, address) = tcp_socket(address, entrance)?;
+    #[cfg(target_os = "linux")]
+    {
+        // Linux delays the acknowledgement by up to 200 ms (`TCP_DELACK_MAX`). A system that only resembles it may not know
+        // the option, and then the server gets the connection.
+        let _ = rustix::net::sockopt::set_tcp_quickack(&socket, false);
+        // Closing the socket sends a reset.
+        socket.set_zero_linger()?;
+    }
+    socket.connect(address).await.map(drop)
 }
 
 /// Returns those of `addresses` at which a socket listens. All are tested at once, for at most `limit`.

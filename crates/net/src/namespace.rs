@@ -3,7 +3,42 @@
 //! A socket belongs to the namespace in which it was created. So the calling thread enters it for that one system call,
 //! which needs `CAP_SYS_ADMIN`, and `CAP_SYS_PTRACE` for the process of another user.
 
-use std::io;
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
+
+use tokio::net::TcpSocket;
+
+/// The way to a container from inside its network namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entrance {
+    /// A process in the namespace.
+    pub process: u32,
+    /// Inode of the namespace.
+    pub inode: u64,
+    /// Address of the container inside it.
+    pub ip: IpAddr,
+}
+
+/// Creates a socket for a connection to `address`, behind `entrance` if there is one. Also returns the address to connect to.
+///
+/// # Errors
+/// As [`inside`].
+pub fn tcp_socket(
+    address: SocketAddr,
+    entrance: Option<Entrance>,
+) -> io::Result<(TcpSocket, SocketAddr)> {
+    let create = |ip| match ip {
+        IpAddr::V4(_) => TcpSocket::new_v4(),
+        IpAddr::V6(_) => TcpSocket::new_v6(),
+    };
+    let Some(Entrance { process, inode, ip }) = entrance else {
+        return Ok((create(address.ip())?, address));
+    };
+    let socket = inside(process, inode, || create(ip))?;
+    Ok((socket, SocketAddr::new(ip, address.port())))
+}
 
 /// Calls `create` inside the network namespace of `process`, if that still has this `inode`. `create` must not block.
 ///

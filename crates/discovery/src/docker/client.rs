@@ -5,7 +5,7 @@
 //! `/_ping`, since it always accepts its own, and none if it reports none. Sources: the Docker Engine API reference,
 //! and the answers of engine 20.10.
 
-use std::{collections::BTreeMap, fmt, io, time::Duration};
+use std::{collections::BTreeMap, fmt, io, net::IpAddr, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -31,6 +31,7 @@ use super::{
 use crate::lines::{Line, LineBuffer};
 use net::{
     http_connection::{Body, BodyError, HttpConnection},
+    interfaces::source_towards,
     percent_encoded,
     resolver::{ResolveError, Resolver},
 };
@@ -148,6 +149,8 @@ pub(super) struct DockerClient {
     software: Option<String>,
     /// See [`DockerClient::renews_ports`].
     renews_ports: bool,
+    /// See [`DockerClient::is_rootless`]; `None` until the settings were read.
+    is_rootless: Option<bool>,
     /// Image references of containers whose image has lost its tag, by the container's ID.
     images: BTreeMap<String, String>,
     timeout: Duration,
@@ -167,6 +170,7 @@ impl DockerClient {
             version_prefix: String::new(),
             software: None,
             renews_ports: false,
+            is_rootless: None,
             images: BTreeMap::new(),
             timeout: RESPONSE_TIMEOUT,
         }
@@ -208,6 +212,25 @@ impl DockerClient {
         self.renews_ports
     }
 
+    /// Whether the engine runs without root, and so has its bridges in a network namespace of its own.
+    pub(super) async fn is_rootless(&mut self) -> Result<bool, EngineError> {
+        if self.is_rootless.is_none() {
+            self.read_settings().await?;
+        }
+        Ok(*self.is_rootless.get_or_insert(false))
+    }
+
+    /// Whether the engine is reached at an address of another host.
+    pub(super) async fn is_remote(&self) -> Result<bool, EngineError> {
+        let Endpoint::Tcp { host, port, .. } = &self.endpoint else {
+            return Ok(false);
+        };
+        let is_own =
+            |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
+        let addresses = self.resolver.endpoints(host, *port).await?;
+        Ok(!addresses.iter().all(|address| is_own(address.ip())))
+    }
+
     /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
     pub(super) async fn read_settings(&mut self) -> Result<(), EngineError> {
         let path = format!("{}/info", self.version_prefix);
@@ -221,6 +244,8 @@ impl DockerClient {
         let body = self.body(response, INFO_BYTES_MAX).await?;
         let info: Value = serde_json::from_slice(&body).unwrap_or_default();
         self.renews_ports = is_docker && info["LiveRestoreEnabled"] == false;
+        let mut options = info["SecurityOptions"].as_array().into_iter().flatten();
+        self.is_rootless = Some(options.any(|option| option == "name=rootless"));
         Ok(())
     }
 

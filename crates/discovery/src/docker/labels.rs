@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use catalog::{LocalityPolicy, Port, ProxyMode, Service, Status, Timestamp};
 use net::http_client::without_credentials;
 
+pub(super) use self::ports::{has_unpublished_label, private_ports};
 use super::{
     names::Naming,
     types::{Container, SERVICE_PORT, short_id},
@@ -106,6 +107,8 @@ pub(super) struct MappingContext<'a> {
     pub(super) has_gossip_key: bool,
     /// Address of the container's private ports; `None` means its first one.
     pub(super) private_ip: Option<IpAddr>,
+    /// Private ports that this host cannot reach, which are left out.
+    pub(super) unreachable: &'a [u16],
 }
 
 /// Result of mapping a container.

@@ -73,7 +73,7 @@ pub struct DockerConfig {
     pub has_gossip_key: bool,
     /// Receives the status of the source.
     pub sources_tx: watch::Sender<Sources>,
-    /// Receives the ports that containers publish.
+    /// Receives the ports that containers publish, and the namespaces of isolated ones.
     pub host_tx: watch::Sender<LocalHost>,
 }
 
@@ -86,6 +86,7 @@ impl DockerConfig {
             rules: &self.rules,
             has_gossip_key: self.has_gossip_key,
             private_ip: None,
+            unreachable: &[],
         }
     }
 }

@@ -57,7 +57,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
     }
     let mut labels = container.labels();
     if labels.any(|(label, _)| label.starts_with(SERVICE_PORT)) {
-        return Some("its ServicePort labels have no effect".to_owned());
+        return Some("its ServicePort labels lead to no port".to_owned());
     }
     let listed = container.ports().iter();
     let first = listed.min_by_key(|port| (port.public().is_none(), port.private()));
@@ -81,6 +81,7 @@ mod tests {
             rules: &crate::docker::LabelRules::default(),
             has_gossip_key: true,
             private_ip: None,
+            unreachable: &[],
         };
         let instances = listing.containers.iter();
         let instances = instances.filter_map(|it| labels::map_container(it, context).instance);

@@ -11,6 +11,7 @@ use std::{
 };
 
 use catalog::Protocol;
+use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -85,6 +86,10 @@ struct Attachment {
     ipv4: Option<String>,
     #[serde(rename = "GlobalIPv6Address")]
     ipv6: Option<String>,
+    #[serde(rename = "IPPrefixLen")]
+    ipv4_prefix: Option<u8>,
+    #[serde(rename = "GlobalIPv6PrefixLen")]
+    ipv6_prefix: Option<u8>,
 }
 
 /// One port of a container; published when it has a public port.
@@ -294,11 +299,50 @@ impl Container {
 
     /// Its own addresses in all networks.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.subnets().map(|(_, address)| address.addr())
+    }
+
+    /// The same with the lengths of their prefixes, and the names of their networks.
+    pub(super) fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
         let networks = self.network_settings.iter();
-        let attachments = networks.flat_map(|it| it.networks.iter().flatten());
-        let addresses =
-            attachments.flat_map(|(_, it)| it.iter().flat_map(|it| [&it.ipv4, &it.ipv6]));
-        addresses.flatten().filter_map(|it| it.parse().ok())
+        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
+        networks.flat_map(|(name, attachment)| {
+            let addresses = attachment.iter().flat_map(Attachment::addresses);
+            addresses.map(|address| (name.as_str(), address))
+        })
+    }
+
+    /// The same container with those of the `exposed` ports that its labels name and its listing lacks. Docker lists none
+    /// for a container in the network of another one.
+    pub(super) fn exposing(&self, exposed: &[PublishedPort]) -> Self {
+        let is_missing = |port: &&PublishedPort| {
+            let mut listed = self.ports().iter();
+            self.label(&format!("{SERVICE_PORT}{}", port.private()))
+                .is_some()
+                && port.public().is_none()
+                && !listed
+                    .any(|listed| (listed.private, &listed.kind) == (port.private, &port.kind))
+        };
+        let ports = self.ports().iter().chain(exposed.iter().filter(is_missing));
+        Self {
+            ports: Some(ports.cloned().collect()),
+            ..self.clone()
+        }
+    }
+}
+
+impl Attachment {
+    fn addresses(&self) -> impl Iterator<Item = IpNet> {
+        let families = [
+            (&self.ipv4, self.ipv4_prefix),
+            (&self.ipv6, self.ipv6_prefix),
+        ];
+        families.into_iter().filter_map(|(ip, prefix)| {
+            let ip: IpAddr = ip.as_deref()?.parse().ok()?;
+            let prefix = prefix.filter(|prefix| *prefix != 0);
+            let subnet = prefix.and_then(|prefix| IpNet::new(ip, prefix).ok());
+            Some(subnet.unwrap_or_else(|| ip.into()))
+        })
     }
 }
 
@@ -578,6 +622,10 @@ pub(super) struct Inspected {
     pub(super) is_out_of_memory: bool,
     /// Whether the engine has started it again by its restart policy.
     pub(super) is_restarted: bool,
+    /// Its first process, in the engine's PID namespace; `None` if the container does not run.
+    pub(super) process: Option<u32>,
+    /// The value of `--network`; empty if it is unknown.
+    pub(super) network_mode: String,
 }
 
 /// A port of the host that a container publishes by its settings.
@@ -625,6 +673,7 @@ struct RawInspected {
 struct RawHostConfig {
     port_bindings: Option<BTreeMap<String, Option<Vec<RawPortBinding>>>>,
     publish_all_ports: Option<bool>,
+    network_mode: Option<String>,
 }
 
 impl RawHostConfig {
@@ -648,6 +697,7 @@ struct RawPortBinding {
 #[serde(rename_all = "PascalCase")]
 struct RawState {
     running: Option<bool>,
+    pid: Option<u32>,
     started_at: Option<String>,
     finished_at: Option<String>,
     #[serde(rename = "OOMKilled")]
@@ -707,6 +757,8 @@ pub(super) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         });
     Ok(Inspected {
         is_restarted: raw.restart_count > Some(0),
+        process: state.pid.filter(|process| *process != 0),
+        network_mode: host_config.network_mode.clone().unwrap_or_default(),
         port_bindings: port_bindings.collect(),
         ports: fixed.chain(others).collect(),
         ended_at: nanos(state.finished_at),

@@ -16,7 +16,7 @@ use std::{
 use problem::{Problem, Reporter};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::{crash::set_crash, instance::has_docker_check, restart::Restart};
+use self::{crash::set_crash, instance::has_docker_check, isolation::Isolation, restart::Restart};
 use super::{
     DockerConfig,
     client::{DockerClient, EngineError},
@@ -89,6 +89,8 @@ pub(super) struct DockerWatcher {
     network_users: BTreeMap<String, Vec<String>>,
     /// Drivers of networks, by name, since the latest listing; empty if unknown.
     drivers: BTreeMap<String, String>,
+    /// Ways to the private ports of containers.
+    isolation: Isolation,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
     latest_event: Option<i64>,
     /// End of the time in which events of this session may be older than its listing.
@@ -126,6 +128,7 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             network_users: BTreeMap::new(),
             drivers: BTreeMap::new(),
+            isolation: Isolation::default(),
             latest_event: None,
             replay_until: None,
             listed_at: None,
@@ -219,6 +222,11 @@ impl DockerWatcher {
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
                 () = until(self.rechecks.next_deadline()) => self.run_rechecks().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
+                // This is no sign of life of the engine.
+                step = self.isolation.next_step() => {
+                    self.follow_ways(step);
+                    continue;
+                }
             }
             seen_at = Instant::now();
         }
@@ -244,6 +252,7 @@ impl DockerWatcher {
                 self.overrides.remove(short_id(&id));
                 self.ended.remove(short_id(&id));
                 self.health.remove(short_id(&id));
+                self.isolation.forget(&id);
                 self.refresh(&id).await?;
                 self.refresh_users(&id).await?;
             }
@@ -328,6 +337,7 @@ impl DockerWatcher {
             return Ok(());
         }
         let short = short_id(id);
+        self.isolation.forget(short);
         self.overrides
             .set(short, EventOverride::Ended, Instant::now());
         if let Some(crash) = crash

@@ -8,9 +8,11 @@ use super::MonitoredInstance;
 use crate::{check::Check, flap_damping::RULE};
 
 impl MonitoredInstance {
-    /// Registers its problems. The source reports crashes and restart loops, which explain all else.
+    /// Registers its problems. The source reports crashes, restart loops and unreachable ports, which explain all else.
     pub(super) fn report(&mut self) {
-        if self.guidance.is_restarting || self.plan.crash().is_some() {
+        let lacks_port =
+            self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
+        if self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port {
             return self.reporter.set(None);
         }
         // The last failure stands until the instance has passed often enough.

@@ -727,7 +727,7 @@ fn real(interval: Duration) -> Bench {
     let checks_tx = config.status_tx.clone();
     let checker = tokio::spawn(crate::run(
         config,
-        Resolver::default(),
+        net::connector::Dialer::new(Resolver::default()),
         sources_rx,
         updates_tx,
         shutdown.clone(),

@@ -3,11 +3,11 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use api::webhooks::{self, Dispatcher};
-use catalog::Change;
+use catalog::{Change, Namespace};
 use discovery::{Listeners, SourceEvent, SourceName};
 use health::{Checks, HealthConfig, LocalUpdate};
 use keys::key_file::GossipKeys;
-use net::{connector::Dialer, http_client::HttpClient};
+use net::{connector::Dialer, http_client::HttpClient, namespace::Entrance};
 use routes::View;
 use tokio::sync::{broadcast, mpsc, watch};
 use tracing::info;
@@ -92,15 +92,24 @@ impl Agent {
             listeners_tx,
             ..health_config(&self.config, advertise_rx, checks_tx)
         };
-        let (resolver, shutdown) = (self.resolver.clone(), self.shutdown.clone());
+
         self.tasks.spawn(health::run(
             config,
-            resolver,
+            self.instance_dialer(),
             source_events_rx,
             updates_tx,
-            shutdown,
+            self.shutdown.clone(),
         ));
         (updates_rx, listeners_rx)
+    }
+
+    /// Returns a dialer that also reaches the containers which discovery has found to be isolated from this host.
+    fn instance_dialer(&self) -> Dialer {
+        let host_rx = self.host_tx.subscribe();
+        Dialer::new(self.resolver.clone()).entering(move |listed| {
+            let Namespace { process, inode, ip } = *host_rx.borrow().namespaces.get(&listed)?;
+            Some(Entrance { process, inode, ip })
+        })
     }
 
     pub(super) fn start_webhooks(
@@ -114,7 +123,7 @@ impl Agent {
             hostname: self.config.node_name.clone(),
             changes_tx,
             views_rx: views_rx.clone(),
-            client: HttpClient::new(Dialer::new(self.resolver.clone())),
+            client: HttpClient::new(self.instance_dialer()),
             status_tx: self.statuses.listeners_tx.clone(),
         };
         // Subscribe before the writer makes the first change.

@@ -82,6 +82,14 @@ pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, 
     private
 }
 
+/// Whether a `ServicePort_` label names a port that is not published.
+pub(in crate::docker) fn has_unpublished_label(container: &Container) -> bool {
+    let labels = container.labels();
+    let mut ports =
+        labels.filter_map(|(label, _)| container_port(label.strip_prefix(SERVICE_PORT)?));
+    ports.any(|port| is_unpublished(container, port))
+}
+
 /// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
 pub(super) fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {
@@ -101,7 +109,9 @@ impl Ports {
             true => Access::Tunnel,
             false => Access::Local,
         };
-        for (port, protocol) in private_ports(container) {
+        let mut private = private_ports(container);
+        private.retain(|(port, _)| !context.unreachable.contains(port));
+        for (port, protocol) in private {
             self.announced.push(Port {
                 kind: protocol.as_str().to_owned(),
                 port,

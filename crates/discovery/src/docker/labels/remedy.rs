@@ -183,8 +183,8 @@ fn routed(container: &Container, advertise_ip: IpAddr) -> Option<String> {
     let version = if is_ipv4 { 4 } else { 6 };
     container.ports().iter().any(is_routed).then(|| {
         format!(
-            "its network has gateway_mode_ipv{version}=routed, which ignores -p; announce the \
-             container's own address with the label SidecarNetwork"
+            "its network has gateway_mode_ipv{version}=routed, which ignores -p; leave out -p, or set \
+             the label SidecarNetwork"
         )
     })
 }

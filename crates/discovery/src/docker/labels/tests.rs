@@ -17,6 +17,7 @@ fn mapped(container: &Value) -> MappedContainer {
         rules: &LabelRules::default(),
         has_gossip_key: true,
         private_ip: None,
+        unreachable: &[],
     };
     map_container(&listing.containers[0], host)
 }

@@ -91,13 +91,38 @@ async fn a_container_is_announced_with_the_ports_of_the_one_whose_network_it_use
 }
 
 #[tokio::test]
-async fn a_port_that_the_owner_does_not_publish_is_private() {
+async fn a_private_port_that_is_out_of_reach_is_left_out_with_a_remedy() {
+    // The fake engine names networks after their drivers.
+    let private = |id, driver: &str| {
+        let mut container = container(id, "web", 0);
+        container["NetworkSettings"] = json!({"Networks": {driver: {"IPAddress": "192.0.2.7"}}});
+        container
+    };
+    let mut task = private(A, "overlay");
+    task["Labels"]["com.docker.swarm.service.name"] = json!("shop");
+    let mut owner = private(B, "macvlan");
+    owner["Labels"] = json!({"SidecarDiscover": "false"});
     let user = user_of(B, container(A, "web", 0), 2);
-    let mut owner = vpn(9111, 1);
-    owner["Ports"] = json!([]);
-    let engine = FakeEngine::start(vec![user, owner]);
-    let mut source = Source::start(engine.endpoint());
-    assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [80]"]);
+    for (containers, remedy) in [
+        (
+            vec![task],
+            "docker service update --publish-rm 80 --publish-add mode=host,target=80 shop",
+        ),
+        (
+            vec![user, started(owner, 1)],
+            "connect the container to a bridge network",
+        ),
+    ] {
+        let engine = FakeEngine::start(containers);
+        let mut source = Source::start(engine.endpoint());
+        assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web []"]);
+        let said = remarks(&source);
+        assert!(
+            said.contains("192.0.2.7 is not on a bridge of this host"),
+            "{said}"
+        );
+        assert!(said.contains(remedy), "{said}");
+    }
 }
 
 #[tokio::test]

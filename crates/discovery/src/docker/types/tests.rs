@@ -194,6 +194,8 @@ fn a_container_described_in_full_and_with_nothing() {
         kind: Some(kind.to_owned()),
     };
     let full = Inspected {
+        process: None,
+        network_mode: String::new(),
         is_restarted: false,
         running_since: Some(1_000_000_005),
         stop_signal: Some(3),

@@ -48,7 +48,21 @@ impl DockerWatcher {
         let bound = self.client.binds_both_families();
         let bound = bound.then(|| container.bound_to_both_families());
         let container = bound.as_ref().unwrap_or(container);
-        let mut mapped = labels::map_container(container, self.config.context());
+        let is_stopping = event_override == Some(EventOverride::Stopping);
+        let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
+        let private = self.find_private(container, is_stopping || is_paused).await;
+        let exposing = private
+            .as_ref()
+            .map(|private| container.exposing(&private.inspected.ports));
+        let container = exposing.as_ref().unwrap_or(container);
+        let context = labels::MappingContext {
+            private_ip: private.as_ref().map(|private| private.ip),
+            unreachable: private
+                .as_ref()
+                .map_or(&[], |private| &private.way.unreachable),
+            ..self.config.context()
+        };
+        let mut mapped = labels::map_container(container, context);
         if let Some(instance) = mapped
             .instance
             .as_mut()
@@ -57,13 +71,15 @@ impl DockerWatcher {
             let listed = instance.engine_health.take();
             instance.engine_health = self.health_result(&container.id, listed).await;
         }
-        let is_stopping = event_override == Some(EventOverride::Stopping);
-        let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
         let mut state = is_stopping.then(|| self.stopping_notice(id));
         let isolation = self.isolation_notice(container).await;
+        let publications = private
+            .iter()
+            .flat_map(|private| private.publications(container));
         let known = isolation
             .iter()
             .flat_map(|remark| remark.edits.clone())
+            .chain(publications)
             .collect();
         match isolation {
             Some(Remark { text, edits }) if edits.is_empty() => state = state.or(Some(text)),
@@ -79,6 +95,9 @@ impl DockerWatcher {
         let (remedy, command) = self.advice(container, &correction, has_users).await;
         let mistakes = problems::mistakes(container, &mapped.warnings);
         let mut found = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
+        let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
+        let is_unreachable = unreachable.is_some();
+        found.extend(unreachable);
         if is_paused {
             let command = format!("docker unpause {}", shell_word(container.display_name()));
             found.push(problems::warning(container, PAUSED).run(command));
@@ -91,6 +110,7 @@ impl DockerWatcher {
             remedy,
             command,
             is_restarting: self.restarts.contains_key(id),
+            is_unreachable,
         };
         if let Some(known) = self.announced.get(id) {
             keep_port_order(&mut instance, known);
@@ -201,6 +221,7 @@ mod tests {
                 rules: &crate::docker::LabelRules::default(),
                 has_gossip_key: true,
                 private_ip: None,
+                unreachable: &[],
             };
             labels::map_container(&listing.containers[0], context)
                 .instance

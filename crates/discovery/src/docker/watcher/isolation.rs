@@ -1,30 +1,431 @@
-//! Notice for containers that their own host cannot reach: those in macvlan and ipvlan networks.
+//! Containers that their own host cannot reach at their addresses.
 //!
-//! The kernel passes no packets between the interface of a host and the macvlan and ipvlan interfaces on top of it. So
-//! checks from the host fail, although other hosts reach the container.
+//! The kernel passes no packets between the interface of a host and the macvlan and ipvlan interfaces on top of it. Neither
+//! does a host reach the networks of rootless engines, or bridges without an address, and its firewall may drop the packets.
+//!
+//! Private ports are then reached from inside the container's network namespace (`way`), or else left out of the record.
+//! The way is tested again and again, as no event reports the change of a firewall. Public ports get a notice only: checks
+//! from the host fail, although other hosts reach the container.
 
-use std::net::IpAddr;
+mod way;
 
-use super::{
-    super::{labels, types::Container},
-    DockerWatcher,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
 };
-use crate::Remark;
-use net::interfaces::{interfaces, source_towards};
+
+use catalog::{Namespace, Protocol};
+use problem::Problem;
+use tokio::{task::JoinSet, time::Instant};
+
+use self::way::{Target, Way, bridge_addresses};
+use super::{
+    super::{
+        client::EngineError,
+        labels,
+        types::{Container, Inspected, short_id},
+    },
+    DockerWatcher, problems,
+};
+use crate::{Edit, Remark};
+use net::{
+    interfaces::{interfaces, source_towards},
+    namespace::Entrance,
+    task::until,
+};
 
 /// Drivers of networks that are isolated from their host, which are also the kinds of their interfaces.
 const DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const NO_CHECK: &str = "AlwaysSuccessful";
 
+/// Network modes of Podman in which a program carries the packets of a container, which has no address of its own.
+const USER_MODES: [&str; 2] = ["pasta", "slirp4netns"];
+/// Maximum number of a container's addresses that are tested.
+const ADDRESSES_MAX: usize = 4;
+/// Timeout of the first test of a container, which delays events. A bridge answers within microseconds.
+const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
+/// Timeout of later tests, which lets TCP repeat a lost packet, and their interval.
+const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
+const TEST_INTERVAL: Duration = Duration::from_secs(3);
+/// First address of 240.0.0.0/5, in the reserved block, for containers without a usable one.
+const PLACEHOLDERS: u32 = 0xf000_0000;
+const PLACEHOLDER_COUNT: u32 = 1 << 27;
+
+/// The ways to private ports, and their tests.
+#[derive(Debug, Default)]
+pub(super) struct Isolation {
+    /// By short ID.
+    containers: BTreeMap<String, PrivateContainer>,
+    tests: JoinSet<(Target, Way)>,
+    /// Start of the next round of tests; `None` if there is nothing to do.
+    next_round: Option<Instant>,
+    /// Published namespaces that no container needed in the last round. They stay for a round, as routes may still have
+    /// their addresses, at which this host would reach something else.
+    unused: BTreeSet<IpAddr>,
+}
+
+/// A container with labels for ports that it does not publish.
+#[derive(Debug, Clone)]
+pub(super) struct PrivateContainer {
+    /// Address in its record.
+    pub(super) ip: IpAddr,
+    pub(super) way: Way,
+    pub(super) inspected: Inspected,
+    target: Target,
+    engine: EnginePlace,
+}
+
+/// Place of the engine's bridges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EnginePlace {
+    Host,
+    Rootless,
+    Remote,
+    /// The engine has not answered.
+    Unknown,
+}
+
+/// Work for [`DockerWatcher::follow_ways`].
+pub(super) enum Step {
+    Round,
+    Tested(Box<(Target, Way)>),
+}
+
+impl Isolation {
+    /// Waits for the next round of tests, or the result of one. Cancel safe.
+    pub(super) async fn next_step(&mut self) -> Step {
+        tokio::select! {
+            () = until(self.next_round), if self.tests.is_empty() => Step::Round,
+            Some(tested) = self.tests.join_next() => {
+                tested.map_or(Step::Round, |tested| Step::Tested(Box::new(tested)))
+            }
+        }
+    }
+
+    /// Forgets a container that has a new network namespace.
+    pub(super) fn forget(&mut self, id: &str) {
+        self.containers.remove(short_id(id));
+    }
+
+    /// Whether a container other than `id` is reached from inside its namespace, under this address.
+    fn is_entered(&self, ip: IpAddr, id: &str) -> bool {
+        let mut others = self
+            .containers
+            .iter()
+            .filter(|(other_id, _)| *other_id != id);
+        others.any(|(_, other)| other.ip == ip && other.way.entrance.is_some())
+    }
+
+    /// Address for the record of a container: its own, unless that may be one of another container, too. A placeholder
+    /// follows from the ID, so that the next agent chooses the same.
+    fn record_ip(&self, id: &str, way: &Way) -> IpAddr {
+        let Some(entrance) = way.entrance.filter(|_| !way.is_bridged) else {
+            return way.ip;
+        };
+        let is_free = |ip: &IpAddr| {
+            self.containers.iter().all(|(other_id, other)| {
+                let inode = other.way.entrance.map(|entrance| entrance.inode);
+                other_id == id
+                    || other.ip != *ip
+                    || inode.is_none_or(|inode| inode == entrance.inode)
+            })
+        };
+        let mix = |hash: u32, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
+        let first = id.bytes().fold(0, mix) % PLACEHOLDER_COUNT;
+        let placeholders = (first..2 * PLACEHOLDER_COUNT - 1)
+            .map(|number| Ipv4Addr::from(PLACEHOLDERS + number).into());
+        let own = (!way.is_ambiguous).then_some(way.ip);
+        own.into_iter()
+            .chain(placeholders)
+            .find(is_free)
+            .unwrap_or(way.ip)
+    }
+}
+
+impl PrivateContainer {
+    /// Whether publishing is the remedy for ports that cannot be reached.
+    fn needs_publication(&self, container: &Container) -> bool {
+        let is_elsewhere = matches!(self.engine, EnginePlace::Rootless | EnginePlace::Remote);
+        let is_task = container.label(labels::SWARM_SERVICE).is_some();
+        (is_elsewhere || is_task) && !self.way.is_bridged && container.network_owner().is_none()
+    }
+
+    /// The `-p` options that correct its problem.
+    pub(super) fn publications(&self, container: &Container) -> Vec<Edit> {
+        let mut ports = labels::private_ports(container);
+        ports.retain(|(port, _)| {
+            self.way.unreachable.contains(port) && self.needs_publication(container)
+        });
+        let publish = |(port, protocol)| match protocol {
+            Protocol::Tcp => Edit::Publish(port, port.to_string()),
+            Protocol::Udp => Edit::Publish(port, format!("{port}/udp")),
+        };
+        ports.into_iter().map(publish).collect()
+    }
+
+    /// The problem of ports that cannot be reached. `remedy` and `command` are those of the container's correction.
+    pub(super) fn problem(
+        &self,
+        container: &Container,
+        remedy: &str,
+        command: &str,
+    ) -> Option<Problem> {
+        let Way {
+            ip,
+            unreachable,
+            obstacle,
+            ..
+        } = &self.way;
+        let ports: Vec<String> = unreachable.iter().map(u16::to_string).collect();
+        if ports.is_empty() {
+            return None;
+        }
+        let fault = format!(
+            "this host cannot connect to its unpublished port {}",
+            ports.join(", ")
+        );
+        let problem = problems::warning(container, &fault);
+        if self.target.addresses.is_empty() && self.engine != EnginePlace::Remote {
+            return Some(
+                problem
+                    .because("the container has no address")
+                    .fix("run it in a bridge network"),
+            );
+        }
+        let (cause, direct) = match self.engine {
+            _ if self.way.is_bridged => (
+                format!("{ip} does not answer"),
+                format!("let the firewall pass packets from this host to {ip}"),
+            ),
+            EnginePlace::Rootless => (
+                "the engine is rootless".to_owned(),
+                "publish the port".to_owned(),
+            ),
+            EnginePlace::Remote => (
+                "the engine runs on another host".to_owned(),
+                "publish the port".to_owned(),
+            ),
+            EnginePlace::Host | EnginePlace::Unknown => (
+                format!("{ip} is not on a bridge of this host"),
+                "connect the container to a bridge network that is not isolated".to_owned(),
+            ),
+        };
+        let (direct, command) = match self.needs_publication(container) {
+            true => (remedy, command),
+            false => (direct.as_str(), ""),
+        };
+        let problem = match obstacle.as_ref().filter(|_| self.engine != EnginePlace::Remote) {
+            Some(obstacle) => problem
+                .because(format!("{cause}, and the agent cannot enter the container's network namespace: {obstacle}"))
+                .fix(format!(
+                    "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/install.md), or {direct}"
+                )),
+            None => problem.because(cause).fix(direct),
+        };
+        Some(problem.run(command))
+    }
+}
+
 impl DockerWatcher {
-    /// The notice for a container that is announced in such a network, unless this host has an interface in it. It has a
-    /// correction if the check needs a connection.
-    pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Remark> {
-        let network = container.label(labels::NETWORK)?;
-        let mut networks = container.networks();
-        let address = networks.find(|(name, _)| *name == network)?.1?;
-        let address: IpAddr = address.parse().ok()?;
+    /// Finds the way to the private ports of a container, and publishes its namespace if that is needed. `None` if it
+    /// publishes all labelled ports. A container that is leaving keeps its way.
+    pub(super) async fn find_private(
+        &mut self,
+        container: &Container,
+        is_leaving: bool,
+    ) -> Option<PrivateContainer> {
+        let id = short_id(&container.id);
+        if labels::is_hidden(container) || !labels::has_unpublished_label(container) {
+            self.isolation.forget(id);
+            return None;
+        }
+        let known = self.isolation.containers.get(id).cloned();
+        let mut found = match known {
+            Some(known) if is_leaving => known,
+            known => self.test_private(container, known).await,
+        };
+        found.ip = self.isolation.record_ip(id, &found.way);
+        let namespace = found
+            .way
+            .entrance
+            .map(|Entrance { process, inode, ip }| Namespace { process, inode, ip });
+        self.config
+            .host_tx
+            .send_if_modified(|host| match namespace {
+                Some(namespace) => host.namespaces.insert(found.ip, namespace) != Some(namespace),
+                // The entry is that of a container which has ended, unless both share their network.
+                None if found.way.is_bridged && !self.isolation.is_entered(found.ip, id) => {
+                    host.namespaces.remove(&found.ip).is_some()
+                }
+                None => false,
+            });
+        self.isolation
+            .containers
+            .insert(id.to_owned(), found.clone());
+        self.isolation
+            .next_round
+            .get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
+        Some(found)
+    }
+
+    /// Tests the way to a container, unless it is `known` and the container has not changed.
+    async fn test_private(
+        &mut self,
+        container: &Container,
+        known: Option<PrivateContainer>,
+    ) -> PrivateContainer {
+        let mut addresses: Vec<_> = container.subnets().collect();
+        addresses.sort_by_key(|(_, address)| address.addr().is_ipv6());
+        let ips: Vec<IpAddr> = addresses
+            .iter()
+            .map(|(_, address)| address.addr())
+            .collect();
+        let inspected = match &known {
+            Some(known) if known.way.is_direct() && known.target.addresses == ips => {
+                return known.clone();
+            }
+            _ => self.client.inspect(&container.id).await.unwrap_or_default(),
+        };
+        let engine = self.engine_place().await.unwrap_or(EnginePlace::Unknown);
+        let mut target = Target {
+            id: container.id.clone(),
+            process: inspected.process,
+            ports: Vec::new(),
+            addresses: ips,
+            bridged: Vec::new(),
+        };
+        if let Some(known) = &known
+            && (inspected.process.is_none() || engine == EnginePlace::Unknown)
+            && known.target.process.is_some()
+        {
+            // It has just ended, or the engine does not answer.
+            return known.clone();
+        }
+        let ports = labels::private_ports(&container.exposing(&inspected.ports));
+        target.ports.extend(ports.into_iter().map(|(port, _)| port));
+        target.ports.dedup();
+        for (network, address) in addresses {
+            // A filter in front of the socket may hide the driver.
+            if engine == EnginePlace::Host
+                && target.bridged.len() < ADDRESSES_MAX
+                && ["bridge", ""].contains(&self.driver(network).await)
+            {
+                target.bridged.push(address);
+            }
+        }
+        if target.addresses.is_empty() && self.has_user_network(&inspected).await {
+            target.addresses.push(Ipv4Addr::LOCALHOST.into());
+        }
+        let way = match known {
+            Some(known) if known.target == target => known.way,
+            known => {
+                let current = known.map(|known| known.way.ip);
+                target
+                    .find_way(current, &bridge_addresses(), FIRST_TIMEOUT)
+                    .await
+            }
+        };
+        PrivateContainer {
+            ip: way.ip,
+            way,
+            inspected,
+            target,
+            engine,
+        }
+    }
+
+    async fn engine_place(&mut self) -> Result<EnginePlace, EngineError> {
+        Ok(if self.client.is_remote().await? {
+            EnginePlace::Remote
+        } else if self.client.is_rootless().await? {
+            EnginePlace::Rootless
+        } else {
+            EnginePlace::Host
+        })
+    }
+
+    /// Whether the network of a container, or of its pod, has one of the [`USER_MODES`].
+    async fn has_user_network(&self, inspected: &Inspected) -> bool {
+        let mode = match inspected.network_mode.strip_prefix("container:") {
+            Some(owner) => {
+                self.client
+                    .inspect(owner)
+                    .await
+                    .unwrap_or_default()
+                    .network_mode
+            }
+            None => inspected.network_mode.clone(),
+        };
+        USER_MODES.iter().any(|name| mode.starts_with(name))
+    }
+
+    /// Starts a round of tests, or refreshes a container whose way has changed.
+    pub(super) fn follow_ways(&mut self, step: Step) {
+        let Step::Tested(tested) = step else {
+            return self.start_round();
+        };
+        let (target, way) = *tested;
+        let id = short_id(&target.id);
+        if let Some(known) = self.isolation.containers.get_mut(id)
+            && known.target == target
+            && known.way != way
+            && self
+                .announced
+                .get(id)
+                .is_some_and(|instance| !instance.is_leaving)
+        {
+            known.way = way;
+            // The delay lets the event arrive first if the container has ended.
+            self.rechecks.schedule(&target.id, Instant::now());
+        }
+    }
+
+    fn start_round(&mut self) {
+        let Isolation {
+            containers,
+            tests,
+            next_round,
+            unused,
+        } = &mut self.isolation;
+        containers.retain(|id, _| {
+            self.announced
+                .get(id)
+                .is_some_and(|instance| instance.crash.is_none())
+        });
+        let entered = containers
+            .values()
+            .filter(|known| known.way.entrance.is_some());
+        let used: BTreeSet<IpAddr> = entered.map(|known| known.ip).collect();
+        self.config.host_tx.send_if_modified(|host| {
+            let before = host.namespaces.len();
+            host.namespaces
+                .retain(|ip, _| used.contains(ip) || !unused.contains(ip));
+            *unused = host
+                .namespaces
+                .keys()
+                .filter(|ip| !used.contains(ip))
+                .copied()
+                .collect();
+            host.namespaces.len() < before
+        });
+        let is_idle = containers.is_empty() && unused.is_empty();
+        *next_round = (!is_idle).then(|| Instant::now() + TEST_INTERVAL);
+        let bridges = Arc::new(bridge_addresses());
+        for known in containers.values() {
+            let (target, current, bridges) =
+                (known.target.clone(), known.way.ip, Arc::clone(&bridges));
+            tests.spawn(async move {
+                let way = target.find_way(Some(current), &bridges, TEST_TIMEOUT).await;
+                (target, way)
+            });
+        }
+    }
+
+    /// Driver of a network; empty if it is unknown.
+    async fn driver(&mut self, network: &str) -> &str {
         if !self.drivers.contains_key(network) {
             // A filter in front of the socket may refuse the request.
             let driver = match self.client.network(network).await {
@@ -36,8 +437,18 @@ impl DockerWatcher {
             };
             self.drivers.insert(network.to_owned(), driver);
         }
-        let driver = self.drivers.get(network)?;
-        let is_isolated = DRIVERS.contains(&driver.as_str()) && !has_interface(driver, address);
+        &self.drivers[network]
+    }
+
+    /// The notice for a container with public ports in a macvlan or ipvlan network, unless this host has an interface in it. It has a
+    /// correction if the check needs a connection.
+    pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Remark> {
+        let network = container.label(labels::NETWORK)?;
+        let mut networks = container.networks();
+        let address = networks.find(|(name, _)| *name == network)?.1?;
+        let address: IpAddr = address.parse().ok()?;
+        let driver = self.driver(network).await;
+        let is_isolated = DRIVERS.contains(&driver) && !has_interface(driver, address);
         let remark = Remark::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \

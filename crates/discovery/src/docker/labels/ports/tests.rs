@@ -166,6 +166,7 @@ fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
             rules: &crate::docker::LabelRules::default(),
             has_gossip_key: true,
             private_ip: None,
+            unreachable: &[],
         };
         let warnings = map_container(&container, context).warnings;
         let text = warnings[0].to_string();

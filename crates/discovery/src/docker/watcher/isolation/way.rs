@@ -1,0 +1,275 @@
+//! The way from this host to the private ports of a container, found by connection tests.
+//!
+//! Only addresses on bridges of this host are tested directly: any other may be that of another machine. A refused
+//! connection shows that packets arrive, so ports of UDP are tested by TCP, too.
+
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use ipnet::IpNet;
+use tokio::{task::JoinSet, time::timeout};
+
+use net::{
+    descriptors::is_shortage,
+    half_open,
+    interfaces::{interfaces, source_towards},
+    namespace::{self, Entrance},
+};
+
+/// Maximum number of a container's ports that are tested.
+const PORTS_MAX: usize = 16;
+
+/// A container with private ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::docker::watcher) struct Target {
+    /// Its full ID.
+    pub(super) id: String,
+    /// Its first process, in the engine's PID namespace.
+    pub(super) process: Option<u32>,
+    /// Numbers of its private ports.
+    pub(super) ports: Vec<u16>,
+    /// Its addresses, in order of preference.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Those of them in bridge networks of an engine that shares the network of this host.
+    pub(super) bridged: Vec<IpNet>,
+}
+
+/// The way to a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::docker::watcher) struct Way {
+    /// Address of the container; unspecified if it has none.
+    pub(super) ip: IpAddr,
+    /// Whether that address is on a bridge of this host.
+    pub(super) is_bridged: bool,
+    /// Whether this host uses that address for something else: itself, or the containers of another engine.
+    pub(super) is_ambiguous: bool,
+    /// Its namespace, if connections must start there.
+    pub(super) entrance: Option<Entrance>,
+    /// Ports that cannot be reached.
+    pub(in crate::docker::watcher) unreachable: Vec<u16>,
+    /// Reason why the namespace cannot be entered, if there are such ports.
+    pub(super) obstacle: Option<Obstacle>,
+}
+
+/// Reason why the namespace of a container cannot be entered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("it does not see the container's process")]
+    NoProcess,
+    #[error("it lacks the privileges")]
+    NoPrivileges,
+}
+
+/// Result of a connection test, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Answer {
+    Silent,
+    Refused,
+    Accepted,
+}
+
+impl Way {
+    /// Whether this host connects to all ports by itself.
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_bridged && self.entrance.is_none() && self.unreachable.is_empty()
+    }
+}
+
+impl Target {
+    /// Finds the way. The `current` address stays unless another one is better. `bridges` are the [`bridge_addresses`], and
+    /// `limit` is the timeout of each test.
+    pub(super) async fn find_way(
+        &self,
+        current: Option<IpAddr>,
+        bridges: &[IpAddr],
+        limit: Duration,
+    ) -> Way {
+        let direct = self.best_direct(current, bridges, limit).await;
+        let listed = current.filter(|ip| self.addresses.contains(ip));
+        let listed = listed.or_else(|| self.addresses.first().copied());
+        let ip = direct.as_ref().map(|(ip, _)| *ip).or(listed);
+        let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let mut way = Way {
+            ip,
+            is_bridged: direct.is_some(),
+            is_ambiguous: direct.is_none()
+                && (ip.is_loopback()
+                    || source_towards(ip)
+                        .is_some_and(|source| source == ip || bridges.contains(&source))),
+            entrance: None,
+            unreachable: Vec::new(),
+            obstacle: None,
+        };
+        let answers = direct.map(|(_, answers)| answers);
+        if answers.as_deref().is_some_and(accepts_all) {
+            return way;
+        }
+        match (self.entrance(ip), answers) {
+            (Ok(entrance), None) => way.entrance = Some(entrance),
+            (Ok(entrance), Some(mut answers)) => {
+                let inside = self.test(ip, Some(entrance), limit).await;
+                let is_better = |direct: &[Answer]| {
+                    inside
+                        .iter()
+                        .zip(direct)
+                        .any(|(inside, direct)| inside > direct)
+                };
+                if is_better(&answers) && !answers.contains(&Answer::Silent) {
+                    // A firewall rejects the packets, or the program has just begun to listen.
+                    answers = self.test(ip, None, limit).await;
+                }
+                way.entrance = is_better(&answers).then_some(entrance);
+            }
+            (Err(obstacle), answers) => {
+                let is_silent = |index: usize| {
+                    let answers = answers.as_deref();
+                    answers.is_none_or(|answers| {
+                        answers.get(index).or_else(|| answers.last()) == Some(&Answer::Silent)
+                    })
+                };
+                let silent = self
+                    .ports
+                    .iter()
+                    .enumerate()
+                    .filter(|(index, _)| is_silent(*index));
+                way.unreachable = silent.map(|(_, port)| *port).collect();
+                way.obstacle = (!way.unreachable.is_empty()).then_some(obstacle);
+            }
+        }
+        way
+    }
+
+    /// The address on a bridge of this host with the best answers, and these; `None` if there is no such address.
+    async fn best_direct(
+        &self,
+        current: Option<IpAddr>,
+        bridges: &[IpAddr],
+        limit: Duration,
+    ) -> Option<(IpAddr, Vec<Answer>)> {
+        let is_on_bridge = |address: &&IpNet| {
+            let source = source_towards(address.addr());
+            source.is_some_and(|source| {
+                bridges.contains(&source) && address.contains(&source) && source != address.addr()
+            })
+        };
+        let mut ips: Vec<IpAddr> = self
+            .bridged
+            .iter()
+            .filter(is_on_bridge)
+            .map(IpNet::addr)
+            .collect();
+        ips.sort_by_key(|ip| Some(*ip) != current);
+        let faults = |answers: &[Answer]| {
+            [Answer::Silent, Answer::Refused]
+                .map(|fault| answers.iter().filter(|answer| **answer == fault).count())
+        };
+        let mut best: Option<(IpAddr, Vec<Answer>)> = None;
+        for ip in ips {
+            let answers = self.test(ip, None, limit).await;
+            if accepts_all(&answers) {
+                return Some((ip, answers));
+            } else if best
+                .as_ref()
+                .is_none_or(|(_, best)| faults(&answers) < faults(best))
+            {
+                best = Some((ip, answers));
+            }
+        }
+        best
+    }
+
+    /// Tests the ports at once, and returns the answers in their order.
+    async fn test(&self, ip: IpAddr, entrance: Option<Entrance>, limit: Duration) -> Vec<Answer> {
+        let mut tests = JoinSet::new();
+        for port in self.ports.iter().copied().take(PORTS_MAX) {
+            let test = half_open::test_behind(SocketAddr::new(ip, port), entrance);
+            tests.spawn(async move {
+                let answer = match timeout(limit, test).await {
+                    Ok(Ok(())) => Answer::Accepted,
+                    Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                        Answer::Refused
+                    }
+                    // A shortage on this host must not withdraw a port.
+                    Ok(Err(error)) if is_shortage(&error) => Answer::Refused,
+                    _ => Answer::Silent,
+                };
+                (port, answer)
+            });
+        }
+        let mut answers = tests.join_all().await;
+        answers.sort_unstable();
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    /// The entrance to the container's namespace. The engine may count processes in another PID namespace, or on another host.
+    /// So the process must show the container's ID, and its namespace must have the address `ip`.
+    fn entrance(&self, ip: IpAddr) -> Result<Entrance, Obstacle> {
+        use std::os::unix::fs::MetadataExt as _;
+
+        let obstacle = |error: io::Error| match error.kind() {
+            io::ErrorKind::PermissionDenied => Obstacle::NoPrivileges,
+            _ => Obstacle::NoProcess,
+        };
+        let process = self
+            .process
+            .filter(|_| !ip.is_unspecified())
+            .ok_or(Obstacle::NoProcess)?;
+        // Rootless engines may have no control groups, but all mount a file such as `/etc/hostname`.
+        let names_container = |file: &&str| {
+            let text = fs::read_to_string(format!("/proc/{process}/{file}"));
+            text.is_ok_and(|text| text.contains(&self.id))
+        };
+        if !["cgroup", "mountinfo"].iter().any(names_container) {
+            return Err(Obstacle::NoProcess);
+        }
+        let inode = fs::metadata(format!("/proc/{process}/ns/net"))
+            .map_err(obstacle)?
+            .ino();
+        let inside = namespace::inside(process, inode, || Ok(interfaces())).map_err(obstacle)?;
+        let has_address = inside
+            .iter()
+            .any(|interface| interface.addresses.contains(&ip));
+        has_address
+            .then_some(Entrance { process, inode, ip })
+            .ok_or(Obstacle::NoProcess)
+    }
+}
+
+fn accepts_all(answers: &[Answer]) -> bool {
+    answers.iter().all(|answer| *answer == Answer::Accepted)
+}
+
+/// The addresses of this host on its bridges.
+pub(super) fn bridge_addresses() -> Vec<IpAddr> {
+    let bridges = interfaces()
+        .into_iter()
+        .filter(|interface| interface.kind == "bridge");
+    bridges.flat_map(|bridge| bridge.addresses).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn listener_at_the_same_address_and_process_of_the_same_number_are_not_the_container() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let target = Target {
+            id: "a1b2c3d4".repeat(8),
+            process: Some(std::process::id()),
+            ports: vec![address.port()],
+            addresses: vec![address.ip()],
+            bridged: vec![IpNet::new(address.ip(), 8).unwrap()],
+        };
+        let way = target.find_way(None, &[], Duration::from_secs(30)).await;
+        assert_eq!(way.unreachable, [address.port()]);
+        assert_eq!(way.obstacle, Some(Obstacle::NoProcess));
+        assert!(way.is_ambiguous);
+    }
+}
