@@ -96,11 +96,16 @@ impl Observer {
             _ => format!("all {answering} hosts"),
         };
         let completed = self.pending.extract_if(.., |key, pending| {
+            // Gossip of a restarted agent may reach the others before its own first report arrives here.
+            let mut agents = self.names.iter().zip(&self.views);
+            let is_awaited = pending.to == Status::Alive
+                && agents.any(|(name, view)| *name == key.0 && view.is_none());
             let mut views = self.views.iter().flatten();
-            views.all(|view| {
-                view.get(key)
-                    .is_some_and(|(_, status)| *status == pending.to)
-            })
+            !is_awaited
+                && views.all(|view| {
+                    view.get(key)
+                        .is_some_and(|(_, status)| *status == pending.to)
+                })
         });
         let lines = completed.map(|(key, PendingChange { name, to, first })| {
             let from = self.agreed.insert(key.clone(), to);
@@ -126,6 +131,25 @@ mod tests {
             ("h1".into(), "1".into()),
             ("web".into(), status),
         )]))
+    }
+
+    #[test]
+    fn alive_instance_is_reported_once_its_own_agent_responds() {
+        let mut observer = Observer::new(vec!["h1".into(), "h2".into(), "h3".into()]);
+        let at = Instant::now();
+        for agent in 0..3 {
+            observer.record(agent, at, view(Status::Tombstone));
+        }
+        observer.record(0, at, None);
+        assert!(observer.record(1, at, view(Status::Alive)).is_empty());
+        assert!(observer.record(2, at, view(Status::Alive)).is_empty());
+        assert_eq!(
+            observer.record(0, at, view(Status::Alive)),
+            [
+                "h1 responds",
+                "web on h1: Tombstone → Alive, on all 3 hosts in 0.0 ms"
+            ]
+        );
     }
 
     #[test]
