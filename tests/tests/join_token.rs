@@ -218,6 +218,32 @@ fn a_key_is_rotated_from_one_host_while_another_is_away() {
     });
 }
 
+#[test]
+fn private_line_stays_private_through_a_change_of_the_key() {
+    let lab = Lab::new(&["one"]);
+    let (host, variable) = (lab.host(0), ["SIDECAR_PRIVATE=true"]);
+    let program = sidecar().display().to_string();
+    let refused = host.run(&["env", variable[0], &program, "config"]);
+    assert!(format!("{refused:?}").contains("sidecar join-token --private"));
+    assert_eq!(refused.status.code(), Some(1));
+
+    let token = join_token(&lab, host, "--private").token();
+    assert_ne!(join_token(&lab, host, "").token(), token);
+    assert_eq!(join_token_with(&lab, host, &variable, "").token(), token);
+
+    let agent = private(&lab, 0, &token).start();
+    eventually("the agent is ready", SETTLED, || agent.expect_ready());
+    let doctor = host.run(&[&program, "doctor", "--addr", "127.0.0.1"]);
+    let doctor = String::from_utf8_lossy(&doctor.stdout);
+    assert!(doctor.contains("running agent are valid"), "{doctor}");
+    for words in ["", "--rotate", "--finish"] {
+        let line = join_token(&lab, host, words).line;
+        let config = host.said(&["env", line.trim(), &program, "config"]);
+        let setting = "SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)";
+        assert!(config.contains(setting), "{words}: {config}");
+    }
+}
+
 /// Restarts an agent with or without the line, while its services keep running.
 fn restart_with(agent: &mut Agent, token: Option<&str>) {
     agent.signal(Signal::USR1);

@@ -268,6 +268,7 @@ pub(crate) mod tests {
         JoinToken {
             key: Key::new(&[fill; 32]).unwrap(),
             is_open: false,
+            is_private: false,
             cluster_name: "lab".into(),
             seeds: Vec::new(),
         }

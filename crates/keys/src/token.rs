@@ -15,6 +15,8 @@ pub const SEED_PORT: u16 = 7946;
 const PREFIX: &str = "sidecar1-";
 /// Flag of a cluster that still has hosts without a key.
 const OPEN: u8 = 1;
+/// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain text.
+const PRIVATE: u8 = 2;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Content of a token.
@@ -24,6 +26,8 @@ pub struct JoinToken {
     pub key: Key,
     /// Whether some hosts of the cluster have no key yet, so that gossip stays in plain text for now.
     pub is_open: bool,
+    /// Whether hosts send all traffic through tunnels, as with `SIDECAR_PRIVATE`.
+    pub is_private: bool,
     /// Name of the cluster.
     pub cluster_name: String,
     /// Hosts to join, as in `SIDECAR_SEEDS`, but with the default port [`SEED_PORT`] on every host.
@@ -47,7 +51,8 @@ pub enum TokenError {
 impl JoinToken {
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
-        let flags = if self.is_open { OPEN } else { 0 };
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        let flags = flag(self.is_open, OPEN) | flag(self.is_private, PRIVATE);
         let mut bytes = Zeroizing::new(vec![flags]);
         for part in [self.key.secret_bytes(), self.cluster_name.as_bytes()] {
             // Neither a key nor the name of a cluster is longer.
@@ -92,10 +97,11 @@ impl JoinToken {
         let (cluster_name, seeds) = read_part(rest)?;
         let seeds = std::str::from_utf8(seeds).ok()?;
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
-        (*flags <= OPEN).then_some(())?;
+        (flags & !(OPEN | PRIVATE) == 0).then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
-            is_open: *flags == OPEN,
+            is_open: flags & OPEN != 0,
+            is_private: flags & PRIVATE != 0,
             cluster_name: String::from_utf8(cluster_name.to_vec()).ok()?,
             seeds: seeds.map(str::to_owned).collect(),
         })
@@ -118,6 +124,7 @@ mod tests {
         JoinToken {
             key: Key::new(&[7; 32]).unwrap(),
             is_open: false,
+            is_private: false,
             cluster_name: "default".into(),
             seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         }
@@ -132,6 +139,10 @@ mod tests {
                 cluster_name: String::new(),
                 ..token(&[])
             },
+            JoinToken {
+                is_private: true,
+                ..token(&[])
+            },
         ] {
             let text = token.encode();
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
@@ -140,6 +151,19 @@ mod tests {
             let line = format!(" SIDECAR_JOIN={}\n", *text);
             assert_eq!(JoinToken::parse(&line), Ok(token));
         }
+    }
+
+    #[test]
+    fn flags_keep_their_bits_and_unknown_ones_are_refused() {
+        let content = |flags: u8| [&[flags, 32][..], &[7; 32], b"\x07default"].concat();
+        for flags in 0..4 {
+            let token = JoinToken::decode(&content(flags)).unwrap();
+            assert_eq!(
+                (token.is_open, token.is_private),
+                (flags % 2 == 1, flags > 1)
+            );
+        }
+        assert_eq!(JoinToken::decode(&content(4)), None);
     }
 
     #[test]

@@ -631,6 +631,7 @@ fn secret_settings(random: &mut Random, port: u16, is_first: bool) -> (Texts, Te
         let join = JoinToken {
             key: Key::new(&random.bytes()).unwrap(),
             is_open: false,
+            is_private: false,
             cluster_name: "lab".to_owned(),
             seeds: Vec::new(),
         };

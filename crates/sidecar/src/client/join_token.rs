@@ -25,7 +25,7 @@ use super::{
 use crate::{
     agent::{advertise_address, other_addresses},
     api_beacon,
-    config::{AgentFlags, Config, HIDDEN, Seed, environment},
+    config::{AgentFlags, Config, HIDDEN, Purpose, Seed, environment},
 };
 use api::schema::{ChangeReport, Host, HostProblem, Hosts};
 use net::percent_encoded;
@@ -41,6 +41,9 @@ const OTHER_DIRECTORY: &str = "the running agent does not use the state director
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
+    /// Print a line with which hosts send all traffic through tunnels, as with SIDECAR_PRIVATE=true.
+    #[arg(long, conflicts_with = "open")]
+    private: bool,
     /// Give all hosts a new key and encrypt with it; the old one stays valid until --finish.
     #[arg(long, group = "change")]
     rotate: bool,
@@ -99,7 +102,8 @@ pub(super) async fn run(
             return Ok(Exit::Ok);
         }
     }
-    let token = match (running, flags.resolve()) {
+    let is_running = running.is_some();
+    let mut token = match (running, flags.resolve_for(Purpose::Keyless)) {
         (Some(running), own) => running.token(own.ok()).await?,
         (None, Ok(config)) => token_without_agent(&config).await?,
         (None, Err(errors)) => {
@@ -107,7 +111,19 @@ pub(super) async fn run(
             return Err(Failure::no(errors.join("; ")));
         }
     };
+    let becomes_private = options.private && !token.is_private;
+    token.is_private |= options.private;
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
+    if token.is_open && token.is_private {
+        tell(
+            "hosts with this line reach no instances on hosts without a key; to avoid that, convert the cluster with \
+             the line of `sidecar join-token` first",
+        );
+    } else if becomes_private && is_running {
+        tell(
+            "the running agent is not private yet: set this line on one host after the other and restart its agent",
+        );
+    }
     if token.is_open {
         tell(
             "gossip of this cluster is in plain text: set this line on one host after the other and restart its agent, \
@@ -333,6 +349,7 @@ fn token(keys: &KeyDocument, config: &Config, seeds: impl Iterator<Item = String
     JoinToken {
         key: keys.primary().clone(),
         is_open: keys.protection != Protection::Private,
+        is_private: config.gossip_security.is_private,
         cluster_name: config.cluster_name.clone(),
         seeds: seeds.take(SEEDS_MAX).map(without_default_port).collect(),
     }
@@ -358,6 +375,7 @@ fn document(key: memberlist::Key, is_open: bool) -> KeyDocument {
     KeyDocument::of(&JoinToken {
         key,
         is_open,
+        is_private: false,
         cluster_name: String::new(),
         seeds: Vec::new(),
     })
@@ -498,6 +516,23 @@ mod tests {
         let config = host.config(&[(VARIABLE, &older.encode())]);
         let printed = token_without_agent(&config).await.unwrap();
         assert_eq!(printed.key, *document.primary());
+    }
+
+    #[tokio::test]
+    async fn private_line_makes_a_host_private_unless_the_variable_overrides_it() {
+        let host = OwnHost::new();
+        let mut token = host.token().await;
+        assert!(!token.is_private);
+        token.is_private = true;
+        let line = token.encode();
+        let private = host.config(&[(VARIABLE, &line)]);
+        let shown = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
+        assert!(private.lines().contains(&shown) && private.warnings.is_empty());
+        assert_eq!(token_without_agent(&private).await.unwrap(), token);
+
+        let overridden = host.config(&[(VARIABLE, &line), ("SIDECAR_PRIVATE", "false")]);
+        assert!(overridden.warnings[0].starts_with("SIDECAR_PRIVATE=false overrides"));
+        assert!(!token_without_agent(&overridden).await.unwrap().is_private);
     }
 
     #[tokio::test]

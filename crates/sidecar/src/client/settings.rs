@@ -13,7 +13,7 @@ use super::{address::Connection, api::Agent, text::printable};
 use crate::{
     api_beacon,
     config::{
-        Config, ConfigError, Flags, HIDDEN, environment, print,
+        Config, ConfigError, Flags, HIDDEN, Purpose, environment, print,
         variables::{SECRETS, VARIABLES},
     },
 };
@@ -63,7 +63,8 @@ impl Settings {
         }
         // The default node name is the name of the agent's host.
         let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
-        let mut config = Config::resolve(&Flags::new(), &variables, hostname)?;
+        let mut config =
+            Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, hostname)?;
         config.static_file = self.absolute(&config.static_file);
         if let GossipKeys::File(path) = &mut config.gossip_security.keys {
             *path = self.absolute(path);
@@ -165,6 +166,7 @@ pub(super) mod tests {
         let key = crate::keygen::generate(32).unwrap();
         let told = settings(&[
             ("SIDECAR_GOSSIP_KEY", key.as_str()),
+            ("SIDECAR_PRIVATE", "true"),
             ("SIDECAR_API_TOKEN", "0123456789abcdef0123456789abcdef"),
             ("SIDECAR_API_TOKEN_READS", "true"),
             ("SIDECAR_DISCOVERY", ""),
@@ -175,6 +177,7 @@ pub(super) mod tests {
         let shell = BTreeMap::from([("SIDECAR_SEEDS".to_owned(), "10.0.0.1".to_owned())]);
         let made = told.config(&shell).unwrap();
         assert_eq!(made.node_name, "web-01");
+        assert!(made.gossip_security.is_private);
         assert_eq!(made.seeds, [], "the shell's setting does not count");
         assert_eq!(made.discovery, crate::config::Discovery::Chosen(Vec::new()));
         assert_eq!(made.proxy.name, "haproxy");

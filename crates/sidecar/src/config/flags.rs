@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 
-use super::{Config, ConfigError, Flags};
+use super::{Config, ConfigError, Flags, Purpose};
 use net::invisible::is_invisible;
 
 /// Flags that override variables. They do not read variables themselves: `config` does, and knows
@@ -67,7 +67,12 @@ impl AgentFlags {
     /// # Errors
     /// Returns all errors at once.
     pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
-        let config = Config::resolve(&self.given(), &environment(), &hostname())?;
+        self.resolve_for(Purpose::Agent)
+    }
+
+    /// Like [`Self::resolve`], with the requirements of a purpose.
+    pub(crate) fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
+        let config = Config::resolve_for(purpose, &self.given(), &environment(), &hostname())?;
         // An absolute path is clear in the log without the working directory of this process.
         let static_file = std::path::absolute(&config.static_file);
         Ok(Config {

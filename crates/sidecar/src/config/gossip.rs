@@ -6,13 +6,16 @@ use memberlist::{Keyring, Subnet, wire::LABEL_BYTES_MAX};
 use gotemplate::values::parse_list;
 
 use super::{
-    HIDDEN,
+    HIDDEN, Origin,
     reader::{Reader, Secret},
 };
 use keys::{
     key_file::{GossipKeys, parse_key},
     token::{JoinToken, VARIABLE},
 };
+
+/// Variable that a join token may set.
+const PRIVATE: &str = "SIDECAR_PRIVATE";
 
 /// See the variables of the same names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +26,7 @@ pub struct GossipSecurity {
     pub verify_incoming: bool,
     /// `SIDECAR_GOSSIP_VERIFY_OUTGOING`.
     pub verify_outgoing: bool,
-    /// `SIDECAR_PRIVATE`.
+    /// `SIDECAR_PRIVATE`, or without it the flag of the join token.
     pub is_private: bool,
     /// `SIDECAR_GOSSIP_LABEL`.
     pub label: String,
@@ -34,6 +37,7 @@ pub struct GossipSecurity {
 impl GossipSecurity {
     pub(super) fn read(reader: &mut Reader<'_>, token: Option<JoinToken>) -> Self {
         let label = format!("at most {LABEL_BYTES_MAX} bytes");
+        let is_private = reader.is_private(token.as_ref());
         Self {
             keys: match (token, reader.gossip_keys()) {
                 (None, keys) => keys,
@@ -47,7 +51,7 @@ impl GossipSecurity {
             },
             verify_incoming: reader.switch("SIDECAR_GOSSIP_VERIFY_INCOMING"),
             verify_outgoing: reader.switch("SIDECAR_GOSSIP_VERIFY_OUTGOING"),
-            is_private: reader.switch("SIDECAR_PRIVATE"),
+            is_private,
             label: reader.parsed("SIDECAR_GOSSIP_LABEL", &label, |text| {
                 (text.len() <= LABEL_BYTES_MAX).then(|| text.to_owned())
             }),
@@ -75,6 +79,11 @@ impl GossipSecurity {
         ];
         let without_keys = self.keys == GossipKeys::None;
         let has_token = matches!(self.keys, GossipKeys::Token(_));
+        let is_overridden =
+            matches!(&self.keys, GossipKeys::Token(token) if token.is_private && !self.is_private);
+        let overridden = is_overridden.then(|| {
+            format!("{PRIVATE}=false overrides the private line in {VARIABLE}: traffic to published ports may be in plain text")
+        });
         open.into_iter()
             .filter(|(verify, ..)| !verify)
             .map(|(_, name, effect)| {
@@ -86,6 +95,7 @@ impl GossipSecurity {
                     format!("{name} is false: {effect}; meant for changing over to encryption")
                 }
             })
+            .chain(overridden)
             .collect()
     }
 }
@@ -104,6 +114,35 @@ impl Reader<'_> {
             self.wrong(given_as, HIDDEN, expected);
         };
         token.map_err(wrong).ok()
+    }
+
+    /// Reads `SIDECAR_PRIVATE`. The token provides the default.
+    fn is_private(&mut self, token: Option<&JoinToken>) -> bool {
+        let is_private = self.switch(PRIVATE);
+        match self.settings.last_mut() {
+            Some(setting)
+                if setting.origin == Origin::Default
+                    && token.is_some_and(|token| token.is_private) =>
+            {
+                "true".clone_into(&mut setting.value);
+                setting.origin = Origin::Variable(VARIABLE.to_owned());
+                true
+            }
+            _ => is_private,
+        }
+    }
+
+    /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own error.
+    pub(super) fn require_key(&mut self, security: &GossipSecurity) {
+        let names = [VARIABLE, "SIDECAR_GOSSIP_KEY", "SIDECAR_GOSSIP_KEY_FILE"];
+        let mut keys = self
+            .settings
+            .iter()
+            .filter(|setting| names.contains(&setting.name));
+        if security.is_private && keys.all(|setting| setting.value.is_empty()) {
+            let expected = "a gossip key beside it: start the agent with the line that `sidecar join-token --private` prints";
+            self.wrong(PRIVATE.to_owned(), "true", expected);
+        }
     }
 
     fn gossip_keys(&mut self) -> GossipKeys {

@@ -214,6 +214,15 @@ impl ConfigError {
     }
 }
 
+/// Use of a configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// To start an agent.
+    Agent,
+    /// For a command that does not have the gossip key, or is about to make it.
+    Keyless,
+}
+
 /// Values of flags by flag name; a repeated flag has several.
 pub type Flags = BTreeMap<&'static str, Vec<String>>;
 
@@ -236,6 +245,16 @@ impl Config {
     /// # Errors
     /// Returns all errors at once.
     pub fn resolve(
+        flags: &Flags,
+        environment: &BTreeMap<String, String>,
+        hostname: &str,
+    ) -> Result<Self, Vec<ConfigError>> {
+        Self::resolve_for(Purpose::Agent, flags, environment, hostname)
+    }
+
+    /// Like [`Self::resolve`], with the requirements of a purpose.
+    pub(crate) fn resolve_for(
+        purpose: Purpose,
         flags: &Flags,
         environment: &BTreeMap<String, String>,
         hostname: &str,
@@ -325,6 +344,9 @@ impl Config {
             settings: Vec::new(),
             warnings: warnings(environment),
         };
+        if purpose == Purpose::Agent {
+            reader.require_key(&config.gossip_security);
+        }
         if !reader.errors.is_empty() {
             return Err(reader.errors);
         }

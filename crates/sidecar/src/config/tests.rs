@@ -30,6 +30,18 @@ fn defaults_match_go_sidecar() {
 }
 
 #[test]
+fn private_traffic_needs_a_gossip_key() {
+    let private = ("SIDECAR_PRIVATE", "true");
+    let errors = resolve(&[private]).unwrap_err();
+    assert!(errors[0].expected.contains("sidecar join-token --private"));
+    assert!(resolve(&[private, ("SIDECAR_GOSSIP_KEY_FILE", "/keys")]).is_ok());
+    let errors = resolve(&[private, ("SIDECAR_JOIN", "mistyped")]).unwrap_err();
+    assert_eq!((errors.len(), &*errors[0].name), (1, "SIDECAR_JOIN"));
+    let variables = environment(&[private]);
+    assert!(Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, "box").is_ok());
+}
+
+#[test]
 fn flags_take_precedence_over_variables_and_replace_lists() {
     let flags = Flags::from([
         (

@@ -80,7 +80,7 @@ pub const VARIABLES: &[Variable] = &[
         "With keys, encrypt outgoing gossip; set false while you add keys to a running cluster",
     ),
     variable("SIDECAR_PRIVATE", "false").help(
-        "Send all traffic to and from other hosts through tunnels, that of published ports too; needs a gossip key",
+        "Send all traffic to and from other hosts through tunnels, that of published ports too; needs a gossip key; the line of `sidecar join-token --private` makes true the default",
     ),
     variable("SIDECAR_GOSSIP_LABEL", "").help(
         "Label in front of all gossip; gossip with a different label is ignored. Not supported by \
