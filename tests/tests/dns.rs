@@ -140,6 +140,42 @@ fn a_program_reaches_a_service_by_name_and_port() {
 }
 
 #[test]
+fn instances_of_a_private_host_have_the_address_of_the_services() {
+    let lab = Lab::new(&["asks", "serves"]);
+    let responder = Responder::start(lab.host(1), (Ipv4Addr::UNSPECIFIED, REAL_PORT).into());
+    responder.set("/", Answer::ok("awesome"));
+    let host = lab.host(0);
+    let key = host.said(&[&sidecar().display().to_string(), "keygen"]);
+    let agent = |host| AgentBuilder::new(&lab, host).env("SIDECAR_GOSSIP_KEY", key.trim());
+    let _asked = agent(0).env("SIDECAR_DNS_BIND", DNS).start();
+    let mut web = service("web", SERVICE_PORT);
+    web["Service"]["Ports"] = ["tcp", "udp"]
+        .map(|kind| json!({ "Type": kind, "Port": REAL_PORT, "ServicePort": SERVICE_PORT }))
+        .into();
+    let owner = agent(1).env("SIDECAR_PRIVATE", "true");
+    let _owner = owner.services(&[web]).start();
+    let server = format!("@{SERVICES_IP}");
+    let target = "192-168-168-168.web.instances.service.sidecar.";
+    let record = format!("0 100 {SERVICE_PORT} {target}");
+    for name in ["_web._tcp.service.sidecar", "_web._udp.service.sidecar"] {
+        eventually("the record leads to the proxy", SEEN, || {
+            expect(dig(host, &[&server, name, "SRV"]), &[&record])
+        });
+    }
+    for name in [
+        target,
+        "web.instances.service.sidecar",
+        "web.service.sidecar",
+    ] {
+        expect(dig(host, &[&server, name]), &[SERVICES_IP]).unwrap();
+    }
+    let url = format!("http://{SERVICES_IP}:{SERVICE_PORT}/");
+    eventually("that address works", SEEN, || {
+        host.try_said(&["curl", "-sf", &url])
+    });
+}
+
+#[test]
 fn a_forwarder_asks_the_agent_and_answers_come_from_the_address_that_was_asked() {
     let lab = Lab::new(&["asks", "serves"]);
     let responder = Responder::start(lab.host(1), (Ipv4Addr::UNSPECIFIED, REAL_PORT).into());

@@ -9,15 +9,23 @@ use std::{
 use hickory_proto::rr::{Name, RData, rdata::SRV};
 
 use super::record::{Addresses, EncodedRecord};
-use routes::{Endpoint, Route};
 
 /// Input for the records of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceInputs {
-    /// Its routes by ServicePort.
-    pub(super) routes: Vec<(u16, Arc<Route>)>,
-    /// Its UDP ports, each with its ServicePort or 0.
-    pub(super) datagrams: Vec<(u16, Endpoint)>,
+    /// Whether it has a TCP route.
+    pub(super) is_routed: bool,
+    pub(super) tcp: Vec<Contact>,
+    pub(super) udp: Vec<Contact>,
+}
+
+/// Address at which clients reach a port of an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Contact {
+    /// ServicePort of the port, or 0.
+    pub(super) service_port: u16,
+    pub(super) address: SocketAddr,
+    pub(super) weight: u8,
 }
 
 /// The records of one service.
@@ -62,14 +70,11 @@ impl ServiceRecords {
             // As text, a label that begins like an internationalised name would have to be a valid one.
             .prepend_label(label.as_bytes())
             .expect("invariant: a label fits below a short name");
-        let routes = inputs.routes.iter();
-        let tcp = routes.flat_map(|(port, it)| it.endpoints.iter().map(move |it| (*port, it)));
-        let tcp = service_endpoints(&name, ttl, tcp);
-        let udp = inputs.datagrams.iter().map(|(port, it)| (*port, it));
-        let udp = service_endpoints(&name, ttl, udp);
+        let tcp = service_endpoints(&name, ttl, &inputs.tcp);
+        let udp = service_endpoints(&name, ttl, &inputs.udp);
         let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|it| it.ip).collect();
         Arc::new(Self {
-            is_routed: !inputs.routes.is_empty(),
+            is_routed: inputs.is_routed,
             addresses: Addresses::new(ttl, ips),
             tcp,
             udp,
@@ -84,16 +89,12 @@ impl ServiceRecords {
     }
 }
 
-fn service_endpoints<'a>(
-    name: &Name,
-    ttl: u32,
-    endpoints: impl Iterator<Item = (u16, &'a Endpoint)>,
-) -> Vec<ServiceEndpoint> {
+fn service_endpoints(name: &Name, ttl: u32, contacts: &[Contact]) -> Vec<ServiceEndpoint> {
     let mut by_address: BTreeMap<SocketAddr, (u8, BTreeSet<u16>)> = BTreeMap::new();
-    for (service_port, endpoint) in endpoints {
-        let (weight, ports) = by_address.entry(endpoint.address).or_default();
-        *weight = endpoint.weight.max(*weight);
-        ports.insert(service_port);
+    for contact in contacts {
+        let (weight, ports) = by_address.entry(contact.address).or_default();
+        *weight = contact.weight.max(*weight);
+        ports.insert(contact.service_port);
     }
     by_address
         .into_iter()

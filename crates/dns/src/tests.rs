@@ -4,7 +4,9 @@ mod foreign_bytes;
 
 use std::{net::IpAddr, time::Instant};
 
-use catalog::{Author, Now, Port, Service, State, Status, Timestamp};
+use catalog::{
+    Access, Author, LocalHost, Now, Port, Service, State, Status, Timestamp, TunnelHost, TunnelKey,
+};
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{DNSClass, Name, RData, Record, RecordType},
@@ -14,7 +16,7 @@ use super::{
     Facts, Zone,
     answer::{DATAGRAM_BYTES_MAX, QueryOutcome, Transport, answer},
 };
-use routes::Routes;
+use routes::{Router, Routes};
 
 /// An alive instance at `ip`, with ports as (kind, ServicePort, real port).
 fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Service {
@@ -23,7 +25,7 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         port,
         service_port,
         ip: ip.into(),
-        access: catalog::Access::Public,
+        access: Access::Public,
     };
     Service {
         id: id.into(),
@@ -45,6 +47,7 @@ fn facts() -> Facts {
         ttl: 1,
         services: Some([192, 168, 168, 168].into()),
         server: [10, 0, 0, 9].into(),
+        is_private: false,
         one_machine: false,
     }
 }
@@ -205,6 +208,68 @@ fn service_name_resolves_while_the_service_is_routed() {
         "xsidecar.",
     ] {
         assert_eq!(told(&zone, name, RecordType::A), refused, "{name}");
+    }
+}
+
+/// Returns the SRV records, by TCP and by UDP, of one instance on this host and one on a peer.
+fn contacts(facts: Facts, access: Access, is_peer_private: bool) -> [Vec<String>; 2] {
+    let mut state = State::new("here", "test");
+    let now = Now {
+        wall: Timestamp::from_unix_nanos(3),
+        monotonic: Instant::now(),
+    };
+    for (hostname, ip) in [("here", "10.0.0.1"), ("there", "10.0.0.2")] {
+        let mut record = instance("web", "1", ip, &[("tcp", 9500, 80), ("udp", 9500, 80)]);
+        record.hostname = hostname.into();
+        let ports = record.ports.iter_mut().flatten();
+        ports.for_each(|port| port.access = access);
+        state.apply(record, Author::Own, now).unwrap();
+    }
+    let peer = TunnelHost {
+        address: ([10, 0, 0, 2], 7946).into(),
+        is_private: is_peer_private,
+    };
+    state.set_tunnel_host("there", Some(peer));
+    let mut router = Router::default();
+    router.set_host(&LocalHost {
+        tunnel_keys: vec![TunnelKey([1; 32])],
+        is_private: facts.is_private,
+        ..LocalHost::default()
+    });
+    let zone = Zone::new(facts).next(router.follow(state.snapshot()), state.snapshot());
+    ["_tcp", "_udp"].map(|protocol| {
+        let name = format!("_web.{protocol}.service.sidecar.");
+        told(&zone, &name, RecordType::SRV).1
+    })
+}
+
+#[test]
+fn private_and_tunneled_instances_have_the_address_of_the_services() {
+    let own = "0 100 80 10-0-0-1.web.instances.service.sidecar.";
+    let peer = "0 100 80 10-0-0-2.web.instances.service.sidecar.";
+    let proxy = "0 100 9500 192-168-168-168.web.instances.service.sidecar.";
+    let private = Facts {
+        is_private: true,
+        ..facts()
+    };
+    let no_plane = Facts {
+        services: None,
+        ..facts()
+    };
+    for (facts, access, is_peer_private, expected) in [
+        (facts(), Access::Public, false, &[own, peer][..]),
+        (facts(), Access::Public, true, &[own, proxy]),
+        (private, Access::Public, false, &[proxy]),
+        (facts(), Access::Tunnel, false, &[proxy]),
+        (facts(), Access::Local, false, &[proxy]),
+        (no_plane, Access::Tunnel, false, &[]),
+    ] {
+        let case = format!("{facts:?} {access:?} {is_peer_private}");
+        assert_eq!(
+            contacts(facts, access, is_peer_private),
+            [expected; 2],
+            "{case}"
+        );
     }
 }
 

@@ -8,6 +8,8 @@
 //! | `_NAME._tcp.service.sidecar`, `_PORT._NAME._tcp.service.sidecar` | their real ports, all or those of a ServicePort |
 //! | `10-0-0-1.NAME.instances.service.sidecar` | one address, which SRV records point to |
 //!
+//! An instance that only the proxy may connect to has the address of the services and its ServicePort in these records.
+//!
 //! `sidecar.local` has everything that `service.sidecar` has: the original's sidecar-dns served
 //! `_PORT._NAME._tcp.sidecar.local`.
 
@@ -27,9 +29,9 @@ use hickory_proto::rr::{
 use super::{
     names::named,
     record::{Addresses, EncodedRecord},
-    service::{ServiceEndpoint, ServiceInputs, ServiceRecords},
+    service::{Contact, ServiceEndpoint, ServiceInputs, ServiceRecords},
 };
-use routes::{Routes, udp_endpoints};
+use routes::{Endpoint, Route, Routes, udp_endpoints};
 
 /// SOA timers for secondary servers, in seconds. There are no such servers, but the record has the fields.
 const REFRESH: i32 = 3600;
@@ -47,6 +49,8 @@ pub struct Facts {
     pub services: Option<IpAddr>,
     /// Address of the server itself.
     pub server: IpAddr,
+    /// Whether all traffic of this host goes through tunnels: `SIDECAR_PRIVATE`.
+    pub is_private: bool,
     /// Whether all hosts share the loopback interface of one machine.
     pub one_machine: bool,
 }
@@ -126,13 +130,40 @@ impl Zone {
     pub(super) fn next(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
         let datagrams = udp_endpoints(snapshot, self.facts.one_machine);
         let mut inputs_by_service: BTreeMap<&str, ServiceInputs> = BTreeMap::new();
+        let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
+            let is_public = || endpoint.is_public((protocol, port), snapshot);
+            !route.is_private || (!self.facts.is_private && is_public())
+        };
         for (port, route) in routes.served() {
             let inputs = inputs_by_service.entry(&route.service).or_default();
-            inputs.routes.push((port, route.clone()));
+            inputs.is_routed = true;
+            let contacts = route.endpoints.iter().filter_map(|endpoint| {
+                self.contact(
+                    port,
+                    endpoint,
+                    is_direct(Protocol::Tcp, port, route, endpoint),
+                )
+            });
+            inputs.tcp.extend(contacts);
+        }
+        for (port, route) in routes.udp.iter().filter(|(_, route)| route.is_private) {
+            let inputs = inputs_by_service.entry(&route.service).or_default();
+            let relayed = route.endpoints.iter();
+            let relayed =
+                relayed.filter(|endpoint| !is_direct(Protocol::Udp, *port, route, endpoint));
+            inputs
+                .udp
+                .extend(relayed.filter_map(|endpoint| self.contact(*port, endpoint, false)));
         }
         for (service, endpoints) in &datagrams {
             let inputs = inputs_by_service.entry(service).or_default();
-            inputs.datagrams.clone_from(endpoints);
+            let direct = endpoints.iter().filter(|(_, endpoint)| {
+                let host = snapshot.tunnel_hosts.get(&*endpoint.hostname);
+                !self.facts.is_private && !host.is_some_and(|host| host.is_private)
+            });
+            inputs
+                .udp
+                .extend(direct.filter_map(|(port, endpoint)| self.contact(*port, endpoint, true)));
         }
         let existing = || snapshot.services().filter(|it| !it.is_tombstone());
         let oldest = |name: &str| {
@@ -163,6 +194,19 @@ impl Zone {
             server_at: self.server_at.clone(),
             ns: self.ns.clone(),
         }
+    }
+
+    /// Returns the contact of an endpoint; `None` if it needs a data plane that this host does not have.
+    fn contact(&self, service_port: u16, endpoint: &Endpoint, is_direct: bool) -> Option<Contact> {
+        let address = match is_direct {
+            true => endpoint.address,
+            false => (self.facts.services?, service_port).into(),
+        };
+        Some(Contact {
+            service_port,
+            address,
+            weight: endpoint.weight,
+        })
     }
 
     /// TTL of all records, in seconds.

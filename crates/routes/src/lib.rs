@@ -157,6 +157,13 @@ impl Endpoint {
             tunnel: self.tunnel,
         }
     }
+
+    /// Whether other programs can use its address: it needs no tunnel, and the port behind `port` is not private.
+    pub fn is_public(&self, (protocol, port): PortKey, snapshot: &Snapshot) -> bool {
+        let record = snapshot.service(&self.hostname, &self.id);
+        let real = record.and_then(|record| record.port_for_service_port(port, protocol));
+        self.tunnel.is_none() && real.is_some_and(|real| !real.is_private())
+    }
 }
 
 /// An alive instance that is left out of a route.

@@ -24,6 +24,7 @@ impl Agent {
             ttl: config.ttl,
             services: services.map(|ip| reachable_ip(ip, self.advertised())),
             server: reachable_ip(address.ip(), self.advertised()),
+            is_private: self.config.gossip_security.is_private,
             one_machine: is_loopback(&self.chosen_address),
         };
         let board = Arc::new(Board::default());
