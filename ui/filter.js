@@ -4,6 +4,7 @@
 // excludes matches.
 
 import { DOWN, TOMBSTONE, compare, instanceKey } from "./store.js";
+import { destination } from "./traffic.js";
 
 const FIELD = /^(name|host|id|status|version|port)([:=])(.*)$/;
 // The URL keeps 200 characters of the filter.
@@ -69,7 +70,7 @@ export function routeSearch(item) {
     port: new Set([String(item.port), ...item.endpoints.map(it => it.address.slice(it.address.lastIndexOf(":") + 1))]),
   };
   const words = [fields.name, fields.host, fields.id, item.mode, ...fields.status, ...fields.port,
-    ...item.endpoints.map(it => it.address), ...item.excluded.map(it => it.reason)];
+    ...item.endpoints.map(destination), ...item.excluded.map(it => it.reason)];
   return { fields, text: words.join("\n").toLowerCase() };
 }
 

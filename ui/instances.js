@@ -121,10 +121,11 @@ function portsOf(it) {
   const all = (it.ports || []).map(port => {
     const offered = port.service_port > 0;
     const text = offered ? `${port.service_port} → ${port.port}` : String(port.port);
-    const browsable = port.type === "tcp" && port.ip && it.mode !== "tcp";
+    const browsable = port.type === "tcp" && port.ip && !port.private && it.mode !== "tcp";
     const part = browsable ? link(port.ip, port.port, text) : make("span", { text });
     part.title = `${port.type} ${port.ip || ""}:${port.port}`;
-    return make("span", { class: "port" }, part, port.type === "tcp" ? "" : ` ${port.type}`);
+    return make("span", { class: "port" }, part, port.type === "tcp" ? "" : ` ${port.type}`,
+      port.private ? make("span", { class: "faint", text: " private" }) : "");
   });
   return all.length ? all : [make("span", { class: "faint", text: "none" })];
 }
@@ -159,7 +160,7 @@ class Detail {
     const check = document?.check || (store.owns(it) ? store.local.checks[it.id] : null);
     const facts = [["Image", it.image], ["Mode", it.mode], ["Weight", it.weight ?? "–"],
       ["Created", when(it.created)], ["Updated", when(it.updated)],
-      ["Ports", (it.ports || []).map(p => `${p.type} ${p.ip || ""}:${p.port}${p.service_port ? ` for service port ${p.service_port}` : ""}`).join(", ") || "none"]];
+      ["Ports", (it.ports || []).map(p => `${p.type} ${p.ip || ""}:${p.port}${p.service_port ? ` for service port ${p.service_port}` : ""}${p.private ? " (private)" : ""}`).join(", ") || "none"]];
     const parts = [make("div", {}, make("h4", { text: "Instance" }), list(facts))];
     if (check) parts.push(make("div", {}, make("h4", { text: "Check" }), ...checkOf(check)));
     else {

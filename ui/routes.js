@@ -4,6 +4,7 @@
 import { Keyed, figure, icon, lasting, make, place, plural, write } from "./dom.js";
 import { sparkline } from "./charts.js";
 import { FoldList } from "./foldlist.js";
+import { destination } from "./traffic.js";
 
 const COLUMNS = ["Address", "Host", "ID", "Weight", "Rate", "Latency", "In flight", "Failed", "Last 2 minutes"];
 const HEADS = [["", "Service"], ["of-port", "Port"], ["of-mode", "Mode"], ["of-endpoints", "Endpoints"], ["of-left", "Left out"],
@@ -86,7 +87,7 @@ export class RoutesView {
     fold.inner.table ||= make("div", { class: "table" }, make("table", { class: "endpoints", role: "table" }, make("thead", { role: "rowgroup" },
       make("tr", { role: "row" }, ...COLUMNS.map(text => make("th", { scope: "col", role: "columnheader", text })))), fold.inner.body));
     const { endpoints } = item;
-    fold.inner.rows.draw(fold.inner.body, endpoints, it => `${it.address} ${it.hostname}/${it.id}`, it => this.row(it), (row, it) => {
+    fold.inner.rows.draw(fold.inner.body, endpoints, it => `${destination(it)} ${it.hostname}/${it.id}`, it => this.row(it), (row, it) => {
       write(row.parts.weight, String(it.weight));
       this.figures(row, item.port);
     });
@@ -109,7 +110,7 @@ export class RoutesView {
   row(it) {
     const cell = (kind, label, text) => make("td", { class: kind, role: "cell", "data-label": label, text });
     const parts = {
-      address: cell("mono", "Address", it.address), host: cell("", "Host", it.hostname), id: cell("mono", "ID", it.id),
+      address: cell("mono", "Address", destination(it)), host: cell("", "Host", it.hostname), id: cell("mono", "ID", it.id),
       weight: cell("number", "Weight"), rate: cell("number", "Rate"), latency: cell("number", "Latency"),
       flight: cell("number", "In flight"), failed: cell("number", "Failed"), spark: cell("of-spark", "Last 2 minutes"),
     };
@@ -117,7 +118,7 @@ export class RoutesView {
     row.spark = sparkline();
     parts.spark.append(row.spark.element);
     row.parts = parts;
-    row.address = it.address;
+    row.address = destination(it);
     return row;
   }
 

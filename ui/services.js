@@ -149,7 +149,7 @@ function firstSteps(host) {
   return make("div", { class: "empty steps" },
     make("h3", { text: "No services yet" }),
     make("p", { text: `The agent on ${host} is running, but has not found any services. Start a container with labels, and it appears here within a second:` }),
-    code("docker run -d -P -l ServiceName=web -l ServicePort_80=9500 nginx"),
+    code("docker run -d -l ServiceName=web -l ServicePort_80=9500 nginx"),
     make("p", { text: "For services outside containers, set SIDECAR_DISCOVERY=static and list them in the file STATIC_CONFIG_FILE:" }),
     code('[{"Service": {"Name": "db", "Ports": [{"Port": 5432, "ServicePort": 10432}]},\n  "Check": {"Type": "Tcp", "Args": "127.0.0.1:5432"}}]'),
     make("p", {}, "The ", make("a", { href: "#overview", text: "overview" }),

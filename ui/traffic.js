@@ -41,6 +41,9 @@ class Series {
   }
 }
 
+// Name of an endpoint. Containers of different hosts may have the same address, so it includes the tunnel.
+export const destination = ({ address, via }) => via ? `${address} via ${via}` : address;
+
 export class Traffic {
   ports = new Map();
   all = new Series();
@@ -69,13 +72,13 @@ export class Traffic {
       port.series.failed = 0;
       const endpoints = new Map();
       for (const at of it.endpoints) {
-        const series = port.endpoints.get(at.address) || new Series();
+        const series = port.endpoints.get(destination(at)) || new Series();
         series.take(time, at.requests_total, known(at.sum_ms));
         series.inFlight = known(at.in_flight);
         series.failed = at.failed || 0;
         series.avoided = at.avoided;
         port.series.failed += series.failed;
-        endpoints.set(at.address, series);
+        endpoints.set(destination(at), series);
       }
       port.endpoints = endpoints;
       if (endpoints.size) port.series.inFlight = sum([...endpoints.values()].map(at => at.inFlight));

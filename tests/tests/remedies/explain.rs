@@ -76,6 +76,45 @@ fn paused_container() {
 }
 
 #[test]
+fn unpublished_port_without_a_gossip_key() {
+    let lab = Lab::new(&["shop", "client"]);
+    let engine = Engine::start(&lab, lab.host(0), "cart\n");
+    let owner = AgentBuilder::new(&lab, 0)
+        .env("SIDECAR_DISCOVERY", "docker")
+        .env("DOCKER_URL", &engine.url());
+    let mut agents = [owner.start(), AgentBuilder::new(&lab, 1).start()];
+    let shells = [0, 1].map(|host| Shell::new(&lab, host).with("DOCKER_HOST", &engine.url()));
+    shells[0].types(&format!(
+        "docker run -d -l ServiceName=cart -l ServicePort_80=9600 -l HealthCheck=Tcp {IMAGE}"
+    ));
+    let cause = "without a gossip key there is no tunnel";
+    let [own, other] = shells.each_ref().map(|shell| shell.remedy(EXPLAIN, cause));
+    assert_eq!(own, other);
+
+    let line = shells[0].types(&own);
+    for (shell, agent) in shells.iter().zip(&mut agents) {
+        shell.restart_with(agent, line.trim());
+    }
+    eventually("all hosts have the line", SETTLED, || {
+        let output = shells[0].run("sidecar join-token --finish");
+        let is_finished = output.status.success();
+        is_finished.then_some(()).ok_or(format!("{output:?}"))
+    });
+    for (shell, agent) in shells.iter().zip(&agents) {
+        eventually("cart is routed", SETTLED, || {
+            agent
+                .host
+                .expect_route(9600, &Route::Answer("cart".to_owned()))
+        });
+        shell.expect_gone(EXPLAIN, cause);
+    }
+    let explanation = shells[1].types("sidecar explain cart");
+    assert!(explanation.contains("through a tunnel to"), "{explanation}");
+    shells[1].types("sidecar wait cart && sidecar services cart | grep private");
+    shells[0].types("sidecar drain cart --wait");
+}
+
+#[test]
 fn misspelt_service_name() {
     let shop = Shop::open();
     let remedy = shop.shell.remedy("explain crat", "similar names");

@@ -3,7 +3,11 @@
 use catalog::Status;
 use problem::{Finding, Mark, Problem, shell_word};
 
-use super::{DOCTOR, World, has_failed, part, plane, port::title, unknown};
+use super::{
+    DOCTOR, World, has_failed, part, plane,
+    port::{title, way},
+    unknown,
+};
 use crate::{
     durations::{age, millis, span},
     schema::{CheckStatus, Endpoint, Instance, Part, Port},
@@ -237,6 +241,14 @@ fn host(instance: &Instance, world: &World) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
 fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
+    let is_local = |claim: &Port| claim.private.as_deref() == Some("local");
+    // Other hosts report the exclusion.
+    if world.is_own(instance) && instance.claims().any(is_local) {
+        let local = Problem::warning("tunnel", "other hosts cannot reach it")
+            .because("its port is not published, and without a gossip key there is no tunnel")
+            .fix("start all agents with the line of this command, or publish the port with -p");
+        steps.push(local.run("sidecar join-token").into());
+    }
     if steps.is_empty() {
         let real: Vec<String> = instance
             .ports
@@ -245,14 +257,14 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
             .collect();
         let unported =
             Problem::failed("ports", "it has no service port").because(match real.as_slice() {
-                [] => "it publishes no port".to_owned(),
-                ports => format!("it publishes {} without a service port", ports.join(", ")),
+                [] => "it has no port".to_owned(),
+                ports => format!("it has port {} without a service port", ports.join(", ")),
             });
         steps.push(Finding::from(match kubectl_get("services", instance) {
             Some(command) => unported.run(command),
             None => unported.fix(
                 "start the container with the port that it listens on, such as 80: \
-                 docker run -p 80 --label ServicePort_80=10080 …",
+                 docker run --label ServicePort_80=10080 …",
             ),
         }));
     }
@@ -275,8 +287,10 @@ fn claim(claim: &Port) -> Finding {
         port,
         service_port,
         ip,
+        private,
     } = claim;
-    let what = format!("service port {service_port} leads to {ip}:{port}");
+    let private = private.as_ref().map_or("", |_| ", a private port");
+    let what = format!("service port {service_port} leads to {ip}:{port}{private}");
     match &**kind {
         "tcp" | "" => Finding::ok("ports", what),
         "udp" => Finding::ok("ports", format!("UDP {what}")),
@@ -299,12 +313,12 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     if let Some(route) = routes.iter().find(|route| route.service_port == port) {
-        if let Some(Endpoint { address, .. }) = route.endpoints.iter().find(is_endpoint) {
-            let (total, mode) = (route.endpoints.len(), &route.mode);
-            let what = format!("{port} leads to {address}, 1 of {total} endpoints, mode {mode}");
+        if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
+            let (way, total, mode) = (way(endpoint), route.endpoints.len(), &route.mode);
+            let what = format!("{port} leads to {way}, 1 of {total} endpoints, mode {mode}");
             let mut steps = vec![Finding::ok("route", what)];
             steps.extend(plane::serving(route, world));
-            steps.extend(plane::avoided(route, address, world));
+            steps.extend(plane::avoided(route, endpoint, world));
             return steps;
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {

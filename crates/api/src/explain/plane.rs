@@ -5,16 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use problem::{Finding, Mark, Problem, shell_word};
 use proxy::kernel::KernelState;
 
-use super::{DOCTOR, World};
-use crate::schema::{ProxyPort, Route};
+use super::{DOCTOR, World, port::way};
+use crate::schema::{Endpoint, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
 pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
     let (name, port) = (&*world.overview.proxy.plane, route.service_port);
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
-    // The built-in proxy serves UDP, and the ports that another data plane leaves to it.
-    let other = other_trouble(name, world).filter(|_| route.mode != "udp");
+    // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves to it.
+    let other = other_trouble(name, world).filter(|_| route.mode != "udp" && !route.private);
     let mut steps = match (listener(route, world), other) {
         _ if name == "none" => {
             let absent = Problem::warning("proxy", "this host has no data plane")
@@ -55,7 +55,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             world.fault("proxy", "", plain.run(DOCTOR))
         }
     };
-    if ["tcp", "udp"].contains(&&*route.mode) {
+    if ["tcp", "udp"].contains(&&*route.mode) && !route.private {
         steps.extend(kernel_fault(world));
     }
     steps
@@ -127,9 +127,8 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
         }
         steps.push(Finding::ok("kernel", what));
     }
-    if let (Some(Some(trouble)), Some(_)) =
-        (other_trouble("haproxy", world), listener(route, world))
-    {
+    let relayed = listener(route, world).filter(|_| !route.private);
+    if let (Some(Some(trouble)), Some(_)) = (other_trouble("haproxy", world), relayed) {
         let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
         let conflict = Problem::warning("haproxy", what).because(trouble);
         steps.push(
@@ -142,19 +141,25 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
 }
 
 /// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to it failed.
-pub(super) fn avoided(route: &Route, address: &str, world: &World) -> Option<Finding> {
+pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option<Finding> {
     let mut endpoints = listener(route, world)
         .filter(|_| route.mode != "udp")?
         .endpoints
         .iter();
-    let endpoint = endpoints.find(|endpoint| endpoint.address == address && endpoint.avoided)?;
-    let (host, port) = address.rsplit_once(':')?;
+    let Endpoint { address, via, .. } = routed;
+    let endpoint = endpoints.find(|endpoint| {
+        endpoint.address == *address && endpoint.via == *via && endpoint.avoided
+    })?;
+    let (host, port) = via.as_ref().unwrap_or(address).rsplit_once(':')?;
     let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_word);
-    let avoided = Problem::warning("proxy", format!("{address} is used only as a last resort"))
-        .because(format!(
-            "{} connections to it failed",
-            endpoint.connect_failures
-        ))
-        .fix("to test, on this host");
+    let avoided = Problem::warning(
+        "proxy",
+        format!("{} is used only as a last resort", way(routed)),
+    )
+    .because(format!(
+        "{} connections to it failed",
+        endpoint.connect_failures
+    ))
+    .fix("to test, on this host");
     Some(avoided.run(format!("nc -vz {host} {port}")).into())
 }

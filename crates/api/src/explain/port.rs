@@ -53,6 +53,9 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     let no_route = Problem::failed("route", format!("{port} has no route"));
     let no_route = match world.starting().filter(|_| world.routes.routes.is_empty()) {
         Some(cause) => no_route.because(cause),
+        None if excluded.iter().any(|exclusion| exclusion.needs_tunnel()) => {
+            no_route.because("this host has no tunnel to its instances")
+        }
         None if !excluded.is_empty() => no_route
             .because("the service that owns it has no healthy instance, so clients get 503")
             .fix("repair or remove the instances of the owner"),
@@ -80,6 +83,14 @@ pub(super) fn title(instance: &Instance) -> String {
     format!("{} {} at {}", instance.name, instance.id, instance.hostname)
 }
 
+/// Names the address of an endpoint, and the tunnel to it.
+pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
+    match via {
+        Some(via) => format!("{address} through a tunnel to {via}"),
+        None => address.clone(),
+    }
+}
+
 /// Reports the endpoints of a route, and which of them the clients of this host use.
 fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
     let Route {
@@ -88,13 +99,12 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
         mode,
         endpoints,
         reserve,
+        ..
     } = route;
-    let name = |Endpoint {
-                    address,
-                    id,
-                    hostname,
-                    ..
-                }: &Endpoint| format!("{address} ({id} at {hostname})");
+    let name = |endpoint: &Endpoint| {
+        let Endpoint { id, hostname, .. } = endpoint;
+        format!("{} ({id} at {hostname})", way(endpoint))
+    };
     let named: Vec<String> = endpoints.iter().take(ENDPOINTS_MAX).map(name).collect();
     let mut what = format!(
         "{service_port} leads to {service} in mode {mode}: {}",

@@ -141,6 +141,60 @@ fn a_routed_instance_is_explained() {
 }
 
 #[test]
+fn private_port_without_a_key_names_the_command() {
+    let mut world = world();
+    world.instances[0].ports[0].private = Some("local".into());
+    shown(
+        "aaaa1111",
+        &world,
+        true,
+        expect![[r#"
+        web aaaa1111 at web-01: routed on web-01
+          ✓ source   docker is following
+          ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
+          ✓ record   its status is Alive, updated 60 s ago
+          ✓ host     web-01 at 10.0.0.1 is alive
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300, a private port
+          ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the line of this command, or publish the port with -p: sidecar join-token
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
+    );
+}
+
+#[test]
+fn tunneled_endpoint_is_served_by_the_builtin_proxy_beside_haproxy() {
+    let mut world = world();
+    world.overview.proxy.plane = "haproxy".into();
+    world.local.haproxy = Some(proxy::haproxy::HaproxyStatus {
+        trouble: Some("it does not start".into()),
+        ..Default::default()
+    });
+    world.routes.excluded.clear();
+    let route = &mut world.routes.routes[0];
+    route.private = true;
+    route.endpoints[0].via = Some("10.0.0.2:7946".into());
+    shown(
+        "10080",
+        &world,
+        true,
+        expect![[r#"
+        service port 10080 of web: routed on web-01
+          ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 through a tunnel to 10.0.0.2:7946 (aaaa1111 at web-01)
+          ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
+          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
+    );
+
+    // Another host has an instance at the same address.
+    let has = |world: &World, text| lines(&explain("aaaa1111", world)).concat().contains(text);
+    world.proxy.ports[0].endpoints[0].avoided = true;
+    assert!(!has(&world, "last resort"));
+    world.proxy.ports[0].endpoints[0].via = Some("10.0.0.2:7946".into());
+    assert!(has(&world, "nc -vz 10.0.0.2 7946"));
+    world.proxy.ports.clear();
+    assert!(has(&world, "has not applied the route yet"));
+}
+
+#[test]
 fn a_service_is_explained_with_its_failing_check() {
     shown(
         "web",
@@ -239,7 +293,7 @@ fn an_instance_without_a_service_port_is_explained() {
               ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it publishes 8300 without a service port → start the container with the port that it listens on, such as 80: docker run -p 80 --label ServicePort_80=10080 …"#]],
+              ✗ ports    it has no service port: it has port 8300 without a service port → start the container with the port that it listens on, such as 80: docker run --label ServicePort_80=10080 …"#]],
     );
 }
 
@@ -573,7 +627,7 @@ fn pods_are_explained_in_the_words_of_kubernetes() {
               ✓ source   kubernetes_api is following
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it publishes no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]],
+              ✗ ports    it has no service port: it has no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]],
     );
     shown(
         "old",
@@ -602,7 +656,7 @@ fn pods_are_explained_in_the_words_of_kubernetes() {
         false,
         expect![[r#"
             "cart": not routed on web-01
-              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and publishes a port: kubectl get pods --all-namespaces --label-columns ServiceName"#]],
+              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and has the labels of a service: kubectl get pods --all-namespaces --label-columns ServiceName"#]],
     );
     shown(
         "10099",

@@ -46,7 +46,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
             .run(DOCTOR),
         [] => record
             .because("no service has a similar name")
-            .fix("check that the container runs and publishes a port")
+            .fix("check that the container runs and has the labels of a service")
             .run(match world.has_pods() {
                 true => "kubectl get pods --all-namespaces --label-columns ServiceName",
                 false => "docker ps",

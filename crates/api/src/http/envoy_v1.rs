@@ -3,7 +3,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use catalog::{ProxyMode, Snapshot, Timestamp};
+use catalog::{Protocol, ProxyMode, Snapshot, Timestamp};
 use serde_json::{Value, json};
 
 use routes::{Route, Routes};
@@ -18,7 +18,7 @@ pub struct EnvoyV1 {
 }
 
 /// Returns the instances of a service at a ServicePort; `None` if `service` has another format than `NAME:PORT`. A
-/// service that no host offers has an empty list.
+/// service that no host offers has an empty list. Instances that only the built-in proxy reaches are left out.
 pub(super) fn registration(
     routes: &Routes,
     snapshot: &Snapshot,
@@ -29,6 +29,9 @@ pub(super) fn registration(
     let port: u16 = port.parse().ok()?;
     let route = routes.by_port.get(&port).filter(|it| it.service == name);
     let mut endpoints: Vec<_> = route.into_iter().flat_map(|it| &it.endpoints).collect();
+    if route.is_some_and(|route| route.is_private) {
+        endpoints.retain(|endpoint| endpoint.is_public((Protocol::Tcp, port), snapshot));
+    }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
     let hosts = endpoints.into_iter().map(|endpoint| {
@@ -173,6 +176,19 @@ mod tests {
             let found = registration(&routes, &snapshot, service, HOW);
             assert!(found.is_none(), "{service}");
         }
+    }
+
+    #[test]
+    fn tunneled_instances_are_not_registered() {
+        let snapshot = recorded_state("api-state.json");
+        let mut routes = Routes::of(&snapshot);
+        let mut route = Route::clone(&routes.by_port[&8080]);
+        let (address, count) = (route.endpoints[0].address, route.endpoints.len());
+        route.endpoints[0].tunnel = Some(routes::Tunneled { address, tag: 1 });
+        route.is_private = true;
+        routes.by_port.insert(8080, Arc::new(route));
+        let found = parsed(registration(&routes, &snapshot, "frontend:8080", HOW).unwrap());
+        assert_eq!(found["hosts"].as_array().unwrap().len(), count - 1);
     }
 
     #[test]

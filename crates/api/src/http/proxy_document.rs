@@ -4,6 +4,7 @@ use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
 };
 
+use super::routes_document::address_and_via;
 use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests};
 
 /// Returns the document.
@@ -48,8 +49,10 @@ fn port(service_port: u16, port: &PortStatus, mode: &str) -> ProxyPort {
 }
 
 fn endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
+    let (address, via) = address_and_via(routes::Destination::from(endpoint.address));
     ProxyEndpoint {
-        address: endpoint.address.to_string(),
+        address,
+        via,
         in_flight: endpoint.connections_open,
         connections_total: endpoint.connections_total,
         connect_failures: endpoint.connect_failures,

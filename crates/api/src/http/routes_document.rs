@@ -1,7 +1,7 @@
 //! `/api/v2/routes`: the routes with an endpoint, and the alive instances that are excluded, with the reason. Every
 //! data plane of this host serves exactly these routes. Routes without an endpoint are not listed.
 
-use routes::{Endpoint, Exclusion, ExclusionReason, Route, Routes};
+use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
 
 use crate::schema;
 
@@ -27,15 +27,27 @@ fn route(service_port: u16, route: &Route, mode: &str) -> schema::Route {
         mode: mode.to_owned(),
         endpoints: route.endpoints.iter().map(endpoint).collect(),
         reserve: route.reserve.iter().map(endpoint).collect(),
+        private: route.is_private,
     }
 }
 
 fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
+    let (address, via) = address_and_via(endpoint.destination());
     schema::Endpoint {
         hostname: endpoint.hostname.clone(),
         id: endpoint.id.clone(),
-        address: endpoint.address.to_string(),
+        address,
+        via,
         weight: endpoint.weight,
+    }
+}
+
+/// Returns the address of the instance, and that of the tunnel if there is one.
+pub(super) fn address_and_via(destination: Destination) -> (String, Option<String>) {
+    let address = destination.address.to_string();
+    match destination.tunnel {
+        Some(tunnel) => (tunnel.address.to_string(), Some(address)),
+        None => (address, None),
     }
 }
 

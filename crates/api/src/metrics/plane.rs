@@ -17,7 +17,10 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let ports: Vec<(String, &PortStatus)> = ports.collect();
     let endpoints = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
-        endpoints.map(move |it| (format!("{labels},endpoint=\"{}\"", it.address), it))
+        endpoints.map(move |endpoint| {
+            let destination = routes::Destination::from(endpoint.address);
+            (format!("{labels},endpoint=\"{destination}\""), endpoint)
+        })
     });
     let endpoints: Vec<(String, &EndpointStatus)> = endpoints.collect();
     write_ports(&ports, text);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Service, Status, Timestamp};
+use catalog::{Access, Service, Status, Timestamp};
 use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -125,6 +125,10 @@ pub struct Port {
     /// 0 if the port is not served by the proxy.
     pub service_port: u16,
     pub ip: String,
+    /// Only for a private port, whose address is valid on its own host alone: `tunnel` if other hosts reach it through a
+    /// tunnel, `local` if its host has no gossip key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub private: Option<String>,
 }
 
 impl From<&Service> for Instance {
@@ -137,6 +141,11 @@ impl From<&Service> for Instance {
             port: port.port,
             service_port: port.service_port,
             ip: port.ip.clone(),
+            private: match port.access {
+                Access::Public => None,
+                Access::Tunnel => Some("tunnel".to_owned()),
+                Access::Local => Some("local".to_owned()),
+            },
         });
         Self {
             id: service.id.clone(),

@@ -41,6 +41,9 @@ pub struct Route {
     /// Instances that are used when none of the endpoints answers; missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
+    /// Whether it has private ports or tunnels, so that the built-in proxy serves it with every data plane; missing if not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
 }
 
 /// An instance in a route.
@@ -49,7 +52,11 @@ pub struct Route {
 pub struct Endpoint {
     pub hostname: String,
     pub id: String,
+    /// Address of the instance. With `via`, it is valid only on the instance's host.
     pub address: String,
+    /// Address of the tunnel to the instance's host; missing if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
     pub weight: u8,
 }
 
@@ -63,10 +70,17 @@ pub struct Exclusion {
     pub service: String,
     pub hostname: String,
     pub id: String,
-    #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port"]))]
+    #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel"]))]
     pub reason: String,
     /// The reason as a sentence.
     pub explanation: String,
+}
+
+impl Exclusion {
+    /// Returns whether the reason is the lack of a tunnel.
+    pub(crate) fn needs_tunnel(&self) -> bool {
+        ["no-key", "no-tunnel"].contains(&&*self.reason)
+    }
 }
 
 /// Ports and endpoints of the built-in proxy.
@@ -112,6 +126,9 @@ pub struct ProxyPort {
 #[serde(default)]
 pub struct ProxyEndpoint {
     pub address: String,
+    /// Address of the tunnel, as in the route; missing if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
     /// Open connections; requests in http and ws mode.
     pub in_flight: u64,
     pub connections_total: u64,

@@ -182,14 +182,16 @@ fn instances(found: &[&Instance], now: &str, failures: &Failures) -> Table {
     table
 }
 
-/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the real address.
+/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the real address. A private
+/// port is marked, without a blank: blanks separate the ports.
 fn ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {
             0 => String::new(),
             service_port => format!("{service_port}→"),
         };
-        format!("{claim}{}:{}/{}", port.ip, port.port, port.kind)
+        let private = port.private.as_ref().map_or("", |_| "(private)");
+        format!("{claim}{}:{}/{}{private}", port.ip, port.port, port.kind)
     });
     ports.collect::<Vec<_>>().join(" ")
 }

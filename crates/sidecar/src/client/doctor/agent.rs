@@ -95,7 +95,7 @@ fn add_port_owner(problem: &mut Problem) {
 
 fn plain_text() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
-        .because("every host that reaches the gossip port can join and take over services")
+        .because("every host that reaches the gossip port can join and take over services, and there are no tunnels")
         .run("sidecar join-token")
 }
 
