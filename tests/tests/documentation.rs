@@ -285,6 +285,17 @@ fn the_readme_leads_to_a_private_cluster_in_four_commands() {
         reader.has_engine(number, &engine);
         engines.push(engine);
     }
+    // Each host accepts only its own packets and responses, until the documented rules open the one port.
+    let closed = "iptables -A INPUT -i lo -j ACCEPT\n\
+                  iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT\n\
+                  iptables -A INPUT -j DROP";
+    let start = Page::read("docs/start.md");
+    let opened = start.blocks().into_iter().find_map(|block| block.script());
+    for host in 0..2 {
+        for rules in [closed, opened.as_deref().expect("the page has commands")] {
+            reader.types(host, rules, 0).expect("the rules are valid");
+        }
+    }
     let page = Page::read("README.md");
     let blocks = page.part("## Two hosts with Docker").into_iter();
     let commands: Vec<String> = blocks.filter_map(|it| it.script()).collect();
