@@ -90,6 +90,10 @@ fn unpublished_port_without_a_gossip_key() {
     let cause = "without a gossip key there is no tunnel";
     let [own, other] = shells.each_ref().map(|shell| shell.remedy(EXPLAIN, cause));
     assert_eq!(own, other);
+    for shell in &shells {
+        let waited = format!("{:?}", shell.run("sidecar wait cart --timeout 1s"));
+        assert!(waited.contains(cause), "{waited}");
+    }
 
     let line = shells[0].types(&own);
     for (shell, agent) in shells.iter().zip(&mut agents) {

@@ -241,9 +241,8 @@ fn host(instance: &Instance, world: &World) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
 fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
-    let is_local = |claim: &Port| claim.private.as_deref() == Some("local");
     // Other hosts report the exclusion.
-    if world.is_own(instance) && instance.claims().any(is_local) {
+    if world.is_own(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel")
             .fix("start all agents with the line of this command, or publish the port with -p");

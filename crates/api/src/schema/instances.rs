@@ -191,6 +191,12 @@ impl Instance {
         self.ports.iter().filter(|port| port.service_port != 0)
     }
 
+    /// Returns whether other hosts cannot reach one of its ports: it is private, and its host has no gossip key.
+    pub fn lacks_tunnel(&self) -> bool {
+        self.claims()
+            .any(|claim| claim.private.as_deref() == Some("local"))
+    }
+
     /// Returns the claimed service ports.
     pub fn service_ports(&self) -> BTreeSet<u16> {
         self.claims().map(|port| port.service_port).collect()

@@ -12,7 +12,7 @@ use super::{
     output::{Colour, Output},
     text::{millis, printable},
 };
-use api::schema::{Waited, WaitedInstance};
+use api::schema::{Instance, Waited, WaitedInstance};
 use gotemplate::values::print_duration;
 use net::percent_encoded;
 
@@ -115,6 +115,10 @@ impl Options {
         let hosts = hosts.map(|host| format!("{} after {}", host.name, millis(host.after_ms)));
         lines.extend(output.hosts(Colour::Green, routed, &Vec::from_iter(hosts)));
         lines.extend(output.hosts(Colour::Red, not_routed, &waited.unconfirmed));
+        let mut instances = waited.instances.iter().map(|waited| &waited.instance);
+        if !self.gone && !waited.unconfirmed.is_empty() && instances.any(Instance::lacks_tunnel) {
+            lines.push("without a gossip key there is no tunnel to an unpublished port: see `sidecar join-token`".to_owned());
+        }
         lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &waited.not_asked));
         lines
     }
