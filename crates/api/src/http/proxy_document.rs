@@ -2,10 +2,11 @@
 
 use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
+    TunnelStatus,
 };
 
 use super::routes_document::address_and_via;
-use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests};
+use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 
 /// Returns the document.
 pub(super) fn document(plane: &PlaneStatus) -> Proxy {
@@ -21,6 +22,20 @@ pub(super) fn document(plane: &PlaneStatus) -> Proxy {
         udp_ports: udp
             .map(|(number, status)| port(*number, status, "udp"))
             .collect(),
+        tunnels: plane.tunnels.as_ref().map(tunnels),
+    }
+}
+
+fn tunnels(tunnels: &TunnelStatus) -> Tunnels {
+    Tunnels {
+        connections_open: tunnels.connections_open,
+        handshakes_total: tunnels.handshakes_total,
+        rejected_total: tunnels.rejected_total,
+        streams_open: tunnels.streams_open,
+        streams_total: tunnels.streams_total,
+        streams_refused: tunnels.streams_refused,
+        to_instances_bytes: tunnels.to_instances_bytes,
+        to_hosts_bytes: tunnels.to_hosts_bytes,
     }
 }
 
@@ -49,7 +64,7 @@ fn port(service_port: u16, port: &PortStatus, mode: &str) -> ProxyPort {
 }
 
 fn endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
-    let (address, via) = address_and_via(routes::Destination::from(endpoint.address));
+    let (address, via) = address_and_via(endpoint.destination());
     ProxyEndpoint {
         address,
         via,

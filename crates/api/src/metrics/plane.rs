@@ -3,6 +3,7 @@
 use super::{MetricsText, UDP, label};
 use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
+    TunnelStatus,
 };
 
 /// Writes all metrics of the data plane.
@@ -18,7 +19,7 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let endpoints = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
         endpoints.map(move |endpoint| {
-            let destination = routes::Destination::from(endpoint.address);
+            let destination = endpoint.destination();
             (format!("{labels},endpoint=\"{destination}\""), endpoint)
         })
     });
@@ -29,6 +30,36 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     text.help("Lines missing from the access log because they could not be written fast enough.")
         .counter("sidecar_proxy_access_lines_dropped_total")
         .value(plane.access_lines_dropped);
+    if let Some(tunnels) = &plane.tunnels {
+        write_tunnels(tunnels, text);
+    }
+}
+
+fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
+    text.help("TLS connections to and from other hosts, idle ones included.")
+        .gauge("sidecar_tunnel_connections_open")
+        .value(tunnels.connections_open);
+    text.help("Successful handshakes, in both directions.")
+        .counter("sidecar_tunnel_handshakes_total")
+        .value(tunnels.handshakes_total);
+    text.help("Incoming handshakes that failed, such as those without a valid key.")
+        .counter("sidecar_tunnel_handshakes_rejected_total")
+        .value(tunnels.rejected_total);
+    text.help("Open streams from other hosts to instances of this one.")
+        .gauge("sidecar_tunnel_streams_open")
+        .value(tunnels.streams_open);
+    text.help("Streams that other hosts requested.")
+        .counter("sidecar_tunnel_streams_total")
+        .value(tunnels.streams_total);
+    text.help("Streams refused because the instance is unknown or unreachable.")
+        .counter("sidecar_tunnel_streams_refused_total")
+        .value(tunnels.streams_refused);
+    text.help("Bytes from other hosts to instances of this one.")
+        .counter("sidecar_tunnel_to_instances_bytes_total")
+        .value(tunnels.to_instances_bytes);
+    text.help("Bytes from instances of this host to other hosts.")
+        .counter("sidecar_tunnel_to_hosts_bytes_total")
+        .value(tunnels.to_hosts_bytes);
 }
 
 fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {

@@ -94,6 +94,26 @@ pub struct Proxy {
     pub ports: Vec<ProxyPort>,
     /// A connection of a UDP port is a session of one client.
     pub udp_ports: Vec<ProxyPort>,
+    /// Missing without a gossip key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tunnels: Option<Tunnels>,
+}
+
+/// Tunnels of the built-in proxy. A stream leads from another host to an instance of this one: it is a connection, or all
+/// UDP sessions of that host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Tunnels {
+    /// TLS connections to and from other hosts, idle ones included.
+    pub connections_open: u64,
+    pub handshakes_total: u64,
+    /// Incoming handshakes that failed.
+    pub rejected_total: u64,
+    pub streams_open: u64,
+    pub streams_total: u64,
+    pub streams_refused: u64,
+    pub to_instances_bytes: u64,
+    pub to_hosts_bytes: u64,
 }
 
 /// A ServicePort of the built-in proxy.

@@ -11,6 +11,7 @@ use health::{CheckResults, CheckStatus, Checks};
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
+        TunnelStatus,
     },
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
@@ -124,6 +125,7 @@ fn plane() -> PlaneStatus {
     };
     PlaneStatus {
         ports: [(8080, Arc::new(port))].into(),
+        tunnels: Some(TunnelStatus::default()),
         ..PlaneStatus::default()
     }
 }
