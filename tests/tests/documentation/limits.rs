@@ -63,6 +63,13 @@ a client that is silent between requests | proxy/src/builtin/mod.rs idle_timeout
 a port without any instance answers 503 for | proxy/src/builtin/mod.rs VACANT_HOLD
 open connections, when the agent leaves | proxy/src/builtin/mod.rs drain_deadline
 lines of the access log that wait | proxy/src/builtin/http/access.rs LINES_MAX
+idle connections to one host | proxy/src/builtin/tunnel/outbound.rs IDLE_PER_HOST_MAX
+an idle connection between hosts | proxy/src/builtin/tunnel/outbound.rs IDLE_TIME_MAX
+handshakes at a time with one host | proxy/src/builtin/tunnel/outbound.rs HANDSHAKES_PER_HOST_MAX
+handshakes at a time of other hosts | proxy/src/builtin/tunnel/inbound.rs HANDSHAKES_MAX
+time for a handshake | proxy/src/builtin/tunnel/inbound.rs HANDSHAKE_TIMEOUT
+time for a peer to prove a valid key, after that of its connections is retired | proxy/src/builtin/tunnel/mod.rs PROOF_TIMEOUT
+datagrams that wait for the tunnel to one instance | proxy/src/builtin/tunnel/datagrams.rs QUEUE_BYTES_MAX
 HAProxy in runtime mode: services of a kind | proxy/src/haproxy/settings.rs MAX
 HAProxy in runtime mode: connections | proxy/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
 HAProxy by a configuration file: time for a command | proxy/src/haproxy/command.rs COMMAND_TIMEOUT
