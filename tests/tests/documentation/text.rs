@@ -14,6 +14,7 @@ const LANGUAGES: &[&str] = &[
     "json",
     "yaml",
     "conf",
+    "ini",
     "dockerfile",
     "text",
 ];
