@@ -878,7 +878,7 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
 "is unhealthy: HttpGet",
 "! route    instance is not routed",
         "✓ seeds    10.88.0.2:7946 ",
-        "! keys     gossip is in plain text: every host that reaches the gossip port can join and take over services → \
+        "! keys     gossip is in plain text: every host that reaches the gossip port can join and take over services, and there are no tunnels → \
          sidecar join-token",
         "\n0 failed, 4 warnings\n",
     ]);
