@@ -47,7 +47,7 @@ fn tunneled_endpoints_with_one_address_have_their_own_figures() {
             .iter()
             .all(is_used)
             .then_some(())
-            .ok_or(format!("{series:?}"))
+            .ok_or_else(|| format!("{series:?}"))
     });
     let browser = Browser::start(&lab, 0);
     browser.resize(1280, 900);

@@ -102,7 +102,9 @@ fn unpublished_port_without_a_gossip_key() {
     eventually("all hosts have the line", SETTLED, || {
         let output = shells[0].run("sidecar join-token --finish");
         let is_finished = output.status.success();
-        is_finished.then_some(()).ok_or(format!("{output:?}"))
+        is_finished
+            .then_some(())
+            .ok_or_else(|| format!("{output:?}"))
     });
     for (shell, agent) in shells.iter().zip(&agents) {
         eventually("cart is routed", SETTLED, || {
