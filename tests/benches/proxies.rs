@@ -17,11 +17,21 @@
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 
 #[cfg(target_os = "linux")]
+#[path = "proxies/envoy.rs"]
+mod envoy;
+#[cfg(target_os = "linux")]
 #[path = "proxies/figures.rs"]
 mod figures;
 #[cfg(target_os = "linux")]
 #[path = "proxies/idle.rs"]
 mod idle;
+#[cfg(target_os = "linux")]
+#[path = "proxies/rounds.rs"]
+#[allow(
+    dead_code,
+    reason = "shared with another bench, which needs more of it"
+)]
+mod rounds;
 #[cfg(target_os = "linux")]
 #[path = "proxies/usage.rs"]
 mod usage;

@@ -2,14 +2,20 @@
 //! It runs in a process of its own, on a host or as the only program of a container.
 //!
 //! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], and `/after/MS` returns the
-//! server's name after that many milliseconds. `/` and all other paths return the name at once. Requests may have a
-//! body with a length, which is discarded.
+//! server's name after that many milliseconds. `/count` returns the number of requests so far. `/` and all other paths
+//! return the name at once. Requests may have a body with a length, which is discarded.
 //!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
 //! with kept connections must expect that.
 
-use std::{io, net::SocketAddr, process::ExitCode, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    process::ExitCode,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -28,6 +34,8 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Size of a read.
 const READ_BYTES: usize = 16 * 1024;
+
+static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
 /// Entry point of the program. Its arguments are the listen address, the name in its responses, and the linger time
 /// after SIGTERM in milliseconds.
@@ -89,18 +97,22 @@ struct Pages {
 
 impl Pages {
     fn new(name: &str) -> Self {
-        let body = format!("{name}\n");
-        let head = |length: usize| {
-            format!(
-                "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n"
-            )
-        };
-        let mut large = head(LARGE_BYTES).into_bytes();
-        large.resize(large.len() + LARGE_BYTES, b'x');
         Self {
-            small: format!("{}{body}", head(body.len())).into_bytes(),
-            large,
+            small: Self::text(name),
+            large: Self::response(&vec![b'x'; LARGE_BYTES]),
         }
+    }
+
+    fn text(line: &str) -> Vec<u8> {
+        Self::response(format!("{line}\n").as_bytes())
+    }
+
+    fn response(body: &[u8]) -> Vec<u8> {
+        let length = body.len();
+        let head = format!(
+            "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n"
+        );
+        [head.as_bytes(), body].concat()
     }
 }
 
@@ -136,7 +148,9 @@ async fn converse(
             }
         }
         read.drain(..request.length);
+        let earlier = REQUESTS.fetch_add(1, Ordering::Relaxed);
         let page = match request.page {
+            Page::Count => &Pages::text(&earlier.to_string()),
             Page::Large => &pages.large,
             Page::Small { after } => {
                 if !after.is_zero() {
@@ -163,6 +177,7 @@ fn head_end(read: &[u8]) -> Option<usize> {
 enum Page {
     Small { after: Duration },
     Large,
+    Count,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -179,6 +194,8 @@ impl Request {
         let path = head.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
         let page = if path == b"/large" {
             Page::Large
+        } else if path == b"/count" {
+            Page::Count
         } else {
             let after = path
                 .strip_prefix(b"/after/")

@@ -74,6 +74,7 @@ pub use relay::Relay;
 pub use responder::{Answer, Responder};
 pub use serf::Serf;
 pub use service_manager::ServiceManager;
+pub use tls::Identity;
 pub use tools::require;
 pub use traffic::{Failure, Report, Traffic};
 pub use wait::{POLL, eventually, throughout};

@@ -12,11 +12,15 @@ use crate::tools;
 
 /// A server's certificate and private key.
 #[derive(Debug, Clone)]
-pub(crate) struct Identity(Arc<ServerConfig>);
+pub struct Identity(Arc<ServerConfig>);
 
 impl Identity {
-    /// Creates the certificate for a server at that address, and `ca.crt` of its authority in the directory.
-    pub(crate) fn make(directory: &Path, ip: &str) -> Self {
+    /// Creates the certificate for a server at that address, and writes it to the directory as `server.crt` and
+    /// `server.key`, with `ca.crt` of its authority.
+    ///
+    /// # Panics
+    /// When `openssl` is missing or fails.
+    pub fn make(directory: &Path, ip: &str) -> Self {
         let at = |name: &str| directory.join(name).display().to_string();
         let [ca, ca_key, cert, key] = ["ca.crt", "ca.key", "server.crt", "server.key"].map(at);
         let new_key = [

@@ -88,7 +88,7 @@ fn connections() -> usize {
 }
 
 fn measure(host: &Host, way: &Way, clients: Clients, count: usize) {
-    let proxy = way.proxy.unwrap();
+    let proxy = way.proxies[0];
     let before = usage::resident_kib(proxy);
     let files = usage::open_files(proxy);
     let held: io::Result<Vec<TcpStream>> =

@@ -37,10 +37,10 @@ pub(crate) fn open_files(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
 }
 
-/// Pins all threads of a process to the first core.
-pub(crate) fn pin(pid: u32) {
+/// Pins all threads of a process to one core.
+pub(crate) fn pin(pid: u32, core: usize) {
     let mut cores = CpuSet::new();
-    cores.set(0);
+    cores.set(core);
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
         let number = task.unwrap().file_name().to_string_lossy().parse().unwrap();
         sched_setaffinity(Pid::from_raw(number), &cores).unwrap();
