@@ -1,9 +1,9 @@
 //! A web server with little overhead, so that benches measure the proxy in front of it, and with a graceful shutdown.
 //! It runs in a process of its own, on a host or as the only program of a container.
 //!
-//! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], and `/after/MS` returns the
-//! server's name after that many milliseconds. `/count` returns the number of requests so far. `/` and all other paths
-//! return the name at once. Requests may have a body with a length, which is discarded.
+//! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], `/count` the number of requests
+//! so far, `/head` the request's head, and `/after/MS` the server's name after that many milliseconds. `/` and all other
+//! paths return the name at once. Requests may have a body with a length, which is discarded.
 //!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
@@ -55,7 +55,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> io::Result<()> {
+pub(crate) async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> io::Result<()> {
     let mut told_to_end = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(listen).await?;
     let pages: &'static Pages = Box::leak(Box::new(Pages::new(name)));
@@ -147,10 +147,10 @@ async fn converse(
                 return Ok(());
             }
         }
-        read.drain(..request.length);
         let earlier = REQUESTS.fetch_add(1, Ordering::Relaxed);
         let page = match request.page {
             Page::Count => &Pages::text(&earlier.to_string()),
+            Page::Head => &Pages::response(&read[..request.length]),
             Page::Large => &pages.large,
             Page::Small { after } => {
                 if !after.is_zero() {
@@ -159,6 +159,7 @@ async fn converse(
                 &pages.small
             }
         };
+        read.drain(..request.length);
         stream.write_all(page).await?;
         if request.is_last {
             return stream.shutdown().await;
@@ -178,6 +179,7 @@ enum Page {
     Small { after: Duration },
     Large,
     Count,
+    Head,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -196,6 +198,8 @@ impl Request {
             Page::Large
         } else if path == b"/count" {
             Page::Count
+        } else if path == b"/head" {
+            Page::Head
         } else {
             let after = path
                 .strip_prefix(b"/after/")

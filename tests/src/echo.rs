@@ -1,15 +1,15 @@
 //! An echo service.
 
 use std::{
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    io::{self, Read as _, Write as _},
+    net::{SocketAddr, TcpListener, TcpStream},
     thread,
 };
 
 use crate::Host;
 
 /// Response of a WebSocket server to [`UPGRADE`]. Key and response are the example of RFC 6455.
-const UPGRADED: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\
+pub(crate) const UPGRADED: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\
                         Connection: Upgrade\r\n\
                         Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 /// Upgrade request of a WebSocket client.
@@ -22,7 +22,7 @@ const UPGRADE: &str = "GET /chat HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nCo
 /// # Panics
 /// When the address is in use.
 pub fn echo(host: &Host, at: SocketAddr) {
-    serve(host, at, "");
+    serve(host.listen(at), "");
 }
 
 /// Echoes every byte after the upgrade to a WebSocket.
@@ -30,11 +30,10 @@ pub fn echo(host: &Host, at: SocketAddr) {
 /// # Panics
 /// When the address is in use.
 pub fn websocket_echo(host: &Host, at: SocketAddr) {
-    serve(host, at, UPGRADED);
+    serve(host.listen(at), UPGRADED);
 }
 
-fn serve(host: &Host, at: SocketAddr, greeting: &'static str) {
-    let listener = host.listen(at);
+pub(crate) fn serve(listener: TcpListener, greeting: &'static str) {
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             thread::spawn(move || {
@@ -59,14 +58,20 @@ fn serve(host: &Host, at: SocketAddr, greeting: &'static str) {
 /// # Panics
 /// When the server refuses.
 pub fn upgrade(stream: &mut TcpStream) {
-    let sent = stream.write_all(UPGRADE.as_bytes());
-    sent.expect("the request is taken");
+    try_upgrade(stream).expect("the server accepts the upgrade");
+}
+
+pub(crate) fn try_upgrade(stream: &mut TcpStream) -> io::Result<()> {
+    stream.write_all(UPGRADE.as_bytes())?;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        stream.read_exact(&mut byte).expect("the head of an answer");
+        stream.read_exact(&mut byte)?;
         head.extend(byte);
     }
     let head = String::from_utf8_lossy(&head);
-    assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
+    let is_upgraded = head.starts_with("HTTP/1.1 101 ");
+    is_upgraded
+        .then_some(())
+        .ok_or_else(|| io::Error::other(head))
 }

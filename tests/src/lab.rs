@@ -18,6 +18,7 @@ use crate::{
     leftovers,
     process::Process,
     profile::{Interface, Link, Profile},
+    recording::Recording,
     tools,
 };
 
@@ -313,6 +314,28 @@ impl Lab {
             .find(|word| *word == "packets")
             .and_then(|_| words.next()?.parse().ok())
             .unwrap_or_else(|| panic!("no counter in:\n{rules}"))
+    }
+
+    /// Lets a host accept only this port, TCP and UDP, from other hosts. The rules apply before Docker's.
+    ///
+    /// # Panics
+    /// When the system refuses.
+    pub fn pass_only(&self, number: usize, port: u16) {
+        let rules = format!(
+            "table inet firewall {{ chain incoming {{ type filter hook prerouting priority -150; \
+             iifname != \"eth0\" accept; ct direction reply accept; \
+             meta l4proto {{ tcp, udp }} th dport {port} accept; drop; }}; }}"
+        );
+        self.host(number).said(&["nft", &rules]);
+    }
+
+    /// Starts to search all packets between the hosts for these texts.
+    ///
+    /// # Panics
+    /// When the system refuses.
+    pub fn record(&self, texts: &'static [&'static str]) -> Recording {
+        let nowhere = Ipv4Addr::UNSPECIFIED.into();
+        Recording::start(Host::new("bridge", &[nowhere], self.bridge.clone()), texts)
     }
 
     /// Logs of all programs, each below its file name.

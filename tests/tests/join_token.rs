@@ -13,14 +13,14 @@ const SETTLED: Duration = Duration::from_secs(20);
 const PORT: u16 = 9700;
 
 /// Output of a command: exit code, standard output and standard error.
-struct Said {
-    code: Option<i32>,
+pub(crate) struct Said {
+    pub(crate) code: Option<i32>,
     line: String,
-    notes: String,
+    pub(crate) notes: String,
 }
 
 /// Runs `sidecar join-token` on a host as its operator does, with the state directory of its agent.
-fn join_token(lab: &Lab, host: &Host, words: &str) -> Said {
+pub(crate) fn join_token(lab: &Lab, host: &Host, words: &str) -> Said {
     join_token_with(lab, host, &[], words)
 }
 
@@ -47,7 +47,7 @@ fn join_token_with(lab: &Lab, host: &Host, prefix: &[&str], words: &str) -> Said
 
 impl Said {
     /// The token, from the only line of the output.
-    fn token(&self) -> String {
+    pub(crate) fn token(&self) -> String {
         assert_eq!(self.code, Some(0), "{}", self.notes);
         let token = self.line.strip_prefix("SIDECAR_JOIN=");
         let token = token.and_then(|it| it.strip_suffix('\n'));
@@ -58,7 +58,7 @@ impl Said {
 }
 
 /// An agent whose cluster is known only from the token.
-fn private<'lab>(lab: &'lab Lab, number: usize, token: &str) -> AgentBuilder<'lab> {
+pub(crate) fn private<'lab>(lab: &'lab Lab, number: usize, token: &str) -> AgentBuilder<'lab> {
     let builder = AgentBuilder::new(lab, number);
     builder
         .without("SIDECAR_SEEDS")

@@ -56,6 +56,7 @@ mod open_connections;
 mod page;
 mod pauses;
 mod planes_agree;
+mod private_traffic;
 mod proxy_outlives_agents;
 mod published_ports;
 mod remedies;

@@ -240,7 +240,7 @@ fn every_data_plane_follows_changes_during_and_after_upgrades() {
 }
 
 /// All settings that a build prints, with their defaults: `  * NAME: value (default)`.
-fn settings(build: &std::path::Path) -> Vec<(String, String)> {
+pub(crate) fn settings(build: &std::path::Path) -> Vec<(String, String)> {
     let output = Command::new(build).arg("config").env_clear().output();
     let printed = String::from_utf8(output.expect("it can be started").stdout).expect("text");
     let lines = printed
