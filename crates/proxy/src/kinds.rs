@@ -2,10 +2,10 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use routes::Routes;
 use tokio_util::task::TaskTracker;
 
 use crate::{
+    builtin::Share,
     envoy,
     haproxy::{HaproxyConfig, HaproxyPlane},
     plane::{Plane, Planes, Report},
@@ -32,32 +32,6 @@ pub struct Kind {
     pub builtin: Share,
     /// Starts the other data planes.
     pub start: fn(Setup<'_>),
-}
-
-/// Ports that the built-in proxy serves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
-    /// All ports.
-    All,
-    /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
-    Relayed,
-    /// None: this host serves no routes. It still accepts tunnels to its instances.
-    None,
-}
-
-impl Share {
-    /// Returns the routes of the built-in proxy.
-    pub fn of(self, routes: &Routes) -> Routes {
-        match self {
-            Self::All => routes.clone(),
-            Self::Relayed => routes.relayed(),
-            Self::None => Routes {
-                tunnels: routes.tunnels.clone(),
-                number: routes.number,
-                ..Routes::default()
-            },
-        }
-    }
 }
 
 /// Inputs of a data plane that starts.

@@ -71,7 +71,7 @@ use self::{
     tunnel::Tunnels,
 };
 pub use self::{
-    relay::Relay,
+    relay::{Relay, Share},
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
     status::{
         EndpointStatus, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus,

@@ -2,12 +2,35 @@
 
 use std::sync::Arc;
 
-use routes::View;
+use routes::{Routes, View};
 
-use crate::{
-    kinds::Share,
-    plane::{NextCheck, Plane, Report},
-};
+use crate::plane::{NextCheck, Plane, Report};
+
+/// Ports that the built-in proxy serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Share {
+    /// All ports.
+    All,
+    /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
+    Relayed,
+    /// None: this host serves no routes. It still accepts tunnels to its instances.
+    None,
+}
+
+impl Share {
+    /// Returns the routes of the built-in proxy.
+    pub fn of(self, routes: &Routes) -> Routes {
+        match self {
+            Self::All => routes.clone(),
+            Self::Relayed => routes.relayed(),
+            Self::None => Routes {
+                tunnels: routes.tunnels.clone(),
+                number: routes.number,
+                ..Routes::default()
+            },
+        }
+    }
+}
 
 /// Passes only its share of the routes to a proxy, and starts it when there is something to serve.
 #[derive(Debug)]
@@ -69,8 +92,6 @@ impl<P: Plane> Plane for Relay<P> {
 
 #[cfg(test)]
 mod tests {
-    use routes::Routes;
-
     use super::*;
     use crate::builtin::{BuiltinPlane, Options, PlaneStatus};
 

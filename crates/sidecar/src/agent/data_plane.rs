@@ -7,10 +7,10 @@ use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::{Problem, Reporter};
 use proxy::{
-    builtin::{self, Relay},
+    builtin::{self, Relay, Share},
     envoy::{self, EnvoyPlane},
     haproxy::HaproxyPlane,
-    kinds::{Kind, Setup, Share},
+    kinds::{Kind, Setup},
     plane::{Plane, Planes},
 };
 use routes::{View, routing_begins};

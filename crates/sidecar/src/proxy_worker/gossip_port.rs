@@ -163,6 +163,11 @@ impl GossipPort {
     }
 }
 
+/// Returns whether a gossip port that cannot be opened is probably that of a worker: one runs, and the port is free for UDP.
+pub fn holds(address: SocketAddr) -> bool {
+    std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
+}
+
 /// Connects to the worker. Returns the listener, if the worker had it.
 async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
     let worker = UnixStream::from_std(socket::connect(&name(port)).map_err(io::Error::other)?)?;

@@ -32,9 +32,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     driver::{WorkerPlane, stop_previous},
-    gossip_port::GossipPort,
+    gossip_port::{GossipPort, holds},
     serve::run,
-    socket::is_running,
 };
 use crate::config::LogFormat;
 use proxy::builtin::Options;

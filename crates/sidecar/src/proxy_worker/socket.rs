@@ -70,7 +70,7 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
 }
 
 /// Whether a worker of this user runs, even if it does not accept connections now.
-pub fn is_running(gossip_port: u16) -> bool {
+pub(super) fn is_running(gossip_port: u16) -> bool {
     matches!(
         connect(&name(gossip_port)),
         Ok(_) | Err(SocketError::Other { .. })

@@ -81,7 +81,7 @@ impl AsyncRead for CountedStream {
         match &mut self.stream {
             // It needs no initialised buffer.
             Link::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
-            link => {
+            link @ Link::Tunnel(_) => {
                 let count = ready!(link.socket().poll_read(cx, buffer.initialize_unfilled()))?;
                 buffer.advance(count);
             }

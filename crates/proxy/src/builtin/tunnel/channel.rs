@@ -327,7 +327,7 @@ impl FrameReader {
                 header if header == Signal::End as u32 => self.has_ended = true,
                 header if header == Signal::Last as u32 => self.is_last = true,
                 header if header == Signal::Acknowledge as u32 => {
-                    self.is_acknowledgement_due = true
+                    self.is_acknowledgement_due = true;
                 }
                 length if length as usize <= DATA_BYTES_MAX => self.data_bytes = length as usize,
                 _ => {}

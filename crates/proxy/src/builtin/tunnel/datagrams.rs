@@ -64,12 +64,15 @@ pub(in crate::builtin) struct CarrierSlot(Mutex<Weak<Carrier>>);
 #[derive(Debug, Default)]
 struct Carrier {
     queue: Queue,
-    /// By number: the receiver of replies, and the token for a refusal. `None` after the end of the stream.
-    sessions: Mutex<Option<HashMap<u32, (mpsc::Sender<Vec<u8>>, CancellationToken)>>>,
+    /// By number; `None` after the end of the stream.
+    sessions: Mutex<Option<HashMap<u32, SessionHandle>>>,
     next_number: AtomicU32,
     /// Whether new sessions need another stream.
     is_retired: AtomicBool,
 }
+
+/// The queue of a session's replies, and its token for a refusal.
+type SessionHandle = (mpsc::Sender<Vec<u8>>, CancellationToken);
 
 /// Messages for the other side.
 #[derive(Debug, Default)]
@@ -161,7 +164,7 @@ impl Carrier {
                 let sessions = lock(&self.sessions);
                 match (sessions.as_ref().and_then(|all| all.get(&number)), reply) {
                     (Some((replies_tx, _)), Some(reply)) => {
-                        drop(replies_tx.try_send(reply.to_vec()))
+                        drop(replies_tx.try_send(reply.to_vec()));
                     }
                     (Some((_, refused)), None) => refused.cancel(),
                     (None, _) => {}

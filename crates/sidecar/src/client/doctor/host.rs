@@ -43,6 +43,10 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
         {
             "becomes available with the bind address"
         }
+        #[cfg(target_os = "linux")]
+        Err(_) if port == AgentPort::Gossip && crate::proxy_worker::holds(address) => {
+            "is kept by the proxy for the next agent"
+        }
         Err(error) => return port.problem(address, &error).into(),
     };
     Finding::ok(step, format!("{name} port {address} {state}"))
