@@ -87,6 +87,15 @@ fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
     alive.flat_map(|service| endpoints_of(service)).collect()
 }
 
+/// Returns those to which this host connects. Between private hosts there are none, and their ports may be closed.
+fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
+    let peer = view.catalog.tunnel_hosts.get(host);
+    match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
+        true => Vec::new(),
+        false => Vec::from_iter(endpoints(&view.catalog, host)),
+    }
+}
+
 fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
     let ports = service.public_ports();
     let routed = ports
@@ -116,8 +125,8 @@ pub fn answerer(gossip: memberlist::Handle, view_rx: watch::Receiver<Arc<View>>)
     Box::new(move |host| {
         let member = gossip.member(str::from_utf8(host).ok()?)?;
         let _permit = tests.try_acquire().ok()?;
-        let snapshot = view_rx.borrow().catalog.clone();
-        let all = Vec::from_iter(endpoints(&snapshot, &member.name));
+        let view = view_rx.borrow().clone();
+        let all = direct_endpoints(&view, &member.name);
         let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
         let test = test(member.addr, chosen.collect());
         let report = tokio::runtime::Handle::current().block_on(test);
@@ -332,6 +341,32 @@ mod tests {
         assert_eq!(found.reason.as_deref(), Some("Connection refused"));
         let remedy = found.remedy.unwrap();
         assert!(remedy.contains("port 7946 to 10.0.0.1"), "{remedy}");
+    }
+
+    #[test]
+    fn ports_behind_tunnels_are_not_tested() {
+        let record = r#"{"ID":"1","Hostname":"b","Updated":"2026-01-01T00:00:00Z","Ports":[
+            {"Type":"tcp","Port":32768,"ServicePort":9500,"IP":"10.0.0.2"},
+            {"Type":"tunnel-tcp-9501","Port":80,"ServicePort":0,"IP":"172.17.0.2"}]}"#;
+        let record = catalog::json::decode_service(record.as_bytes()).unwrap();
+        let (mut state, mut now) = (catalog::State::new("a", "lab"), crate::registry::now());
+        now.wall = record.updated;
+        state.apply(record, catalog::Author::Own, now).unwrap();
+        for (is_own_private, is_private, count) in
+            [(false, false, 1), (true, false, 0), (false, true, 0)]
+        {
+            let address = ([10, 0, 0, 2], 7946).into();
+            state.set_tunnel_host(
+                "b",
+                Some(catalog::TunnelHost {
+                    address,
+                    is_private,
+                }),
+            );
+            let mut view = View::of(state.snapshot().clone());
+            Arc::make_mut(&mut view.host).is_private = is_own_private;
+            assert_eq!(direct_endpoints(&view, "b").len(), count);
+        }
     }
 
     #[tokio::test]
