@@ -29,15 +29,26 @@ pub fn tcp_socket(
     address: SocketAddr,
     entrance: Option<Entrance>,
 ) -> io::Result<(TcpSocket, SocketAddr)> {
-    let create = |ip| match ip {
-        IpAddr::V4(_) => TcpSocket::new_v4(),
-        IpAddr::V6(_) => TcpSocket::new_v6(),
-    };
+    socket(address, entrance, |address| match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4(),
+        SocketAddr::V6(_) => TcpSocket::new_v6(),
+    })
+}
+
+/// The same for any socket that `create` makes for the address to connect to.
+///
+/// # Errors
+/// As [`inside`].
+pub fn socket<S>(
+    address: SocketAddr,
+    entrance: Option<Entrance>,
+    create: impl FnOnce(SocketAddr) -> io::Result<S>,
+) -> io::Result<(S, SocketAddr)> {
     let Some(Entrance { process, inode, ip }) = entrance else {
-        return Ok((create(address.ip())?, address));
+        return Ok((create(address)?, address));
     };
-    let socket = inside(process, inode, || create(ip))?;
-    Ok((socket, SocketAddr::new(ip, address.port())))
+    let address = SocketAddr::new(ip, address.port());
+    Ok((inside(process, inode, || create(address))?, address))
 }
 
 /// Calls `create` inside the network namespace of `process`, if that still has this `inode`. `create` must not block.

@@ -12,11 +12,7 @@ use std::{
 
 use catalog::ProxyMode;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    sync::OwnedSemaphorePermit,
-    time::timeout,
-};
+use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
     SHORTAGE_PAUSE, Shared,
@@ -26,7 +22,7 @@ use super::{
     listener::Port,
     upstream::Upstream,
 };
-use net::descriptors::is_shortage;
+use net::{descriptors::is_shortage, namespace::tcp_socket};
 
 /// TCP keep-alive: idle time before the first probe, and interval between probes. After several unanswered probes (9
 /// on Linux) the connection fails.
@@ -141,19 +137,20 @@ pub(super) async fn dial(
     unheard_max: Option<Duration>,
 ) -> io::Result<Link> {
     let (limits, destination) = (&shared.limits, selected.destination());
-    let connect = async || match destination.tunnel {
-        // Boxed, so that a tunnel takes no room in the task of every connection.
-        Some(tunnel) => Box::pin(shared.tunnels.open(destination.address, tunnel.tag))
-            .await
-            .map(Link::Tunnel),
-        None => {
-            reject_loop(connect_directly(destination.address, shared).await?, port).map(Link::Tcp)
-        }
-    };
+    let (address, patience) = (destination.address, selected.connect_timeout(limits));
     let mut waited = Duration::ZERO;
     let attempt = loop {
-        let attempt = timeout(selected.connect_timeout(limits), connect()).await;
-        match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let attempt = match destination.tunnel {
+            // Boxed, so that a tunnel takes no room in the task of every connection.
+            Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, patience))
+                .await
+                .map(Link::Tunnel),
+            None => within(patience, connect_directly(address, shared))
+                .await
+                .and_then(|stream| reject_loop(stream, port))
+                .map(Link::Tcp),
+        };
+        match attempt {
             // No endpoint could be reached now.
             Err(error) if is_shortage(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
@@ -183,26 +180,16 @@ pub(super) async fn connect_directly(
     address: SocketAddr,
     shared: &Shared,
 ) -> io::Result<TcpStream> {
-    let (socket, address) = create_socket(address, shared, |address| match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4(),
-        SocketAddr::V6(_) => TcpSocket::new_v6(),
-    })?;
+    let (socket, address) = tcp_socket(address, shared.tunnels.entrance(address.ip()))?;
     socket.connect(address).await
 }
 
-/// Creates a socket for the instance at `address`, inside its container if this host cannot reach it otherwise. Returns it with
-/// the address to connect to.
-pub(super) fn create_socket<S>(
-    mut address: SocketAddr,
-    shared: &Shared,
-    create: impl FnOnce(SocketAddr) -> io::Result<S>,
-) -> io::Result<(S, SocketAddr)> {
-    let Some(namespace) = shared.tunnels.namespace(address.ip()) else {
-        return Ok((create(address)?, address));
-    };
-    address.set_ip(namespace.ip);
-    let socket = net::namespace::inside(namespace.process, namespace.inode, || create(address))?;
-    Ok((socket, address))
+/// Fails with `TimedOut` if `step` takes longer than `limit`.
+pub(super) async fn within<T>(
+    limit: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, step).await?
 }
 
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Shared,
     balance::SelectedEndpoint,
-    connection::{ConnectionGuard, create_socket, is_host_unreachable},
+    connection::{ConnectionGuard, is_host_unreachable},
     copy::byte_counters,
     listener::{OpenSocket, Port},
     lock,
@@ -462,13 +462,17 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 
 /// Opens a socket to an instance.
 pub(super) fn connect(instance: SocketAddr, shared: &Shared) -> io::Result<UdpSocket> {
-    let (socket, instance) = create_socket(instance, shared, |instance| {
-        let any: IpAddr = match instance {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        std::net::UdpSocket::bind((any, 0))
-    })?;
+    let (socket, instance) = net::namespace::socket(
+        instance,
+        shared.tunnels.entrance(instance.ip()),
+        |instance| {
+            let any: IpAddr = match instance {
+                SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+                SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+            };
+            std::net::UdpSocket::bind((any, 0))
+        },
+    )?;
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;

@@ -348,6 +348,38 @@ async fn streams_survive_changes_of_the_key_until_a_host_is_expelled() {
 }
 
 #[tokio::test]
+async fn connect_timeout_applies_to_each_round_trip() {
+    const ROUND_TRIP: Duration = Duration::from_millis(1200);
+    let pair = Pair::start(34, ProxyMode::Tcp).await;
+    let distant = TcpListener::bind((pair.far.gossip.ip(), 0)).await.unwrap();
+    let (address, gossip) = (distant.local_addr().unwrap(), pair.far.gossip);
+    let _network = AbortOnDropHandle::new(tokio::spawn(async move {
+        let (mut near, _) = distant.accept().await?;
+        let mut far = TcpStream::connect(gossip).await?;
+        let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
+            (near.split(), far.split());
+        let delaying = async {
+            let mut buffer = [0; 4096];
+            while let count @ 1.. = from_far.read(&mut buffer).await? {
+                tokio::time::sleep(ROUND_TRIP).await;
+                to_near.write_all(&buffer[..count]).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(tokio::io::copy(&mut from_near, &mut to_far), delaying)
+    }));
+    let tag = pair.instance.local_addr().unwrap().port().into();
+    let opening = pair
+        .near
+        .rig
+        .acceptor
+        .0
+        .tunnels
+        .open(address, tag, ROUND_TRIP * 19 / 10);
+    opening.await.unwrap();
+}
+
+#[tokio::test]
 async fn silent_strangers_lock_no_host_out() {
     let pair = Pair::start(26, ProxyMode::Tcp).await;
     let mut strangers = Vec::new();

@@ -22,7 +22,6 @@ use tokio::{
     net::UdpSocket,
     sync::{Notify, OwnedSemaphorePermit, mpsc},
     task::coop,
-    time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -153,7 +152,7 @@ impl Carrier {
         shared: Arc<Shared>,
     ) {
         let carrying = async {
-            let stream = timeout(patience, shared.tunnels.open(address, tag)).await??;
+            let stream = shared.tunnels.open(address, tag, patience).await?;
             let channel = stream.channel();
             set_socket_options(
                 Socket::Tunnel(channel).tcp(),

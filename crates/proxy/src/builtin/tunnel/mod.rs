@@ -29,7 +29,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::backoff::Backoff;
+use catalog::Namespace;
+use net::{backoff::Backoff, namespace::Entrance};
 use routes::Target;
 use tokio::{sync::watch, time::timeout};
 
@@ -149,9 +150,10 @@ impl Tunnels {
         }
     }
 
-    /// Namespace from which this address is reached, unless it is this process's own.
-    pub(super) fn namespace(&self, ip: IpAddr) -> Option<catalog::Namespace> {
-        lock(&self.settings).namespaces.get(&ip).copied()
+    /// Way to a container that is reached from inside its network namespace.
+    pub(super) fn entrance(&self, ip: IpAddr) -> Option<Entrance> {
+        let Namespace { process, inode, ip } = *lock(&self.settings).namespaces.get(&ip)?;
+        Some(Entrance { process, inode, ip })
     }
 
     /// Closes expired connections, and forgets closed ones.
@@ -240,7 +242,7 @@ impl Tunnels {
     async fn request_proof(&self, address: SocketAddr) -> Option<keys::PublicKey> {
         let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
         while address.port() != 0 {
-            match self.connect(address).await {
+            match self.connect(address, PROOF_TIMEOUT).await {
                 Ok(channel) => return Some(lock(&channel.peer).key.clone()),
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
                 Err(_) => tokio::time::sleep_until(retries.delay()).await,

@@ -20,7 +20,10 @@ use tokio::{
 };
 
 use super::{Channel, Request, Socket, Tunnels, Verdict};
-use crate::{builtin::connection::set_socket_options, lock};
+use crate::{
+    builtin::connection::{set_socket_options, within},
+    lock,
+};
 
 /// Maximum idle time of a connection.
 pub(super) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
@@ -66,7 +69,8 @@ struct IdleChannel {
 }
 
 impl Tunnels {
-    /// Opens a stream to the port with this `tag` on the host at `address`.
+    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may take `patience`, so a distant
+    /// host is as reachable as without a tunnel, and a dead one fails as soon.
     ///
     /// # Errors
     /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
@@ -74,6 +78,7 @@ impl Tunnels {
         &self,
         address: SocketAddr,
         tag: u64,
+        patience: Duration,
     ) -> io::Result<Stream> {
         let new = || Arc::new(Pool::new(self.idle_max));
         let pool = lock(&self.pools).entry(address).or_insert_with(new).clone();
@@ -85,12 +90,13 @@ impl Tunnels {
                 None => {
                     attempts += 1;
                     // Boxed, so that a handshake takes no room in the task of every connection.
-                    Box::pin(self.add_channel(address, &pool)).await
+                    Box::pin(self.add_channel(address, &pool, patience)).await
                 }
             };
             let requested = async {
                 let channel = channel?;
-                let verdict = request(&channel, Request { tag, gossip_port }).await?;
+                let verdict =
+                    within(patience, request(&channel, Request { tag, gossip_port })).await?;
                 Ok::<_, io::Error>((channel, verdict))
             };
             match requested.await {
@@ -99,18 +105,27 @@ impl Tunnels {
                     return refusal(verdict).map_or(Ok(stream), Err);
                 }
                 Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {}
-                Err(error) => return Err(error),
+                Err(error) => {
+                    // The other connections may be dead, too, unless they have just worked.
+                    lock(&pool.idle).retain(|idle| idle.since.elapsed() < patience);
+                    return Err(error);
+                }
             }
         }
     }
 
     /// Returns a new connection, or one that has become idle during the wait for other handshakes.
-    async fn add_channel(&self, address: SocketAddr, pool: &Pool) -> io::Result<Arc<Channel>> {
-        let _turn = pool.handshakes.acquire().await;
+    async fn add_channel(
+        &self,
+        address: SocketAddr,
+        pool: &Pool,
+        patience: Duration,
+    ) -> io::Result<Arc<Channel>> {
+        let _turn = timeout(patience, pool.handshakes.acquire()).await?;
         if let Some(channel) = pool.take() {
             return Ok(channel);
         }
-        let channel = self.connect(address).await;
+        let channel = self.connect(address, patience).await;
         let rejection = channel
             .as_ref()
             .err()
@@ -123,22 +138,26 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if it accepts none.
-    pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<Arc<Channel>> {
+    pub(super) async fn connect(
+        &self,
+        address: SocketAddr,
+        patience: Duration,
+    ) -> io::Result<Arc<Channel>> {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
             // The first message is ready before the connection, so that the peer's agent need not wait for it.
             let client = client?;
-            let tcp = self
-                .connect_tcp(address)
-                .await
-                .map_err(|error| match error.kind() {
-                    // A firewall's verdict is none on the key.
-                    ErrorKind::PermissionDenied => io::Error::other(error),
-                    _ => error,
-                })?;
+            let tcp =
+                within(patience, self.connect_tcp(address))
+                    .await
+                    .map_err(|error| match error.kind() {
+                        // A firewall's verdict is none on the key.
+                        ErrorKind::PermissionDenied => io::Error::other(error),
+                        _ => error,
+                    })?;
             set_socket_options(&tcp, None);
-            match Channel::establish(tcp, client, address).await {
+            match within(patience, Channel::establish(tcp, client, address)).await {
                 Ok(channel) => {
                     return self
                         .register(channel)
