@@ -65,8 +65,8 @@ pub(super) struct Peer {
 #[derive(Debug)]
 struct State {
     tls: rustls::Connection,
-    /// Received bytes that are not decrypted yet.
-    unread: Vec<u8>,
+    /// Received bytes that are not decrypted yet; `None` if the TLS library has no plain text either.
+    unread: Option<Vec<u8>>,
     frames: FrameReader,
     has_sent_end: bool,
     /// Bytes of data that were sent in this stream.
@@ -127,7 +127,7 @@ impl Channel {
             has_other_options: AtomicBool::new(false),
             state: Mutex::new(State {
                 tls,
-                unread: Vec::new(),
+                unread: Some(Vec::new()),
                 frames: FrameReader::default(),
                 has_sent_end: false,
                 sent_bytes: 0,
@@ -144,8 +144,8 @@ impl Channel {
     /// Reads data of the stream. Returns 0 after its end.
     pub(in crate::builtin) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut state = lock(&self.state);
-        let unread = std::mem::take(&mut state.unread);
-        let mut count = state.decrypt(&unread, buffer)?;
+        let unread = state.unread.take();
+        let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
         while count == 0 && !state.frames.has_ended {
             count = ENCRYPTED.with_borrow_mut(|encrypted| {
                 let room = buffer.len().clamp(READ_BYTES_MIN, DATA_BYTES_MAX);
@@ -276,14 +276,14 @@ impl State {
                     filled += count;
                 }
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
-                Err(_) if encrypted.is_empty() => break,
+                Err(_) if encrypted.is_empty() => return Ok(filled),
                 Err(_) => {
                     self.tls.read_tls(&mut encrypted)?;
                     self.tls.process_new_packets().map_err(io::Error::other)?;
                 }
             }
         }
-        self.unread = encrypted.to_vec();
+        self.unread = Some(encrypted.to_vec());
         Ok(filled)
     }
 
