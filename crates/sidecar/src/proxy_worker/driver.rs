@@ -222,8 +222,11 @@ impl WorkerPlane {
             Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
                 let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
-                let tunnels =
-                    tokio::spawn(gossip_port::serve(settings.gossip_port, proxy.acceptor()));
+                let tunnels = tokio::spawn(gossip_port::serve(
+                    settings.gossip_port,
+                    proxy.acceptor(),
+                    drop,
+                ));
                 Link::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {

@@ -7,6 +7,9 @@
 //! An older agent, or Go Sidecar, cannot start while the worker has the port. So the listener is lent only by a host that expects
 //! tunnels, and for [`HOLD`].
 //!
+//! The keys for tunnels come with the routes. A restarted agent follows changes of the keys before it has routes, so it sends them
+//! here until then.
+//!
 //! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with [`Message::Listener`] if it has
 //! one, and then [`Message::NoListener`]. These messages must stay the same in all versions.
 
@@ -18,9 +21,11 @@ use std::{
     time::Duration,
 };
 
+use catalog::TunnelKey;
 use net::backoff::Backoff;
 use proxy::builtin::Acceptor;
 use routes::View;
+use serde::Deserialize as _;
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
@@ -47,6 +52,8 @@ enum Message {
     NoListener = 1,
     /// With a connection.
     Tunnel = 2,
+    /// With a pipe that contains the keys, as JSON.
+    Keys = 3,
 }
 
 fn name(gossip_port: u16) -> String {
@@ -62,6 +69,9 @@ pub struct GossipPort {
     is_expected: bool,
     /// Whether the connected worker has the listener.
     is_lent: bool,
+    /// Keys of this host until routing begins, and those that the connected worker has got.
+    keys: Vec<TunnelKey>,
+    sent_keys: Vec<TunnelKey>,
     retries: Backoff,
 }
 
@@ -80,6 +90,8 @@ impl GossipPort {
             worker,
             is_expected: listener.is_some(),
             is_lent: false,
+            keys: Vec::new(),
+            sent_keys: Vec::new(),
             retries: Backoff::new(RETRY_MIN, RETRY_MAX),
         };
         (port, listener)
@@ -117,6 +129,9 @@ impl GossipPort {
                     let view = views_rx.borrow_and_update();
                     if view.is_routing {
                         self.is_expected = view.routes.tunnels.is_expected;
+                        self.keys.clear();
+                    } else {
+                        self.keys.clone_from(&view.host.tunnel_keys);
                     }
                 }
                 // The worker sends nothing but the end of the connection.
@@ -126,7 +141,7 @@ impl GossipPort {
         }
     }
 
-    /// Connects to the worker if it needs anything, lends or withdraws the listener, and passes a tunnel.
+    /// Connects to the worker if it needs anything, lends or withdraws the listener, and passes the keys and a tunnel.
     ///
     /// # Errors
     /// The time of the next attempt.
@@ -137,10 +152,13 @@ impl GossipPort {
     ) -> Result<(), Instant> {
         let worker = match (self.worker.take(), self.retries.pending()) {
             (Some(worker), _) => worker,
-            (None, _) if !self.is_expected && tunnel.is_none() => return Ok(()),
+            (None, _) if !self.is_expected && tunnel.is_none() && self.keys.is_empty() => {
+                return Ok(());
+            }
             (None, Some(retry)) => return Err(retry),
             (None, None) => {
                 self.is_lent = false;
+                self.sent_keys.clear();
                 connect(self.port)
                     .await
                     .map_err(|_| self.retries.delay())?
@@ -151,16 +169,30 @@ impl GossipPort {
             true => (Message::Listener, Some(listener.as_fd())),
             false => (Message::NoListener, None),
         });
+        let are_keys_due = !self.keys.is_empty() && self.keys != self.sent_keys;
+        let pipe = are_keys_due.then(|| pipe_with(&self.keys)).transpose();
+        let pipe = pipe.map_err(|_| self.retries.delay())?;
+        let keys = pipe
+            .as_ref()
+            .map(|pipe| (Message::Keys, Some(pipe.as_fd())));
         let tunnel = tunnel.map(|tunnel| (Message::Tunnel, Some(tunnel.as_fd())));
-        for (message, descriptor) in loan.into_iter().chain(tunnel) {
+        for (message, descriptor) in loan.into_iter().chain(keys).chain(tunnel) {
             send(&worker, message, descriptor)
                 .await
                 .map_err(|_| self.retries.delay())?;
         }
         (self.worker, self.is_lent) = (Some(worker), self.is_expected);
+        self.sent_keys.clone_from(&self.keys);
         self.retries.reset();
         Ok(())
     }
+}
+
+/// Sixteen keys fit into the smallest pipe, so neither side blocks.
+fn pipe_with(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
+    let (reader, writer) = io::pipe()?;
+    serde_json::to_writer(writer, keys)?;
+    Ok(reader)
 }
 
 /// Returns whether a gossip port that cannot be opened is probably that of a worker: one runs, and the port is free for UDP.
@@ -180,8 +212,8 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
     Ok((worker, listener))
 }
 
-/// Worker side: passes tunnels to `acceptor`, without end.
-pub(super) async fn serve(port: u16, acceptor: Acceptor) {
+/// Worker side: passes tunnels to `acceptor` and keys to `set_keys`, without end.
+pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
     let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
     // A predecessor has the socket for a moment after the hand-over.
     let entrance = loop {
@@ -198,7 +230,7 @@ pub(super) async fn serve(port: u16, acceptor: Acceptor) {
             Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
         };
         // Only one agent runs at a time, and its connection ends with it.
-        if let Err(error) = serve_agent(&agent, &mut listener, &acceptor).await {
+        if let Err(error) = serve_agent(&agent, &mut listener, &acceptor, &set_keys).await {
             debug!(%error, "no agent accepts tunnels");
         }
     }
@@ -224,6 +256,7 @@ async fn serve_agent(
     agent: &UnixStream,
     listener: &mut Option<OwnedFd>,
     acceptor: &Acceptor,
+    set_keys: impl Fn(Vec<TunnelKey>),
 ) -> io::Result<()> {
     if let Some(listener) = listener {
         send(agent, Message::Listener, Some(listener.as_fd())).await?;
@@ -237,6 +270,13 @@ async fn serve_agent(
                 TcpStream::from_std(tunnel.into())
                     .into_iter()
                     .for_each(|tunnel| acceptor.accept(tunnel));
+            }
+            (byte, Some(pipe)) if byte == Message::Keys as u8 => {
+                // Not to the end of the pipe: a child of the agent may have the other side for a moment.
+                let pipe = io::BufReader::new(io::PipeReader::from(pipe));
+                set_keys(Vec::deserialize(
+                    &mut serde_json::Deserializer::from_reader(pipe),
+                )?);
             }
             (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
             // A tunnel for which this process had no descriptor left, or a message of a later version.

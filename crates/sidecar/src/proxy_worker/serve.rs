@@ -129,7 +129,13 @@ impl Worker {
         let mut planes = Planes::new(views_rx, stop.child_token());
         planes.leaving = stop.clone();
         planes.reports_problems = false;
-        let tunnels = gossip_port::serve(settings.gossip_port, plane.acceptor());
+        let keys_tx = views_tx.clone();
+        let tunnels = gossip_port::serve(settings.gossip_port, plane.acceptor(), move |keys| {
+            keys_tx.send_modify(|view| {
+                let routes = Arc::make_mut(&mut Arc::make_mut(view).routes);
+                Arc::make_mut(&mut routes.tunnels).keys = keys;
+            });
+        });
         tokio::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
         Self {
             session: Session {
