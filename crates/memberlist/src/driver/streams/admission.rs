@@ -69,24 +69,20 @@ pub(in crate::driver) async fn accept(
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
-                let turn = tls_tx
-                    .as_ref()
-                    .map(|_| silent.clone().try_acquire_owned().ok());
-                let (streams, tls_tx) = (streams.clone(), tls_tx.clone());
-                // Without a shared port, connections are admitted in their order.
-                let admitted = turn.is_none().then(|| streams.admit(peer));
-                let serve = async move {
-                    if let Some((tls_tx, turn)) = tls_tx.zip(turn)
-                        && is_tls(&stream, turn).await
-                    {
-                        return drop(tls_tx.try_send(stream));
+                let Some(tls_tx) = tls_tx.clone() else {
+                    if let Some(serve) = streams.serve_admitted(stream, peer) {
+                        tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
                     }
-                    match admitted.unwrap_or_else(|| streams.admit(peer)) {
-                        Some(_admitted) => streams.serve(stream, peer).await,
-                        None => streams.stats.update(|stats| stats.streams_refused += 1),
-                    }
+                    continue;
                 };
-                tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
+                let (streams, turn) = (streams.clone(), silent.clone().try_acquire_owned().ok());
+                tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
+                    if is_tls(&stream, turn).await {
+                        drop(tls_tx.try_send(stream));
+                    } else if let Some(serve) = streams.serve_admitted(stream, peer) {
+                        serve.await;
+                    }
+                }));
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
@@ -109,6 +105,23 @@ async fn is_tls(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> bool 
 }
 
 impl Streams {
+    /// Returns the work for a gossip connection, or closes it if it is over a limit.
+    fn serve_admitted(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let Some(admitted) = self.admit(peer) else {
+            self.stats.update(|stats| stats.streams_refused += 1);
+            return None;
+        };
+        let streams = self.clone();
+        Some(async move {
+            streams.serve(stream, peer).await;
+            drop(admitted);
+        })
+    }
+
     fn connections_by_ip(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
         self.connections_by_ip
             .lock()
