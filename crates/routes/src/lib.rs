@@ -127,6 +127,18 @@ impl Route {
         self.endpoints.is_empty()
     }
 
+    /// Returns the route with only the wanted instances. The reserve takes the place of the endpoints if none is left.
+    #[must_use]
+    pub fn filtered(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
+        let mut route = self.clone();
+        route.endpoints.retain(&is_wanted);
+        route.reserve.retain(&is_wanted);
+        if route.is_vacant() {
+            route.endpoints.append(&mut route.reserve);
+        }
+        route
+    }
+
     /// All alive instances: the endpoints, then the reserve.
     pub fn instances(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().chain(&self.reserve)
@@ -304,12 +316,7 @@ impl Routes {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let all = self.of_protocol(protocol).iter();
             for (port, route) in all.filter(|(_, route)| route.is_private) {
-                let mut route = Route::clone(route);
-                route.endpoints.retain(|endpoint| endpoint.tunnel.is_none());
-                route.reserve.retain(|endpoint| endpoint.tunnel.is_none());
-                if route.is_vacant() {
-                    route.endpoints.append(&mut route.reserve);
-                }
+                let route = route.filtered(|endpoint| endpoint.tunnel.is_none());
                 let routes = routes.of_protocol_mut(protocol);
                 match route.is_vacant() && route.mode == ProxyMode::Tcp {
                     true => routes.remove(port),

@@ -528,8 +528,7 @@ fn listen<'a>(
     let is_published = host.published.contains(&port);
     let mut is_needed = is_published;
     for claim in claims {
-        let Destination { address, tunnel } = claim.way.destination;
-        let address = tunnel.map_or(address, |tunnel| tunnel.address);
+        let address = claim.way.destination.instance();
         if address.port() != port.1 || claim.service.public_ports().all(|real| real.port != port.1)
         {
             continue;

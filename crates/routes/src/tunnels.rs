@@ -57,6 +57,18 @@ pub struct Target {
     pub address: SocketAddr,
 }
 
+impl Destination {
+    /// Address of the instance, as its own host sees it.
+    pub fn instance(self) -> SocketAddr {
+        self.tunnel.map_or(self.address, |tunnel| tunnel.address)
+    }
+
+    /// Address of the tunnel, if there is one.
+    pub fn via(self) -> Option<SocketAddr> {
+        self.tunnel.map(|_| self.address)
+    }
+}
+
 impl From<SocketAddr> for Destination {
     fn from(address: SocketAddr) -> Self {
         let tunnel = None;

@@ -44,11 +44,8 @@ fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
 
 /// Returns the address of the instance, and that of the tunnel if there is one.
 pub(super) fn address_and_via(destination: Destination) -> (String, Option<String>) {
-    let address = destination.address.to_string();
-    match destination.tunnel {
-        Some(tunnel) => (tunnel.address.to_string(), Some(address)),
-        None => (address, None),
-    }
+    let via = destination.via().map(|via| via.to_string());
+    (destination.instance().to_string(), via)
 }
 
 fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {

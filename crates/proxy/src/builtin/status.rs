@@ -133,10 +133,8 @@ impl Detail for PlaneStatus {
                 let total = requests.map(|requests| requests.buckets.iter().sum());
                 let failed = requests.map(|requests| requests.failed);
                 port.merge(EndpointTraffic {
-                    address: endpoint
-                        .tunnel
-                        .map_or(endpoint.address, |tunnel| tunnel.address),
-                    via: endpoint.tunnel.map(|_| endpoint.address),
+                    address: endpoint.destination().instance(),
+                    via: endpoint.destination().via(),
                     requests_total: total.unwrap_or(endpoint.connections_total),
                     in_flight: Some(endpoint.connections_open),
                     failed: failed.or(Some(endpoint.connect_failures)),

@@ -42,7 +42,7 @@ pub use self::{
     traffic::Counters,
 };
 use super::is_listener;
-use routes::{Endpoint, Route, Routes};
+use routes::{Endpoint, Routes};
 
 /// Removes the ports at which HAProxy must not listen, and instances that announce their own ServicePort on the bind
 /// address, because HAProxy would connect to itself until it runs out of connections. A route with no other instances is
@@ -56,12 +56,7 @@ fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
             continue;
         }
         usable.by_port.remove(port);
-        let mut route = Route::clone(route);
-        route.endpoints.retain(is_other);
-        route.reserve.retain(is_other);
-        if route.is_vacant() {
-            route.endpoints.append(&mut route.reserve);
-        }
+        let route = route.filtered(is_other);
         if !route.is_relayed() && !route.is_vacant() {
             usable.by_port.insert(*port, Arc::new(route));
         }
@@ -71,6 +66,8 @@ fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
 
 #[cfg(test)]
 mod tests {
+    use routes::Route;
+
     use catalog::ProxyMode;
 
     use super::*;

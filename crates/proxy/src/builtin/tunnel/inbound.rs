@@ -5,10 +5,7 @@ use std::{
     future::poll_fn,
     io::{self, ErrorKind},
     pin::pin,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -42,8 +39,6 @@ pub struct Acceptor(pub(in crate::builtin) Arc<Shared>);
 #[derive(Debug, Default)]
 pub(super) struct Handshakes {
     running: Mutex<VecDeque<oneshot::Sender<()>>>,
-    /// Number of connections that wait for a request.
-    idle: AtomicU64,
 }
 
 impl Acceptor {
@@ -87,7 +82,7 @@ async fn establish(tcp: TcpStream, shared: &Shared) -> Option<Arc<Channel>> {
         Socket::Tcp(&tcp).abort();
         return None;
     }
-    // A proxy that has just started gets its keys with its first routes.
+    // A proxy that has just started may not have its keys yet.
     let mut keyring_rx = tunnels.keyring_tx.subscribe();
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
     let ip = tcp.peer_addr().ok()?.ip().to_canonical();
@@ -110,7 +105,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
     let mut retiring = pin!(shared.retiring.cancelled());
     let mut cut_off = pin!(shared.cut_off.cancelled());
     loop {
-        let idle = Tally::new(&tunnels.handshakes.idle);
+        let idle = Tally::new(&tunnels.idle_inbound);
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
@@ -138,7 +133,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
                 };
             }
         }
-        if tunnels.handshakes.idle.load(Relaxed) >= tunnels.idle_max as u64 {
+        if tunnels.idle_inbound.load(Relaxed) >= tunnels.idle_max as u64 {
             return Ok(());
         }
         patience = IDLE_TIME_MAX;

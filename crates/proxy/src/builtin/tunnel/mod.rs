@@ -85,6 +85,8 @@ pub(super) struct Tunnels {
     /// All connections, for changes of the keys.
     channels: Mutex<Vec<Weak<Channel>>>,
     handshakes: Handshakes,
+    /// Number of connections of other hosts that wait for a request.
+    idle_inbound: AtomicU64,
     /// Counters of the streams of other hosts.
     counts: PortCounters,
     handshakes_total: AtomicU64,
@@ -121,6 +123,7 @@ impl Tunnels {
             pools: Mutex::default(),
             channels: Mutex::default(),
             handshakes: Handshakes::default(),
+            idle_inbound: AtomicU64::new(0),
             counts: PortCounters::default(),
             handshakes_total: AtomicU64::new(0),
             rejected_total: AtomicU64::new(0),

@@ -12,12 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    runtime::Handle,
-    sync::Semaphore,
-    time::timeout,
-};
+use tokio::{net::TcpStream, runtime::Handle, sync::Semaphore, time::timeout};
 
 use super::{Channel, Request, Socket, Tunnels, Verdict};
 use crate::{
@@ -172,10 +167,7 @@ impl Tunnels {
 
     /// Connects from the address of gossip, by which peers admit this host.
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
+        let (socket, address) = net::namespace::tcp_socket(address, None)?;
         if let Some(source) = self.source.filter(|ip| ip.is_ipv4() == address.is_ipv4()) {
             socket.bind((source, 0).into())?;
         }
