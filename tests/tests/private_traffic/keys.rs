@@ -6,10 +6,12 @@ use blackbox::{
     AgentBuilder, GOSSIP_PORT, Host, Lab, LegacyPeer, Network, Route, Timing, eventually,
     protocols::Protocol,
 };
+use rustix::process::Signal;
 
 use super::{
-    HELLO, HTTP_TEXT, NO_TEXT, PLAIN_TEXTS, SETTLED, Sessions, change_key, command, engines, open,
-    run_with_both_kinds_of_port, serve, served_by, service_port, targets, with_docker,
+    HELLO, HTTP_TEXT, NO_TEXT, PLAIN_TEXTS, SETTLED, Sessions, change_key, command,
+    connections_open_at_once, engines, open, run_with_both_kinds_of_port, serve, served_by,
+    service_port, stop, targets, with_docker,
 };
 use crate::join_token::{join_token, private};
 
@@ -45,6 +47,28 @@ fn published_ports_use_tunnels_if_either_host_is_private() {
     use_all_protocols(lab.host(2), 1);
     let found = recording.found();
     assert_eq!(found.len(), PLAIN_TEXTS.len(), "{found:?}");
+}
+
+#[test]
+fn proxy_gets_a_new_key_before_its_restarted_agent_routes() {
+    let lab = Lab::new(&["server", "client"]);
+    let _server = serve(&lab, 0);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let _announcing = private(&lab, 0, &token)
+        .services(&targets(0))
+        .env("SIDECAR_PRIVATE", "true")
+        .start();
+    let mut restarting = private(&lab, 1, &token).start();
+    let connect = || open(lab.host(1), 0, Protocol::Database)?.close();
+    eventually("a session", SETTLED, connect);
+
+    // A host without instances waits some seconds for its peers before it routes.
+    stop(&mut restarting, Signal::USR1);
+    restarting.restart();
+    change_key(&lab, "--rotate");
+    change_key(&lab, "--finish");
+    // More than the idle tunnels with the old key.
+    connections_open_at_once(lab.host(1), 0, 4);
 }
 
 #[test]
