@@ -1,6 +1,7 @@
 //! Sources of this host's instances. All send the same events; none depends on another.
 
 pub mod binding;
+mod containers;
 pub mod docker;
 pub mod kubernetes;
 mod lines;
@@ -13,6 +14,7 @@ mod supervise;
 #[expect(dead_code, reason = "the tests here use the server side alone")]
 mod test_tls;
 
+pub use containers::Containers;
 pub use remark::{Edit, Guidance, Remark};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
 pub use supervise::{present, run};

@@ -2,14 +2,14 @@
 //!
 //! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::SourceName;
+use crate::{Containers, SourceName};
 
 /// Maximum number of remarks about one subject, and of subjects with remarks; more are only counted.
 const REMARKS_MAX: usize = 32;
@@ -22,6 +22,8 @@ const REGISTERED_MAX: usize = 256;
 pub struct Sources {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
+    /// The containers of the engine.
+    pub containers: Arc<Containers>,
     /// By a key that stays when the subject is renamed.
     remarks: BTreeMap<(SourceName, String), Remarked>,
 }

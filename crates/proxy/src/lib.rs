@@ -3,6 +3,7 @@
 #[cfg(target_os = "linux")]
 mod acknowledgements;
 pub mod builtin;
+pub mod calls;
 pub mod envoy;
 pub mod haproxy;
 pub mod kernel;

@@ -70,3 +70,12 @@ pub struct Settings {
     /// Control group of the clients; by default all programs of this machine.
     pub control_group: Option<PathBuf>,
 }
+
+/// Returns the ID of the control group (version 2) of the socket of this host that is connected from `from` to `to`.
+pub(crate) fn control_group_of(
+    _protocol: catalog::Protocol,
+    _from: std::net::SocketAddr,
+    _to: std::net::SocketAddr,
+) -> Option<u64> {
+    None
+}

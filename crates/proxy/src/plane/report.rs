@@ -12,7 +12,10 @@ use problem::Problem;
 use routes::{PortKey, Routes};
 use tokio::sync::watch;
 
-use crate::traffic::Traffic;
+use crate::{
+    calls::{Calls, Reading},
+    traffic::Traffic,
+};
 
 /// State of one data plane.
 #[derive(Debug, Clone)]
@@ -59,6 +62,12 @@ pub trait Detail: Any + Debug + Send + Sync {
     /// Adds its counters to the traffic, within 2 s. Runs outside of the loop, and only while the counters have a reader.
     fn count<'a>(&'a self, _routes: &'a Routes, _traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
         Box::pin(async {})
+    }
+
+    /// Returns its calls since the last reading, or the reason why it cannot, within 2 s. Runs outside of the loop, for
+    /// one reader.
+    fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 }
 
