@@ -13,6 +13,7 @@
 
 mod channel;
 pub(super) mod datagrams;
+mod handshake_queue;
 mod inbound;
 mod keys;
 mod outbound;

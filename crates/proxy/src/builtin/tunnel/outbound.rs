@@ -12,9 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpStream, runtime::Handle, sync::Semaphore, time::timeout};
+use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
-use super::{Channel, Request, Socket, Tunnels, Verdict};
+use super::{Channel, Request, Socket, Tunnels, Verdict, handshake_queue::HandshakeQueue};
 use crate::{
     builtin::connection::{set_socket_options, within},
     lock,
@@ -24,8 +24,6 @@ use crate::{
 pub(super) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_PER_HOST_MAX: usize = 512;
-/// Maximum number of concurrent handshakes with one host.
-const HANDSHAKES_PER_HOST_MAX: usize = 64;
 /// Number of new connections that a stream tries. One that an agent or a proxy accepts as it ends is closed.
 const ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
@@ -52,7 +50,7 @@ pub(super) struct Pool {
     idle: Mutex<Vec<IdleChannel>>,
     /// Maximum number of idle connections to all hosts.
     idle_max: usize,
-    handshakes: Semaphore,
+    handshakes: HandshakeQueue,
     /// Time and reason of the last handshake, if the host has rejected it.
     failure: Mutex<Option<(Instant, String)>>,
 }
@@ -116,17 +114,19 @@ impl Tunnels {
         pool: &Pool,
         patience: Duration,
     ) -> io::Result<Arc<Channel>> {
-        let _turn = timeout(patience, pool.handshakes.acquire()).await?;
-        if let Some(channel) = pool.take() {
-            return Ok(channel);
-        }
-        let channel = self.connect(address, patience).await;
-        let rejection = channel
-            .as_ref()
-            .err()
-            .filter(|error| error.kind() == ErrorKind::PermissionDenied);
-        *lock(&pool.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
-        channel
+        let connecting = async {
+            if let Some(channel) = pool.take() {
+                return Ok(channel);
+            }
+            let channel = self.connect(address, patience).await;
+            let rejection = channel
+                .as_ref()
+                .err()
+                .filter(|error| error.kind() == ErrorKind::PermissionDenied);
+            *lock(&pool.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
+            channel
+        };
+        pool.handshakes.run(patience, connecting).await
     }
 
     /// Connects to a host with the first key that it accepts.
@@ -240,7 +240,7 @@ impl Pool {
         Self {
             idle: Mutex::default(),
             idle_max,
-            handshakes: Semaphore::new(HANDSHAKES_PER_HOST_MAX),
+            handshakes: HandshakeQueue::new(),
             failure: Mutex::default(),
         }
     }

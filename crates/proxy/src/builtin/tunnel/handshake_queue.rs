@@ -1,0 +1,81 @@
+//! Queue of the handshakes with one host.
+//!
+//! A long queue is no sign of a dead host: a burst of clients takes many round trips. So a client waits for as long as
+//! the handshakes before it succeed.
+
+use std::{
+    io::{self, ErrorKind},
+    sync::Mutex,
+    time::Duration,
+};
+
+use tokio::{sync::Semaphore, time::Instant};
+
+use crate::lock;
+
+/// Maximum number of concurrent handshakes.
+const RUNNING_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct HandshakeQueue {
+    turns: Semaphore,
+    last_success: Mutex<Instant>,
+}
+
+impl HandshakeQueue {
+    pub(super) fn new() -> Self {
+        Self {
+            turns: Semaphore::new(RUNNING_MAX),
+            last_success: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Runs a handshake in its turn. The handshake limits its own time.
+    ///
+    /// # Errors
+    /// Those of the handshake; `TimedOut` if none has succeeded during the last `patience` of the wait.
+    pub(super) async fn run<T>(
+        &self,
+        patience: Duration,
+        handshake: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        let queued = Instant::now();
+        let _turn = self.turns.acquire().await;
+        if queued.max(*lock(&self.last_success)).elapsed() >= patience {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        let connection = handshake.await?;
+        *lock(&self.last_success) = Instant::now();
+        Ok(connection)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_millis(800);
+
+    /// Returns the number of successes in a burst of 1,000 handshakes, and its duration.
+    async fn burst(queue: &HandshakeQueue, takes: Duration, succeeds: bool) -> (usize, Duration) {
+        let handshake = async || {
+            sleep(takes).await;
+            succeeds.then_some(()).ok_or(ErrorKind::TimedOut.into())
+        };
+        let began = Instant::now();
+        let outcomes = join_all((0..1000).map(|_| queue.run(PATIENCE, handshake()))).await;
+        (outcomes.iter().flatten().count(), began.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_waits_for_a_slow_host_but_not_for_a_dead_one() {
+        let queue = HandshakeQueue::new();
+        assert_eq!(burst(&queue, PATIENCE, false).await, (0, PATIENCE));
+        // Two round trips.
+        let slow = PATIENCE * 3 / 2;
+        assert_eq!(burst(&queue, slow, true).await, (1000, slow * 16));
+    }
+}
