@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::ProxyMode;
+use catalog::{Protocol, ProxyMode};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
 
@@ -20,6 +20,7 @@ use super::{
     copy, http,
     link::{Link, Socket},
     listener::Port,
+    meters::Meter,
     upstream::Upstream,
 };
 use net::{descriptors::is_shortage, namespace::tcp_socket};
@@ -49,29 +50,37 @@ const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
 /// Starts to serve `client`, until both sides have closed, either fails, or connections are cut off. A client that
 /// waited when its port was closed has no permit.
 pub(super) fn start(
-    client: TcpStream,
+    (client, address): (TcpStream, SocketAddr),
     port: &Arc<Port>,
     shared: &Arc<Shared>,
     permit: Option<OwnedSemaphorePermit>,
 ) {
     port.counts.total.fetch_add(1, Relaxed);
-    let open = ConnectionGuard::new(port.clone(), permit);
+    let meter = shared.meters.open(port, Protocol::Tcp, address);
+    let open = ConnectionGuard::new(port.clone(), meter, permit);
     let (port, tasks, shared) = (port.clone(), &shared.connections, shared.clone());
     // One type of task per mode, each only as large as it has to be.
     match port.mode() {
         ProxyMode::Tcp => tasks.spawn(async move {
-            serve_tcp(client, &[], &port, &shared).await;
+            serve_tcp(client, &[], &port, &open.meter, &shared).await;
             drop(open);
         }),
         ProxyMode::Http | ProxyMode::Ws => tasks.spawn(async move {
-            http::serve(client, port, shared).await;
+            http::serve(client, address, port, &open.meter, shared).await;
             drop(open);
         }),
     };
 }
 
 /// Connects a client that has sent the bytes `said` to an endpoint, and relays bytes until both sides are done.
-pub(super) async fn serve_tcp(client: TcpStream, said: &[u8], port: &Port, shared: &Shared) {
+pub(super) async fn serve_tcp(
+    client: TcpStream,
+    said: &[u8],
+    port: &Port,
+    meter: &Meter,
+    shared: &Shared,
+) {
+    meter.count_call();
     let found = tokio::select! {
         biased;
         found = connect(port, shared) => found,
@@ -79,6 +88,7 @@ pub(super) async fn serve_tcp(client: TcpStream, said: &[u8], port: &Port, share
     };
     let Some((endpoint, selected)) = found else {
         port.counts.unserved.fetch_add(1, Relaxed);
+        meter.count_error();
         reset(client);
         return;
     };
@@ -293,14 +303,20 @@ pub(super) fn reset(stream: TcpStream) {
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
     pub(super) port: Arc<Port>,
+    meter: Arc<Meter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionGuard {
-    pub(super) fn new(port: Arc<Port>, permit: Option<OwnedSemaphorePermit>) -> Self {
+    pub(super) fn new(
+        port: Arc<Port>,
+        meter: Arc<Meter>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         port.counts.open.fetch_add(1, Relaxed);
         Self {
             port,
+            meter,
             _permit: permit,
         }
     }

@@ -31,6 +31,7 @@ use super::{
     copy::byte_counters,
     listener::{OpenSocket, Port},
     lock,
+    meters::Meter,
     opening::PortSocket,
     tunnel,
 };
@@ -257,15 +258,21 @@ impl Relay {
         let known = self.sessions.get(&client);
         if let Some(session) = known.filter(|it| it.forward(datagram, self.batch, &self.port)) {
             session.is_single.store(false, Relaxed);
-        } else if let Some(session) = self.begin(client, datagram) {
+            return;
+        }
+        let meters = &self.shared.meters;
+        let meter = meters.open(&self.port, catalog::Protocol::Udp, client.address);
+        meter.count_call();
+        if let Some(session) = self.begin(client, &meter, datagram) {
             self.sessions.insert(client, session);
         } else {
             self.port.counts.unserved.fetch_add(1, Relaxed);
+            meter.count_error();
         }
     }
 
     /// Starts a session with its first datagram. Returns `None` if there is no endpoint, or no free descriptor.
-    fn begin(&self, client: Client, datagram: &[u8]) -> Option<Arc<Session>> {
+    fn begin(&self, client: Client, meter: &Arc<Meter>, datagram: &[u8]) -> Option<Arc<Session>> {
         let permit = self.shared.capacity.permits.clone();
         let permit = permit.try_acquire_owned().ok()?;
         let target = Target {
@@ -283,7 +290,7 @@ impl Relay {
         self.port.counts.total.fetch_add(1, Relaxed);
         session.forward(datagram, self.batch, &self.port);
         let replies = Replies {
-            guard: ConnectionGuard::new(self.port.clone(), Some(permit)),
+            guard: ConnectionGuard::new(self.port.clone(), meter.clone(), Some(permit)),
             session: session.clone(),
             socket: Arc::downgrade(&self.socket),
             shared: self.shared.clone(),

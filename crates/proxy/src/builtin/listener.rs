@@ -276,9 +276,11 @@ impl Port {
 /// know of the last ones yet.
 pub(super) fn accept_waiting(listener: &TcpListener, port: &Arc<Port>, shared: &Arc<Shared>) {
     let accept = || {
-        let (client, _) = SockRef::from(listener).accept().ok()?;
+        let (client, address) = SockRef::from(listener).accept().ok()?;
         client.set_nonblocking(true).ok()?;
-        TcpStream::from_std(client.into()).ok()
+        TcpStream::from_std(client.into())
+            .ok()
+            .zip(address.as_socket())
     };
     for client in std::iter::from_fn(accept).take(BACKLOG as usize) {
         connection::start(client, port, shared, None);
@@ -330,7 +332,7 @@ impl PortSocket for TcpListener {
             match accepted {
                 Err(error) => handle_accept_error(&error, port, shared).await,
                 // The accepted connection waits for its turn, and the others wait in the listen queue.
-                Ok((client, _)) => tokio::select! {
+                Ok(client) => tokio::select! {
                     biased;
                     permit = wait_for_turn(port.address, shared) => connection::start(client, port, shared, permit),
                     () = &mut end => return connection::start(client, port, shared, None),

@@ -29,6 +29,7 @@ mod http;
 mod latch;
 mod link;
 mod listener;
+mod meters;
 mod opening;
 mod redirects;
 mod relay;
@@ -71,6 +72,7 @@ use self::{
     tunnel::Tunnels,
 };
 pub use self::{
+    meters::Meters,
     relay::{Relay, Share},
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
     status::{
@@ -195,6 +197,7 @@ struct Shared {
     capacity: Capacity,
     connections: TaskTracker,
     tunnels: Arc<Tunnels>,
+    meters: Meters,
     /// Ends established connections.
     cut_off: Latch,
     /// Asks clients in http and ws mode to reconnect: another plane serves the ports.
@@ -240,6 +243,7 @@ impl Shared {
                 options,
                 capacity::idle_tunnels_max(descriptors),
             )),
+            meters: Meters::default(),
             cut_off: Latch::default(),
             host: Mutex::default(),
             news: Notify::new(),
@@ -375,6 +379,11 @@ impl BuiltinPlane {
     /// Returns the entry for tunnels of other hosts.
     pub fn acceptor(&self) -> Acceptor {
         Acceptor(self.shared.clone())
+    }
+
+    /// Returns the counters of calls.
+    pub fn meters(&self) -> Meters {
+        self.shared.meters.clone()
     }
 
     /// Applies new routes. Returns the ports that changed.

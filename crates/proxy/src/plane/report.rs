@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use problem::Problem;
 use routes::{PortKey, Routes};
 use tokio::sync::watch;
@@ -121,6 +121,21 @@ impl Reports {
             all.is_absent |= served.is_absent;
         }
         all
+    }
+
+    /// Returns the calls of all data planes since the last reading, and the reason if one of them cannot be read.
+    pub async fn take_calls(&self, reading: Reading<'_>) -> (Vec<Calls>, Option<String>) {
+        let (reports, mut calls, mut trouble) = (self.all(), Vec::new(), None);
+        let readings = reports
+            .values()
+            .map(|report| report.detail.take_calls(reading));
+        for outcome in join_all(readings).await {
+            match outcome {
+                Ok(more) => calls.extend(more),
+                Err(reason) => trouble = Some(reason),
+            }
+        }
+        (calls, trouble)
     }
 
     /// Returns the traffic of all data planes until now.

@@ -11,7 +11,7 @@ use proxy::{
     envoy::{self, EnvoyPlane},
     haproxy::HaproxyPlane,
     kinds::{Kind, Setup},
-    plane::{Plane, Planes},
+    plane::{Plane, Planes, Report},
 };
 use routes::{View, routing_begins};
 use tokio::sync::watch;
@@ -86,7 +86,7 @@ impl Agent {
     }
 
     fn start_builtin(&self, share: Share, bind: IpAddr, planes: &Planes) {
-        let builtin = self.builtin(bind);
+        let builtin = self.builtin(bind, planes);
         match share {
             Share::All => self.tasks.spawn(planes.drive(builtin)),
             _ => self.tasks.spawn(planes.drive(Relay::new(builtin, share))),
@@ -118,7 +118,7 @@ impl Agent {
     }
 
     /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
-    fn builtin(&self, bind: IpAddr) -> impl Plane + use<> {
+    fn builtin(&self, bind: IpAddr, planes: &Planes) -> impl Plane + use<> {
         let options = builtin::Options {
             limits: builtin::Limits {
                 response_timeout: self.config.proxy_response_timeout,
@@ -129,7 +129,7 @@ impl Agent {
             gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
         };
         #[cfg(target_os = "linux")]
-        {
+        let plane = {
             let config = &self.config;
             let settings = worker::Settings {
                 bind,
@@ -141,9 +141,12 @@ impl Agent {
                 options,
             };
             worker::WorkerPlane::new(settings, self.shutdown.clone())
-        }
+        };
         #[cfg(not(target_os = "linux"))]
-        builtin::BuiltinPlane::new(&options, bind, None)
+        let plane = builtin::BuiltinPlane::new(&options, bind, None);
+        let meters = Report::of(plane.meters());
+        planes.reports.publish("proxy-calls", meters);
+        plane
     }
 
     /// Ends the data planes of a predecessor with other settings, which serve this host until routing begins. Cancels

@@ -17,14 +17,16 @@ use tokio::{
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
     process::Command,
-    sync::watch,
+    sync::{mpsc, watch},
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, build, gossip_port,
+    OWN_EXECUTABLE, Settings, build,
+    calls::{CurrentCounters, RemoteCounters},
+    gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
@@ -32,6 +34,7 @@ use crate::process::ends_with_parent;
 use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus, PortStatus},
+    calls::Calls,
     kernel,
     plane::{NextCheck, Plane, Report},
 };
@@ -93,6 +96,7 @@ pub struct WorkerPlane {
     has_connected: bool,
     restarts: Backoff,
     exits: RepeatedFailure,
+    counters: CurrentCounters,
 }
 
 #[derive(Debug)]
@@ -113,6 +117,9 @@ struct Connection {
     sent: Option<Arc<Routes>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     receiver: AbortOnDropHandle<io::Error>,
+    /// Requests for calls, and one that is yet to be sent.
+    requests_rx: mpsc::Receiver<bool>,
+    request: Option<ToWorker>,
 }
 
 impl Plane for WorkerPlane {
@@ -162,7 +169,13 @@ impl Plane for WorkerPlane {
             Link::Down(_) => std::future::pending().await,
             Link::InAgent(proxy, _) => proxy.event().await,
             Link::Up(connection) => {
-                connection.status_rx.changed().await.err()?;
+                tokio::select! {
+                    changed = connection.status_rx.changed() => changed.err()?,
+                    Some(has_host_network) = connection.requests_rx.recv() => {
+                        connection.request = Some(ToWorker::TakeCalls { has_host_network });
+                        return Some(Instant::now().into());
+                    }
+                };
                 let error = (&mut connection.receiver).await;
                 self.disconnect(&error.unwrap_or_else(io::Error::from))
             }
@@ -181,7 +194,13 @@ impl WorkerPlane {
             has_connected: false,
             restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
             exits: RepeatedFailure::default(),
+            counters: CurrentCounters::default(),
         }
+    }
+
+    /// Returns the counters of calls.
+    pub fn meters(&self) -> CurrentCounters {
+        self.counters.clone()
     }
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
@@ -192,7 +211,14 @@ impl WorkerPlane {
         match &mut self.link {
             Link::Down(_) => self.restarts.pending(),
             Link::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
-            Link::Up(Connection { to, sent, .. }) => {
+            Link::Up(Connection {
+                to, sent, request, ..
+            }) => {
+                if let Some(request) = request.take()
+                    && let Err(error) = write(to, &request).await
+                {
+                    return self.disconnect(&error);
+                }
                 let routes = &self.view.as_ref()?.routes;
                 let change = match sent.replace(routes.clone()) {
                     Some(sent) if Arc::ptr_eq(&sent, routes) => return None,
@@ -211,17 +237,22 @@ impl WorkerPlane {
                 self.has_connected = true;
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
-                let receiver = AbortOnDropHandle::new(tokio::spawn(receive(from, status_tx)));
+                let (counters, requests_rx, calls_tx) = RemoteCounters::new();
+                self.counters.set(counters);
+                let receiver = tokio::spawn(receive(from, status_tx, calls_tx));
                 Link::Up(Connection {
                     to,
                     sent: None,
                     status_rx,
-                    receiver,
+                    receiver: AbortOnDropHandle::new(receiver),
+                    requests_rx,
+                    request: None,
                 })
             }
             Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
                 let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
+                self.counters.set(proxy.meters());
                 let tunnels = tokio::spawn(gossip_port::serve(
                     settings.gossip_port,
                     proxy.acceptor(),
@@ -388,8 +419,12 @@ async fn start_worker(
     }
 }
 
-/// Receives status and log lines until the connection fails.
-async fn receive(mut from: OwnedReadHalf, status_tx: watch::Sender<Arc<PlaneStatus>>) -> io::Error {
+/// Receives status, calls and log lines until the connection fails.
+async fn receive(
+    mut from: OwnedReadHalf,
+    status_tx: watch::Sender<Arc<PlaneStatus>>,
+    calls_tx: mpsc::Sender<Vec<Calls>>,
+) -> io::Error {
     loop {
         match read(&mut from).await {
             Ok(FromWorker::Status(change)) => {
@@ -399,6 +434,7 @@ async fn receive(mut from: OwnedReadHalf, status_tx: watch::Sender<Arc<PlaneStat
                 // An error of the log output cannot be logged.
                 let _ = crate::logging::Stderr.write_all(line.as_bytes());
             }
+            Ok(FromWorker::Calls(calls)) => drop(calls_tx.try_send(calls)),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }

@@ -17,7 +17,10 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use proxy::builtin::{PlaneStatus, PortStatus};
+use proxy::{
+    builtin::{PlaneStatus, PortStatus},
+    calls::Calls,
+};
 use routes::{PortMap, Route, Routes, Tunnels};
 
 /// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
@@ -36,6 +39,8 @@ pub(super) enum ToWorker {
     KeepPrograms,
     /// Detach the kernel's BPF programs, which this agent cannot do itself.
     DetachPrograms,
+    /// Send the calls since the last such message.
+    TakeCalls { has_host_network: bool },
 }
 
 /// Messages from the worker.
@@ -49,6 +54,8 @@ pub(super) enum FromWorker {
     Log(String),
     /// State for the new worker. The sockets follow, the control socket first: see [`super::handover`].
     HandOver(HandoverState),
+    /// Reply to [`ToWorker::TakeCalls`].
+    Calls(Vec<Calls>),
 }
 
 /// Identity of a worker.

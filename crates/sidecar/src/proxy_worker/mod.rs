@@ -16,6 +16,7 @@
 //! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it, also keeps ports
 //! open, but closes connections and loses requests on persistent ones.
 
+mod calls;
 mod driver;
 mod gossip_port;
 mod handover;

@@ -15,7 +15,7 @@ use tokio::{
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
     signal::unix::{SignalKind, signal},
-    sync::{oneshot, watch},
+    sync::{mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,8 @@ use super::{
 use crate::logging;
 use net::repeated_failure::RepeatedFailure;
 use proxy::{
-    builtin::{BuiltinPlane, ListenerHandover, Listeners, PlaneStatus},
+    builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
+    calls::Calls,
     kernel,
     plane::Planes,
 };
@@ -104,6 +105,7 @@ struct Session {
     logs: Logs,
     views_tx: watch::Sender<Arc<View>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    meters: Meters,
     /// Stops the worker.
     stop: CancellationToken,
 }
@@ -144,6 +146,7 @@ impl Worker {
                 logs,
                 views_tx,
                 status_rx: plane.status(),
+                meters: plane.meters(),
                 stop,
             },
             plane: tokio::spawn(planes.drive(plane)),
@@ -245,11 +248,15 @@ impl Session {
         write(&mut to, &hello).await.ok()?;
         // Complete a partly sent frame before the end, since the handover may follow on the same stream.
         let end = CancellationToken::new();
+        // Calls before the time of this agent would look like a peak.
+        self.meters.take(false);
+        let (calls_tx, calls_rx) = mpsc::channel(1);
         let commands = async {
             let _ends_updates = end.clone().drop_guard();
-            self.handle_commands(&mut from).await
+            self.handle_commands(&mut from, calls_tx).await
         };
-        let (wants_handover, ()) = tokio::join!(commands, self.send_updates(&mut to, &end));
+        let (wants_handover, ()) =
+            tokio::join!(commands, self.send_updates(&mut to, calls_rx, &end));
         from.reunite(to).ok().filter(|_| wants_handover)
     }
 
@@ -257,7 +264,11 @@ impl Session {
     ///
     /// An agent that stops or replaces this worker may be of a version that does not know the kernel's BPF programs, and
     /// would leave them attached with old endpoints. If it knows them, it takes them over or detaches them.
-    async fn handle_commands(&self, from: &mut OwnedReadHalf) -> bool {
+    async fn handle_commands(
+        &self,
+        from: &mut OwnedReadHalf,
+        calls_tx: mpsc::Sender<Vec<Calls>>,
+    ) -> bool {
         let mut keeps_programs = false;
         loop {
             match read(from).await {
@@ -269,6 +280,11 @@ impl Session {
                 Ok(ToWorker::Stop) => {
                     kernel::detach(self.gossip_port);
                     self.stop.cancel();
+                }
+                Ok(ToWorker::TakeCalls { has_host_network }) => {
+                    if let Ok(reply) = calls_tx.try_reserve() {
+                        reply.send(self.meters.take(has_host_network));
+                    }
                 }
                 Ok(ToWorker::KeepPrograms) => keeps_programs = true,
                 Ok(ToWorker::DetachPrograms) => kernel::detach(self.gossip_port),
@@ -286,8 +302,13 @@ impl Session {
         }
     }
 
-    /// Sends log lines and status changes until the connection is closed or `end` is cancelled.
-    async fn send_updates(&self, to: &mut OwnedWriteHalf, end: &CancellationToken) {
+    /// Sends log lines, calls and status changes until the connection is closed or `end` is cancelled.
+    async fn send_updates(
+        &self,
+        to: &mut OwnedWriteHalf,
+        mut calls_rx: mpsc::Receiver<Vec<Calls>>,
+        end: &CancellationToken,
+    ) {
         let mut last_sent = Arc::<PlaneStatus>::default();
         let mut status_rx = self.status_rx.clone();
         status_rx.mark_changed();
@@ -295,6 +316,7 @@ impl Session {
             let message = tokio::select! {
                 () = end.cancelled() => return,
                 line = self.logs.next() => FromWorker::Log(line),
+                Some(calls) = calls_rx.recv() => FromWorker::Calls(calls),
                 changed = status_rx.changed() => {
                     if changed.is_err() {
                         return;

@@ -24,7 +24,7 @@ use super::{
     timer::Timer,
     upload::Upload,
 };
-use crate::builtin::connection::HOST_WATCH_DELAY;
+use crate::builtin::{connection::HOST_WATCH_DELAY, meters::Meter};
 
 /// Maximum number of connections to one endpoint that may be stale before the request goes to another endpoint.
 const LINKS_TRIED_MAX: usize = 4;
@@ -91,6 +91,7 @@ pub(super) trait Endpoint<C> {
 #[derive(Debug)]
 pub(super) struct Exchange<'a> {
     pub(super) attempts: Attempts<'a>,
+    pub(super) meter: &'a Meter,
     /// Reason why the request goes to no endpoint.
     pub(super) refusal: Option<ProxyError>,
     /// Zero is no limit.
@@ -103,6 +104,7 @@ impl Exchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: Client>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
+        self.meter.count_call();
         let error = loop {
             let attempt = match self.refusal.map_or_else(|| self.attempts.next(), Err) {
                 Ok(attempt) => attempt,
@@ -125,6 +127,8 @@ impl Exchange<'_> {
         }
         let port = self.attempts.port;
         port.counts.count_generated_response(error.status());
+        let after = self.attempts.started.elapsed();
+        self.meter.record_response(error.status().as_u16(), after);
         if let Some(record) = &mut self.record {
             record.record_response(error.status().as_u16(), None, self.attempts.count);
         }
@@ -190,6 +194,8 @@ impl Exchange<'_> {
         let now = Instant::now();
         let after = now.saturating_duration_since(attempt.begun);
         attempt.upstream().record_response(status, after, now);
+        let with_retries = now.saturating_duration_since(self.attempts.started);
+        self.meter.record_response(status, with_retries);
         if let Some(record) = &mut self.record {
             record.record_response(
                 status,

@@ -11,7 +11,9 @@ use std::{
 
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::builtin::{Shared, connection, copy::byte_counters, link::Socket, listener::Port};
+use crate::builtin::{
+    Shared, connection, copy::byte_counters, link::Socket, listener::Port, meters::Meter,
+};
 
 /// Time without a word from a new client after which the server may be the one to begin. HTTP clients send their
 /// request at once, and people hardly notice it.
@@ -73,6 +75,7 @@ pub(super) fn is_foreign(bytes: &[u8]) -> bool {
 pub(super) async fn serve_silent(
     client: TcpStream,
     port: &Port,
+    meter: &Meter,
     shared: &Shared,
 ) -> Option<TcpStream> {
     let greeting = async {
@@ -94,6 +97,7 @@ pub(super) async fn serve_silent(
     let Some((endpoint, selected, beginning)) = greeting else {
         return Some(client);
     };
+    meter.count_call();
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.news.notify_one();
     }

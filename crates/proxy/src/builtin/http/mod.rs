@@ -23,7 +23,7 @@ mod upload;
 
 use std::{
     future::poll_fn,
-    net::Shutdown,
+    net::{Shutdown, SocketAddr},
     pin::{Pin, pin},
     sync::Arc,
     task::Poll,
@@ -35,7 +35,7 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
 pub(super) use self::access::AccessLog;
 use self::h1::End;
-use super::{Shared, connection, listener::Port};
+use super::{Shared, connection, listener::Port, meters::Meter};
 
 /// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and security policies.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
@@ -46,8 +46,14 @@ const LINGER_MAX: Duration = Duration::from_secs(8);
 /// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
 const PREFACE: &[u8] = b"PRI";
 /// Serves a client until either side ends the connection, or connections are cut off.
-pub(super) async fn serve(client: TcpStream, port: Arc<Port>, shared: Arc<Shared>) {
-    let mut work = pin!(serve_connection(client, &port, &shared));
+pub(super) async fn serve(
+    client: TcpStream,
+    address: SocketAddr,
+    port: Arc<Port>,
+    meter: &Arc<Meter>,
+    shared: Arc<Shared>,
+) {
+    let mut work = pin!(serve_connection(client, address, &port, meter, &shared));
     let mut cut_off = pin!(shared.cut_off.cancelled());
     let mut closing = pin!(shared.closing.cancelled());
     let mut is_registered = false;
@@ -68,18 +74,21 @@ pub(super) async fn serve(client: TcpStream, port: Arc<Port>, shared: Arc<Shared
     .await;
 }
 
-async fn serve_connection(mut client: TcpStream, port: &Arc<Port>, shared: &Arc<Shared>) {
-    let Ok(address) = client.peer_addr() else {
-        return;
-    };
+async fn serve_connection(
+    mut client: TcpStream,
+    address: SocketAddr,
+    port: &Arc<Port>,
+    meter: &Arc<Meter>,
+    shared: &Arc<Shared>,
+) {
     connection::set_socket_options(&client, None);
     let mut is_new = true;
     loop {
         let is_new = std::mem::take(&mut is_new);
-        match h1::serve_connection(&mut client, address, port, shared, is_new).await {
+        match h1::serve_connection(&mut client, address, port, meter, shared, is_new).await {
             End::Silent => {
                 if let Some(returned) =
-                    boxed_cold(foreign::serve_silent(client, port, shared)).await
+                    boxed_cold(foreign::serve_silent(client, port, meter, shared)).await
                 {
                     client = returned;
                     continue;
@@ -89,9 +98,11 @@ async fn serve_connection(mut client: TcpStream, port: &Arc<Port>, shared: &Arc<
             End::Linger => boxed_cold(linger(client)).await,
             End::Reset => connection::reset(client),
             End::Foreign(said) => {
-                boxed_cold(connection::serve_tcp(client, &said, port, shared)).await;
+                boxed_cold(connection::serve_tcp(client, &said, port, meter, shared)).await;
             }
-            End::Http2(said) => boxed_cold(h2::serve(client, said, address, port, shared)).await,
+            End::Http2(said) => {
+                boxed_cold(h2::serve(client, said, address, port, meter, shared)).await
+            }
         }
         return;
     }

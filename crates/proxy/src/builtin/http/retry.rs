@@ -99,7 +99,7 @@ impl Attempt<'_> {
 pub(super) struct Attempts<'a> {
     pub(super) port: &'a Port,
     shared: &'a Shared,
-    started: Instant,
+    pub(super) started: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
     is_repeatable: bool,
     /// Start of the next attempt.

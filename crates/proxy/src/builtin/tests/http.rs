@@ -920,7 +920,8 @@ async fn idle_client_has_no_buffers() {
     let shared = Arc::new(Shared::new(&Options::default(), address.ip(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
-    let serving = super::super::http::serve(accepted, port.clone(), shared);
+    let (address, meter) = (accepted.peer_addr().unwrap(), Box::leak(Box::default()));
+    let serving = super::super::http::serve(accepted, address, port.clone(), meter, shared);
     let size = size_of_val(&serving);
     assert!(
         size <= 1024,

@@ -47,6 +47,7 @@ impl ClientConnection<'_> {
         let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
         let mut exchange = Exchange {
             attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
+            meter: self.meter,
             refusal: pending.refusal,
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(self.timer.0.as_mut()),

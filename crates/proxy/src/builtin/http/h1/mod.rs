@@ -57,7 +57,7 @@ use super::{
     foreign,
     timer::{self, Timer},
 };
-use crate::builtin::{Shared, link::Socket, listener::Port};
+use crate::builtin::{Shared, link::Socket, listener::Port, meters::Meter};
 
 /// End of the exchange with a client, which determines how its connection is closed.
 #[derive(Debug)]
@@ -102,6 +102,7 @@ struct ClientConnection<'a> {
     /// Client address that endpoints receive.
     name: Box<str>,
     port: &'a Port,
+    meter: &'a Meter,
     shared: &'a Shared,
     read_buffer: ReadBuffer,
     timer: Timer,
@@ -135,6 +136,7 @@ pub(super) async fn serve_connection(
     client: &mut TcpStream,
     address: SocketAddr,
     port: &Port,
+    meter: &Meter,
     shared: &Shared,
     is_new: bool,
 ) -> End {
@@ -143,6 +145,7 @@ pub(super) async fn serve_connection(
         address,
         name: shared.client_address(address.ip(), port).to_string().into(),
         port,
+        meter,
         shared,
         read_buffer: ReadBuffer::default(),
         timer: Timer(Box::pin(timer::unset())),

@@ -38,12 +38,14 @@ use crate::builtin::{
     Shared,
     copy::CopyError,
     listener::{Port, Tally},
+    meters::Meter,
 };
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
 pub(super) struct ClientConnection {
     pub(super) port: Arc<Port>,
+    pub(super) meter: Arc<Meter>,
     pub(super) shared: Arc<Shared>,
     pub(super) client: IpAddr,
     /// Client address that endpoints receive.
@@ -90,6 +92,7 @@ impl ClientConnection {
         let sleep = pin!(timer::unset());
         let mut exchange = Exchange {
             attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
+            meter: &self.meter,
             refusal: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(sleep),

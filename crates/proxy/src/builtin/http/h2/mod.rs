@@ -22,7 +22,7 @@ use super::{
     HEAD_BYTES_MAX, headers,
     stream::{ByteCounter, CountedStream},
 };
-use crate::builtin::{Shared, link::Link, listener::Port};
+use crate::builtin::{Shared, link::Link, listener::Port, meters::Meter};
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;
@@ -71,6 +71,7 @@ pub(super) async fn serve(
     said: Bytes,
     address: SocketAddr,
     port: &Arc<Port>,
+    meter: &Arc<Meter>,
     shared: &Arc<Shared>,
 ) {
     let io = CountedStream {
@@ -92,6 +93,7 @@ pub(super) async fn serve(
     };
     let client = Arc::new(ClientConnection {
         port: port.clone(),
+        meter: meter.clone(),
         shared: shared.clone(),
         client: address.ip(),
         name: headers::address_value(shared.client_address(address.ip(), port)),

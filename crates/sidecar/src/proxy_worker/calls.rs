@@ -1,0 +1,106 @@
+//! Calls of the built-in proxy. The worker sends them only on request, so each reading is exact at its time.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use net::lock;
+use proxy::{
+    calls::{Calls, Reading},
+    plane::Detail,
+};
+use tokio::{sync::mpsc, time::timeout};
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of replies that wait for the next reading because they came late.
+const LATE_MAX: usize = 8;
+
+/// Counters of the proxy that runs now, if any. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct CurrentCounters(Arc<Mutex<Option<Arc<dyn Detail>>>>);
+
+/// Counters in a worker.
+#[derive(Debug)]
+pub(super) struct RemoteCounters {
+    /// Takes [`Reading::has_host_network`].
+    requests_tx: mpsc::Sender<bool>,
+    replies_rx: tokio::sync::Mutex<mpsc::Receiver<Vec<Calls>>>,
+}
+
+impl CurrentCounters {
+    pub(super) fn set(&self, counters: impl Detail) {
+        *lock(&self.0) = Some(Arc::new(counters));
+    }
+}
+
+impl Detail for CurrentCounters {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        let counters = lock(&self.0).clone();
+        Box::pin(async move {
+            match counters {
+                Some(counters) => counters.take_calls(reading).await,
+                None => Ok(Vec::new()),
+            }
+        })
+    }
+}
+
+impl RemoteCounters {
+    /// Returns the counters, with the ends of requests and replies for the connection to the worker.
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, mpsc::Sender<Vec<Calls>>) {
+        let (requests_tx, requests_rx) = mpsc::channel(1);
+        let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
+        let counters = Self {
+            requests_tx,
+            replies_rx: replies_rx.into(),
+        };
+        (counters, requests_rx, replies_tx)
+    }
+}
+
+impl Detail for RemoteCounters {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        Box::pin(async move {
+            let mut replies_rx = self.replies_rx.lock().await;
+            let late = std::iter::from_fn(|| replies_rx.try_recv().ok()).flatten();
+            let mut calls = Vec::from_iter(late.map(|calls| Calls { open: 0, ..calls }));
+            // An earlier request may still wait; its reply will do.
+            let _ = self.requests_tx.try_send(reading.has_host_network);
+            match timeout(REPLY_TIMEOUT, replies_rx.recv()).await {
+                Ok(Some(reply)) => calls.extend(reply),
+                _ if calls.is_empty() => return Err("the proxy process does not respond".into()),
+                _ => {}
+            }
+            Ok(calls)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_reply_adds_its_calls_but_not_its_open_connections() {
+        let (counters, mut requests_rx, replies_tx) = RemoteCounters::new();
+        let reading = Reading {
+            routes: &routes::Routes::default(),
+            has_host_network: true,
+        };
+        let calls = |total, open| Calls {
+            total,
+            open,
+            ..Calls::default()
+        };
+        counters.take_calls(reading).await.unwrap_err();
+        let mut reply = async |calls| {
+            assert_eq!(requests_rx.recv().await, Some(true));
+            replies_tx.send(vec![calls]).await.unwrap();
+        };
+        reply(calls(5, 2)).await;
+        let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));
+        assert_eq!(taken.unwrap(), [calls(5, 0), calls(1, 2)]);
+    }
+}
