@@ -19,7 +19,7 @@ pub fn age(then: &str, now: &str) -> String {
 }
 
 /// Formats a duration in its largest unit, rounded down.
-pub(crate) fn span(duration: Duration) -> String {
+pub fn span(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),

@@ -9,8 +9,9 @@ use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTE
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
 /// number.
 const GENERATION: u64 = 1;
-/// Marks a member that supports requests for confirmations of routing, see [`super::route_ack`].
-const QUERIES: &str = ",\"Queries\":1";
+/// Marks the questions that a member answers, see [`super::query`]: from 1 those for history, keys and confirmations of
+/// routing, from 2 also those for traffic.
+const QUERIES: &str = ",\"Queries\":2";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
 const TESTS_REACH: &str = ",\"TestsReach\":1";
@@ -183,12 +184,21 @@ pub fn tests_reach(meta: &[u8]) -> bool {
 
 /// Whether a member with this metadata supports the requests of [`super::route_ack`] for routing.
 pub fn supports_queries(meta: &[u8]) -> bool {
+    has_queries(meta, 1)
+}
+
+/// Whether a member with this metadata answers questions for its traffic.
+pub fn counts_traffic(meta: &[u8]) -> bool {
+    has_queries(meta, 2)
+}
+
+fn has_queries(meta: &[u8], level: u64) -> bool {
     #[derive(serde::Deserialize)]
     struct Meta {
         #[serde(rename = "Queries")]
         queries: u64,
     }
-    is_ours(meta) && serde_json::from_slice::<Meta>(meta).is_ok_and(|meta| meta.queries >= 1)
+    is_ours(meta) && serde_json::from_slice::<Meta>(meta).is_ok_and(|meta| meta.queries >= level)
 }
 
 /// Whether this is the metadata of an agent of this implementation.
@@ -224,10 +234,12 @@ mod tests {
         let ours = write("lab \"7\"", &Locality::default()).unwrap();
         assert_eq!(
             ours,
-            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":1,\"TestsReach\":1}"
+            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":2,\"TestsReach\":1}"
         );
         assert!(supports_queries(ours.as_bytes()));
-        assert!(tests_reach(ours.as_bytes()));
+        assert!(tests_reach(ours.as_bytes()) && counts_traffic(ours.as_bytes()));
+        let released = br#"{"Generation":1,"Queries":1}"#;
+        assert!(supports_queries(released) && !counts_traffic(released));
         let older = b"{\"ClusterName\":\"lab\",\"State\":\"Running\",\"Generation\":1}";
         assert!(!tests_reach(older) && !supports_queries(older));
         for (meta, expected) in [

@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, or the gossip keys. All answers are JSON.
+//! history, the traffic, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
 
@@ -31,6 +31,8 @@ pub enum Topic {
     Reach,
     /// Events and evidence of checks.
     History,
+    /// Calls of the last hour. The question travels like one for the history, and has another key.
+    Traffic,
     /// Gossip keys. Question and answer are always encrypted, see [`Handle::ask_secret`].
     Keys,
 }
@@ -63,6 +65,7 @@ pub async fn ask<T: DeserializeOwned>(
     let answers = stream::iter(members).map(|member| async move {
         let is_supported = match question.topic {
             Topic::Reach => metadata::tests_reach(&member.meta),
+            Topic::Traffic => metadata::counts_traffic(&member.meta),
             Topic::History | Topic::Keys => metadata::supports_queries(&member.meta),
         };
         let answer = match is_supported {
@@ -93,7 +96,7 @@ pub async fn ask_at<T: DeserializeOwned>(
         let message = match question.topic {
             Topic::Keys => return gossip.ask_secret(address, body).await,
             Topic::Reach => Message::Reach,
-            Topic::History => Message::Query { question: body },
+            Topic::History | Topic::Traffic => Message::Query { question: body },
         };
         let (from, clock) = (question.from.to_owned(), now().wall);
         let message = message.encode(&MessageHeader { from, clock });
@@ -121,7 +124,7 @@ pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
-pub struct QueryResponder([OnceLock<Answerer>; 3]);
+pub struct QueryResponder([OnceLock<Answerer>; 4]);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -148,7 +151,9 @@ impl QueryResponder {
                 report: self.answer(Topic::Reach, &head.from.into())?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
-                answer: self.answer(Topic::History, &question)?,
+                answer: [Topic::History, Topic::Traffic]
+                    .into_iter()
+                    .find_map(|topic| self.answer(topic, &question))?,
             },
             _ => return None,
         };

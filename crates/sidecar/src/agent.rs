@@ -18,6 +18,7 @@ mod services;
 mod startup_log;
 #[cfg(target_os = "linux")]
 mod systemd;
+mod traffic;
 mod tunnels;
 mod writer;
 
@@ -205,7 +206,7 @@ impl Agent {
         let gossip = self
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;
-        let keys = gossip.keys.clone();
+        let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
         let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
@@ -222,6 +223,7 @@ impl Agent {
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
         let (planes, plane) = self.start_proxy(&views_rx);
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        let traffic = self.start_traffic(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let ready_rx = self.start_readiness(&views_rx, is_following_rx);
         let commands_tx = writer.commands_tx.clone();
@@ -240,6 +242,7 @@ impl Agent {
             ready_rx,
             journal,
             history,
+            traffic,
             keys: keys.clone(),
             writer,
         });

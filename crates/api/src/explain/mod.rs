@@ -52,8 +52,10 @@ pub fn explain(subject: &str, world: &World) -> Explanation {
             steps: vec![omitted.into()],
         });
     }
+    let names = BTreeSet::from_iter(selected.iter().map(|instance| &instance.name));
     Explanation {
         subject: subject.to_owned(),
+        service: names.first().copied().filter(|_| names.len() == 1).cloned(),
         host: world.overview.hostname.clone(),
         routed: parts.iter().any(|part| part.routed),
         parts,

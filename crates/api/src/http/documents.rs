@@ -139,7 +139,7 @@ impl CachedDocuments {
     }
 }
 
-fn gzip(plain: &[u8]) -> Bytes {
+pub(super) fn gzip(plain: &[u8]) -> Bytes {
     // The fastest level: this kind of text shrinks to a tenth at any level, and the highest takes ten times as long.
     let mut encoder = GzEncoder::new(Vec::with_capacity(plain.len() / 8), Compression::fast());
     encoder

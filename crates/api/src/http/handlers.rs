@@ -39,6 +39,7 @@ pub(super) struct RequestHandler {
     watchers: Arc<Semaphore>,
     watchers_max: usize,
     pub(super) explanations: Arc<Semaphore>,
+    pub(super) summaries: super::v2::Summaries,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -52,6 +53,7 @@ impl RequestHandler {
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
             explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
+            summaries: super::v2::Summaries::default(),
             shutdown,
         }
     }

@@ -101,6 +101,8 @@ pub struct Api {
     pub routing_tx: mpsc::Sender<cluster::registry::RoutingRequest>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
+    /// Calls of all hosts.
+    pub traffic: traffic::ClusterTraffic,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<u64>,
     /// Access rules.

@@ -201,6 +201,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         },
         drain_tx,
         routing_tx,
+        traffic: traffic::ClusterTraffic::default(),
         history: history::collect::ClusterHistory::default(),
         drains_written_rx: channel::channel(u64::MAX).1,
         access: Arc::new(Access::new(None, false, vec!["web-01".to_owned()])),

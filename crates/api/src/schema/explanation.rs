@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct Explanation {
     /// The name, ID or port of the request.
     pub subject: String,
+    /// Name of the service of the selected instances; null if there are none, or several.
+    #[serde(default)]
+    pub service: Option<String>,
     /// Name of the host with these routes.
     pub host: String,
     /// Whether traffic reaches it: the port, or at least one of the instances.

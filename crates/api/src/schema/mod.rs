@@ -18,6 +18,8 @@ pub use cluster::status::{
 };
 pub use discovery::{Remarked, SourceStatus};
 pub use health::CheckStatus;
+pub use proxy::calls::Unit;
+pub use traffic::{CallerKind, CallerTraffic, ServiceTraffic, TrafficHost, TrafficSummary};
 
 pub use self::{
     agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*, routing::*,

@@ -31,6 +31,7 @@ use net::port_trouble::AgentPort;
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
+use traffic::ClusterTraffic;
 
 use super::{Agent, writer::Writer};
 use crate::{api_beacon, config};
@@ -48,6 +49,7 @@ pub(super) struct ApiInputs {
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
     pub(super) journal: (Arc<EventLog>, Arc<Hosts>),
     pub(super) history: ClusterHistory,
+    pub(super) traffic: ClusterTraffic,
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) writer: Writer,
 }
@@ -137,6 +139,7 @@ impl Agent {
             drain_tx: inputs.writer.drain_tx,
             routing_tx: inputs.writer.routing_tx,
             history: inputs.history,
+            traffic: inputs.traffic,
             drains_written_rx: inputs.writer.drains_written_rx,
             access: Arc::new(self.access()),
             tls: self.start_tls(),

@@ -74,6 +74,7 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::Changes) => "/api/v2/changes",
     ApiEndpoint::V2(V2Endpoint::Events) => "/api/v2/events",
     ApiEndpoint::V2(V2Endpoint::History) => "/api/v2/history",
+    ApiEndpoint::V2(V2Endpoint::Traffic) => "/api/v2/traffic",
     ApiEndpoint::V2(V2Endpoint::Wait { .. }) => "/api/v2/wait/{name}",
     ApiEndpoint::V2(V2Endpoint::Explain(_)) => "/api/v2/explain/{subject}",
 }

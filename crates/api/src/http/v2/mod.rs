@@ -5,7 +5,7 @@
 //! - `event_log`: event log
 //! - `events`: server-sent events; `poller`: polls the agent's status and traffic for them
 //! - `explain`: why a service is routed or not
-//! - `history`: events of the last day on all hosts
+//! - `history`: events of the last day on all hosts; `traffic`: their calls
 //! - `wait`: waits until all hosts route to instances
 
 pub(super) mod documents;
@@ -17,6 +17,7 @@ mod hosts;
 mod instance;
 mod overview;
 mod poller;
+mod traffic;
 mod wait;
 
 use axum::{
@@ -29,6 +30,7 @@ use catalog::{Service, Status};
 use serde_json::value::RawValue;
 
 use self::events::EventRequest;
+pub(super) use self::traffic::Summaries;
 pub use self::{
     event_log::{CHANGES_MAX, EventLog},
     hosts::Hosts,
@@ -86,6 +88,8 @@ pub(super) enum V2Endpoint {
     Changes,
     /// Events of the last day on all hosts.
     History,
+    /// Calls to the services over all hosts.
+    Traffic,
     /// Waits until instances are routed on all hosts, or on none.
     Wait {
         /// Name of a service, or ID of an instance.
@@ -121,6 +125,7 @@ pub(super) fn resolve(
         ["proxy"] => V2Endpoint::Proxy,
         ["changes"] => V2Endpoint::Changes,
         ["history"] => V2Endpoint::History,
+        ["traffic"] => V2Endpoint::Traffic,
         ["wait", subject] => V2Endpoint::Wait {
             subject: some(subject)?,
         },
@@ -157,6 +162,7 @@ impl RequestHandler {
             }
             V2Endpoint::Changes => self.changes(head),
             V2Endpoint::History => history::handle(&self.api, head).await,
+            V2Endpoint::Traffic => self.traffic(head).await,
             V2Endpoint::Wait { subject } => wait::handle(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.explain(subject, head).await,
             V2Endpoint::Events => self.events(head),

@@ -91,6 +91,13 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "since", "Maximum age of the events, as a Go duration such as 2h.")
             .json(200, "The events", types.subschema_for::<History>())
             .or(&["BadQuery"]),
+        Operation::new("GET /api/v2/traffic", "traffic", &["news"])
+            .summary("Calls to the services over all hosts: rates, errors, latency and callers")
+            .with("description", "The agent asks all others at their gossip ports. Without `service`, it repeats its answer for `refresh_ms`.")
+            .parameter("query", "window", "Time that the figures cover.", json!({"type": "string", "enum": ["10s", "1m", "10m", "1h"], "default": "1m"}))
+            .text("query", "service", "Return only the calls to this service.")
+            .json(200, "The figures", types.subschema_for::<TrafficSummary>())
+            .or(&["BadQuery"]),
         Operation::new("GET /api/v2/events", "events", &["news"])
             .summary("Stream of server-sent events")
             .with("description", "The first event is `hello` (schema Hello). `change` (Change) and `reset` (Reset) have ids from which a client can resume. `hosts` (a list of Host) is sent at the beginning and when a host joins, leaves, fails or is suspected, at most every 250 ms. `agent` (Agent) is sent at the beginning, when the state of this agent changes, and every 5 s. `traffic` (Traffic) is sent every 2 s, or less often if the data plane is slow to return its figures. After `reset`, the client has missed changes and must request the documents again. A comment is sent at least every 15 s. A client that reads nothing for 30 s is disconnected.")

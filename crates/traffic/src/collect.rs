@@ -1,0 +1,132 @@
+//! Questions to all agents for their calls, and this agent's answers.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use cluster::{
+    metadata::{self, Kind},
+    query::{self, Topic, UNSUPPORTED},
+};
+use memberlist::{Handle, JoinError, Member};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tokio::task::{JoinError as TaskError, spawn_blocking};
+
+use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Shortest time between two summaries, in all and for each host. A question takes less than 0.5 ms of processor time.
+const REFRESH_MIN: Duration = Duration::from_secs(2);
+const REFRESH_PER_HOST: Duration = Duration::from_millis(40);
+/// Average rate of answers before compression. The summary for the page is smaller than they are.
+const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
+/// Packets of a question, apart from the answer.
+const QUESTION_BYTES: usize = 1000;
+
+/// The key tells it from the questions of the history.
+#[derive(Debug, Serialize, Deserialize)]
+struct PeerQuestion {
+    traffic: Question,
+}
+
+/// Reader of the calls of all hosts.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterTraffic {
+    /// Calls of this host.
+    pub own: HostTraffic,
+    /// Gossip, to ask the others; `None` to read only this host's calls.
+    pub gossip: Option<Handle>,
+}
+
+impl HostTraffic {
+    /// Returns the answer to a question of another agent; `None` if it is not one of this module.
+    pub async fn answer(&self, question: &Bytes) -> Option<Bytes> {
+        let question: PeerQuestion = serde_json::from_slice(question).ok()?;
+        let report = self.hour().await.report(&question.traffic);
+        serde_json::to_vec(&report).ok().map(Bytes::from)
+    }
+}
+
+impl ClusterTraffic {
+    /// Asks all agents on behalf of this `host`.
+    ///
+    /// # Errors
+    /// If the runtime stops.
+    pub async fn summary(
+        &self,
+        host: &str,
+        question: Question,
+    ) -> Result<TrafficSummary, TaskError> {
+        let (hour, peers) = tokio::join!(self.own.hour(), self.ask(host, &question));
+        let host = host.to_owned();
+        spawn_blocking(move || {
+            let own = hour.report(&question);
+            let answered = peers.iter().flat_map(|(_, answer)| answer);
+            let bytes = answered.map(|answer| answer.get().len() + QUESTION_BYTES);
+            let own_bytes = serde_json::to_vec(&own).map_or(0, |json| json.len());
+            let refresh = refresh(peers.len(), own_bytes + bytes.sum::<usize>());
+            let peers = peers.into_iter();
+            let peers = peers.map(|(member, answer)| (member.name, read(answer)));
+            let answers = Vec::from_iter(peers.chain([(host, Ok(own))]));
+            let now = SystemTime::now().into();
+            TrafficSummary::of(now, question.window_seconds, refresh, &answers)
+        })
+        .await
+    }
+
+    async fn ask(
+        &self,
+        from: &str,
+        question: &Question,
+    ) -> Vec<(Member, Result<Box<RawValue>, JoinError>)> {
+        let traffic = question.clone();
+        let body = serde_json::to_vec(&PeerQuestion { traffic });
+        let (Some(gossip), Ok(body)) = (&self.gossip, &body) else {
+            return Vec::new();
+        };
+        let mut members = gossip.members();
+        members
+            .retain(|member| member.name != from && metadata::kind(&member.meta) != Kind::Foreign);
+        let topic = Topic::Traffic;
+        let question = query::Question { from, topic, body };
+        query::ask(gossip, members, question, ANSWER_TIMEOUT).await
+    }
+}
+
+fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
+    let answer = answer.map_err(|error| match error.kind {
+        UNSUPPORTED => "its agent does not count traffic".to_owned(),
+        _ => error.reason,
+    })?;
+    serde_json::from_str(answer.get()).map_err(|_| "its answer is not valid".to_owned())
+}
+
+/// Returns the time between two summaries at which they cost little, however large the cluster is.
+fn refresh(peers: usize, bytes: usize) -> Duration {
+    let for_processor = REFRESH_PER_HOST.mul_f64(peers as f64);
+    let for_network = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MAX);
+    REFRESH_MIN.max(for_processor).max(for_network)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_clusters_refresh_less_often() {
+        let seconds = |peers, bytes| refresh(peers, bytes).as_secs_f64();
+        assert_eq!(seconds(9, 60_000), 2.0);
+        assert_eq!(seconds(100, 110_000), 4.0);
+        assert_eq!(seconds(100, 1_000_000), 20.0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn answers_only_its_own_questions() {
+        let traffic = HostTraffic::default();
+        let question = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
+        let answer = traffic.answer(&question.into()).await.unwrap();
+        assert_eq!(answer, r#"{"seconds":0.0,"trouble":null,"services":[]}"#);
+        let history = r#"{"history":{"service":null,"since":9}}"#;
+        assert_eq!(traffic.answer(&history.into()).await, None);
+    }
+}

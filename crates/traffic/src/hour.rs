@@ -1,0 +1,232 @@
+//! Calls of the last hour on one host, in slices of time that are merged as they age. Pure.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::{
+    report::{CURVE_STEP, CURVE_STEPS, HostReport, Question, significant},
+    table::{ServiceRow, Table},
+};
+
+/// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
+pub const HOUR_BYTES_MAX: usize = 16 << 20;
+const LIFESPAN: Duration = Duration::from_secs(3600);
+/// Length of slices from an age on: about 70 slices in all.
+const RESOLUTIONS: [(Duration, Duration); 3] = [
+    (Duration::from_secs(600), Duration::from_secs(300)),
+    (Duration::from_secs(60), CURVE_STEP),
+    (Duration::ZERO, Duration::from_secs(2)),
+];
+
+/// Clones share the tables.
+#[derive(Debug, Clone)]
+pub(crate) struct Hour {
+    /// Without gaps, the oldest first.
+    slices: VecDeque<Slice>,
+    /// Time of the last reading.
+    pub(crate) end: Instant,
+    /// Connections that were open then.
+    open: Arc<Table>,
+    /// Reason why a data plane could not be read then.
+    trouble: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+struct Slice {
+    length: Duration,
+    calls: Arc<Table>,
+    bytes: usize,
+}
+
+/// Result of one reading of all data planes.
+#[derive(Debug, Default)]
+pub(crate) struct Sample {
+    /// Calls since the reading before, without open connections.
+    pub(crate) calls: Table,
+    pub(crate) open: Table,
+    pub(crate) trouble: Option<String>,
+}
+
+impl Slice {
+    fn new(length: Duration, calls: &Table) -> Self {
+        // A clone has no spare capacity.
+        let calls = Arc::new(calls.clone());
+        Self {
+            length,
+            bytes: calls.heap_bytes(),
+            calls,
+        }
+    }
+}
+
+impl Hour {
+    pub(crate) fn new(start: Instant) -> Self {
+        Self {
+            slices: VecDeque::new(),
+            end: start,
+            open: Arc::default(),
+            trouble: None,
+        }
+    }
+
+    pub(crate) fn record(&mut self, at: Instant, sample: Sample) {
+        let length = at - std::mem::replace(&mut self.end, at);
+        (self.open, self.trouble) = (sample.open.into(), sample.trouble);
+        let mut kept = VecDeque::from([Slice::new(length, &sample.calls)]);
+        // Age of the end of the oldest kept slice.
+        let mut age = Duration::ZERO;
+        while let Some(older) = self.slices.pop_back() {
+            let newer = &mut kept[0];
+            let is_due = |(from, length): &(Duration, Duration)| {
+                age >= *from && older.length + newer.length <= *length * 5 / 4
+            };
+            if RESOLUTIONS.iter().any(is_due) {
+                let mut calls = Arc::unwrap_or_clone(older.calls);
+                calls.add(newer.calls.rows());
+                *newer = Slice::new(older.length + newer.length, &calls);
+            } else {
+                age += newer.length;
+                kept.push_front(older);
+            }
+        }
+        self.slices = kept;
+        let mut bytes = 0;
+        let fits = |(age, slice): &(Duration, &Slice)| {
+            bytes += slice.bytes;
+            *age < LIFESPAN && bytes <= HOUR_BYTES_MAX
+        };
+        let count = self.newest_first().take_while(fits).count();
+        self.slices.drain(..self.slices.len() - count);
+    }
+
+    /// Returns the calls of the slices that lie mostly in the window, and of the newest one in any case.
+    pub(crate) fn report(&self, question: &Question) -> HostReport {
+        let window = Duration::from_secs(question.window_seconds);
+        let service = question.service.as_ref();
+        let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
+        let (mut table, mut observed) = (Table::default(), Duration::ZERO);
+        table.add(self.open.rows().iter().filter(is_wanted));
+        for (age, slice) in self.newest_first() {
+            let rows = || slice.calls.rows().iter().filter(is_wanted);
+            if age.is_zero() || age + slice.length / 2 < window {
+                table.add(rows());
+                observed += slice.length;
+            }
+            for (step, weight) in steps(age, slice.length) {
+                for row in rows() {
+                    let curve = &mut table.row(&row.name, row.unit).curve;
+                    curve.resize(CURVE_STEPS, 0.0);
+                    curve[step] += row.sum(|caller| caller.total) as f32 * weight;
+                }
+            }
+        }
+        let mut services = table.into_rows();
+        for rate in services.iter_mut().flat_map(|row| &mut row.curve) {
+            *rate = significant(f64::from(*rate), 3) as f32;
+        }
+        HostReport {
+            seconds: observed.as_secs_f64(),
+            trouble: self.trouble.clone(),
+            services,
+        }
+    }
+
+    /// Returns the slices with the ages of their ends.
+    fn newest_first(&self) -> impl Iterator<Item = (Duration, &Slice)> {
+        self.slices.iter().rev().scan(Duration::ZERO, |age, slice| {
+            Some((std::mem::replace(age, *age + slice.length), slice))
+        })
+    }
+}
+
+/// Returns the steps of the curve that a slice overlaps, each with the rate that one of its calls adds there.
+fn steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
+    let ages = (0..).map(|number| CURVE_STEP * number);
+    let steps = (0..CURVE_STEPS).rev().zip(ages);
+    steps.filter_map(move |(step, end)| {
+        let overlap = (age + length)
+            .min(end + CURVE_STEP)
+            .saturating_sub(age.max(end));
+        let weight = overlap.div_duration_f32(length) / CURVE_STEP.as_secs_f32();
+        (weight > 0.0).then_some((step, weight))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proxy::calls::Unit;
+
+    use super::*;
+    use crate::table::CallerRow;
+
+    /// Records `total` calls of one caller to each service after `seconds`.
+    fn record(hour: &mut Hour, seconds: f64, services: &[String], caller: &str, total: u64) {
+        let mut sample = Sample::default();
+        for service in services {
+            sample.calls.row(service, Unit::Requests).add(&CallerRow {
+                name: caller.to_owned(),
+                total,
+                ..CallerRow::default()
+            });
+        }
+        hour.record(hour.end + Duration::from_secs_f64(seconds), sample);
+    }
+
+    fn report(hour: &Hour, window_seconds: u64) -> HostReport {
+        hour.report(&Question {
+            window_seconds,
+            service: None,
+        })
+    }
+
+    #[test]
+    fn steady_rate_is_exact_in_all_windows_after_a_day_of_irregular_readings() {
+        let (mut hour, web) = (Hour::new(Instant::now()), ["web".to_owned()]);
+        for tenths in [100_u32, 101, 20, 1, 21, 100, 3].repeat(2500) {
+            let (seconds, total) = (f64::from(tenths) / 10.0, u64::from(tenths) * 10);
+            record(&mut hour, seconds, &web, "shop", total);
+            assert!(hour.slices.len() < 80, "{}", hour.slices.len());
+        }
+        for (window, tolerance) in [(10, 5.0), (60, 10.0), (600, 20.0), (3600, 190.0)] {
+            let report = report(&hour, window);
+            let (web, seconds) = (&report.services[0], report.seconds);
+            assert!((seconds - window as f64).abs() <= tolerance, "{seconds}");
+            assert_eq!((web.callers[0].total as f64 / seconds).round(), 100.0);
+            assert_eq!(web.curve, [100.0; CURVE_STEPS]);
+        }
+    }
+
+    #[test]
+    fn single_call_leaves_the_curve_after_ten_minutes_and_the_callers_after_an_hour() {
+        let mut hour = Hour::new(Instant::now());
+        record(&mut hour, 10.0, &["db".to_owned()], "backup", 1);
+        let mut after_minutes = |minutes: usize, window| {
+            (0..6 * minutes).for_each(|_| record(&mut hour, 10.0, &[], "", 0));
+            let mut services = report(&hour, window).services;
+            services
+                .pop()
+                .map(|row| (row.callers.len(), row.curve.len()))
+        };
+        assert_eq!(after_minutes(0, 10), Some((1, CURVE_STEPS)));
+        assert_eq!(after_minutes(2, 60), Some((0, CURVE_STEPS)));
+        assert_eq!(after_minutes(9, 60), None);
+        assert_eq!(after_minutes(48, 3600), Some((1, 0)));
+        assert_eq!(after_minutes(8, 3600), None);
+    }
+
+    #[test]
+    fn memory_limit_shortens_the_observed_time() {
+        let mut hour = Hour::new(Instant::now());
+        let services = Vec::from_iter((0..300).map(|number| format!("{number:01000}")));
+        for job in 0..120 {
+            record(&mut hour, 10.0, &services, &format!("{job:01000}"), 1);
+            let bytes: usize = hour.slices.iter().map(|slice| slice.bytes).sum();
+            assert!(bytes <= HOUR_BYTES_MAX);
+        }
+        let report = report(&hour, 3600);
+        assert!((100.0..600.0).contains(&report.seconds));
+        let callers = report.services[0].callers.len();
+        assert_eq!(callers as f64, report.seconds / 10.0);
+    }
+}

@@ -1,0 +1,25 @@
+//! Traffic of the cluster: which service or host calls which service, how often, how fast, and with how many errors.
+//!
+//! Each agent keeps the last hour of its own host's calls in memory. Figures travel only on request: an agent that is asked
+//! for a summary asks all others at their gossip ports, since their APIs may be closed to it. Times are relative to the answer,
+//! so the hosts' clocks need not agree.
+//!
+//! - `recorder`: the task that reads the data planes and names the callers
+//! - `table`: calls by service and caller; `hour`: tables of the last hour; `report`: the answer of one host
+//! - `collect`: asks all agents; `summary`: adds their answers
+
+mod collect;
+mod hour;
+mod recorder;
+mod report;
+mod summary;
+mod table;
+
+pub use self::{
+    collect::ClusterTraffic,
+    hour::HOUR_BYTES_MAX,
+    recorder::{HostTraffic, Recorder},
+    report::{Question, WINDOWS},
+    summary::{CallerTraffic, ServiceTraffic, TrafficHost, TrafficSummary},
+    table::CallerKind,
+};

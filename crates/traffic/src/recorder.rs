@@ -1,0 +1,260 @@
+//! The task that reads the calls of this host's data planes, names their callers, and keeps the last hour.
+
+use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
+
+use discovery::{Containers, Sources};
+use proxy::{
+    calls::{Calls, Reading, Source},
+    plane::Reports,
+};
+use routes::View;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep_until, timeout},
+};
+
+use crate::{
+    hour::{Hour, Sample},
+    table::{CallerKind, CallerRow},
+};
+
+/// Range of the time between two readings without a question. Within it, readings take a hundredth of the time.
+const INTERVAL_MIN: Duration = Duration::from_secs(10);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+const INTERVAL_FACTOR: u32 = 100;
+/// Shortest time between two readings for questions. They take a fifth of the time at most.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_FACTOR: u32 = 5;
+/// Time for discovery to report a container that has already made its first call.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a question waits for a new reading.
+const READING_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Calls of this host. Clones share them.
+#[derive(Debug, Clone)]
+pub struct HostTraffic {
+    hour_tx: watch::Sender<Hour>,
+    /// Asks for a reading.
+    wanted: Arc<Notify>,
+}
+
+/// Inputs of the task.
+#[derive(Debug)]
+pub struct Recorder {
+    /// The newest routes.
+    pub views_rx: watch::Receiver<Arc<View>>,
+    /// The containers of this host.
+    pub sources_rx: watch::Receiver<Sources>,
+    /// The data planes.
+    pub planes: Reports,
+}
+
+/// A source that may be a container.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Candidate {
+    Address(IpAddr),
+    ControlGroup(u64),
+}
+
+impl Default for HostTraffic {
+    fn default() -> Self {
+        Self {
+            hour_tx: watch::Sender::new(Hour::new(Instant::now())),
+            wanted: Arc::default(),
+        }
+    }
+}
+
+impl HostTraffic {
+    /// Returns the last hour until now or, if the data planes are slow, until the last reading.
+    pub(crate) async fn hour(&self) -> Hour {
+        let (asked, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());
+        self.wanted.notify_one();
+        let _ = timeout(READING_TIMEOUT, hour_rx.wait_for(|hour| hour.end >= asked)).await;
+        hour_rx.borrow().clone()
+    }
+}
+
+impl Recorder {
+    /// Records without end.
+    pub async fn run(mut self, traffic: HostTraffic) {
+        let mut unnamed = HashSet::new();
+        loop {
+            let (began, view) = (Instant::now(), self.views_rx.borrow().clone());
+            let has_host_network = self.sources_rx.borrow().containers.has_host_network();
+            let reading = Reading {
+                routes: &view.routes,
+                has_host_network,
+            };
+            let (calls, trouble) = self.planes.take_calls(reading).await;
+            let took = began.elapsed();
+            // Sources that had no name at the last reading are no new containers.
+            let is_named = |sources: &Sources| {
+                unnamed_sources(&calls, &sources.containers).is_subset(&unnamed)
+            };
+            let _ = timeout(DISCOVERY_TIMEOUT, self.sources_rx.wait_for(is_named)).await;
+            let containers = self.sources_rx.borrow().containers.clone();
+            unnamed = unnamed_sources(&calls, &containers);
+            let sample = Sample {
+                trouble,
+                ..sample(&calls, &containers, &view.catalog.hostname)
+            };
+            traffic
+                .hour_tx
+                .send_modify(|hour| hour.record(began, sample));
+            drop((calls, view));
+            let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+            let question = async {
+                sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
+                traffic.wanted.notified().await;
+            };
+            let has_changed =
+                |sources: &Sources| sources.containers.has_host_network() != has_host_network;
+            tokio::select! {
+                () = sleep_until(began + interval) => {}
+                () = question => {}
+                // The proxy learns of it with the reading.
+                true = async { self.sources_rx.wait_for(has_changed).await.is_ok() } => {}
+            }
+        }
+    }
+}
+
+fn name_of(source: Source, containers: &Containers) -> Option<&str> {
+    match source {
+        Source::Address { ip, connected } => containers.name_at(ip, connected),
+        Source::ControlGroup(id) => containers.name_in(id),
+        Source::Unknown | Source::Host => None,
+    }
+}
+
+fn unnamed_sources(calls: &[Calls], containers: &Containers) -> HashSet<Candidate> {
+    let sources = calls.iter().map(|calls| calls.source);
+    let unnamed = sources.filter(|source| name_of(*source, containers).is_none());
+    let candidates = unnamed.filter_map(|source| match source {
+        Source::Address { ip, .. } => Some(Candidate::Address(ip)),
+        Source::ControlGroup(id) => Some(Candidate::ControlGroup(id)),
+        Source::Unknown | Source::Host => None,
+    });
+    candidates.collect()
+}
+
+fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
+    let mut sample = Sample::default();
+    for calls in calls {
+        let (kind, name) = match name_of(calls.source, containers) {
+            Some(service) => (CallerKind::Service, service),
+            None if calls.source == Source::Unknown => (CallerKind::Unknown, host),
+            None => (CallerKind::Host, host),
+        };
+        let caller = |total, errors, open| CallerRow {
+            kind,
+            name: name.to_owned(),
+            total,
+            errors,
+            open,
+        };
+        if calls.open > 0 {
+            let row = sample.open.row(&calls.service, calls.unit);
+            row.add(&caller(0, 0, calls.open));
+        }
+        if calls.total > 0 || calls.errors > 0 {
+            let row = sample.calls.row(&calls.service, calls.unit);
+            row.add(&caller(calls.total, calls.errors, 0));
+        }
+        if calls.latency.count() > 0 {
+            let row = sample.calls.row(&calls.service, calls.unit);
+            row.latency.add(&calls.latency);
+        }
+    }
+    sample
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+    use futures_util::future::BoxFuture;
+    use proxy::plane::{Detail, Report};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::Question;
+
+    /// A data plane with one call and one open connection at each reading.
+    #[derive(Debug)]
+    struct Plane {
+        takes: Duration,
+        readings: Arc<AtomicU64>,
+    }
+
+    impl Detail for Plane {
+        fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+            Box::pin(async {
+                sleep(self.takes).await;
+                self.readings.fetch_add(1, Relaxed);
+                let connected = std::time::SystemTime::UNIX_EPOCH;
+                let ip = [10, 0, 0, 9].into();
+                Ok(vec![Calls {
+                    source: Source::Address { ip, connected },
+                    total: 1,
+                    open: 1,
+                    ..Calls::default()
+                }])
+            })
+        }
+    }
+
+    fn start(takes: Duration) -> (HostTraffic, Arc<AtomicU64>) {
+        let (traffic, readings) = (HostTraffic::default(), Arc::<AtomicU64>::default());
+        let sources_tx = watch::Sender::new(Sources::default());
+        let recorder = Recorder {
+            views_rx: watch::channel(Arc::new(View::empty("here", "lab"))).1,
+            sources_rx: sources_tx.subscribe(),
+            planes: Reports::default(),
+        };
+        let plane = Plane {
+            takes,
+            readings: readings.clone(),
+        };
+        recorder.planes.publish("plane", Report::of(plane));
+        let run = recorder.run(traffic.clone());
+        tokio::spawn(async move { (run.await, sources_tx) });
+        (traffic, readings)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn question_gets_a_new_reading_at_once() {
+        let (traffic, readings) = start(Duration::ZERO);
+        sleep(Duration::from_secs(95)).await;
+        assert_eq!(readings.load(Relaxed), 10);
+        let asked = Instant::now();
+        let report = traffic.hour().await.report(&Question {
+            window_seconds: 3600,
+            service: None,
+        });
+        assert_eq!((asked.elapsed(), report.seconds), (Duration::ZERO, 95.0));
+        let expected = CallerRow {
+            kind: CallerKind::Host,
+            name: "here".to_owned(),
+            total: 11,
+            errors: 0,
+            open: 1,
+        };
+        assert_eq!(report.services[0].callers, [expected]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_data_plane_is_read_seldom_even_under_constant_questions() {
+        let (traffic, readings) = start(Duration::from_secs(2));
+        sleep(Duration::from_secs(3599)).await;
+        assert_eq!(readings.swap(0, Relaxed), 60);
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(600) {
+            let asked = Instant::now();
+            traffic.hour().await;
+            assert!(asked.elapsed() <= READING_TIMEOUT);
+        }
+        assert_eq!(readings.load(Relaxed), 60);
+    }
+}

@@ -1,0 +1,43 @@
+//! Question and answer between agents. Keys may be added, but never changed.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::table::ServiceRow;
+
+/// Times that a summary can cover, by name, in seconds. They are few, so that all readers share the summaries.
+pub const WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
+/// Length and number of the steps of a curve.
+pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
+pub(crate) const CURVE_STEPS: usize = 30;
+
+/// Request for the calls of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    /// Only calls of this last time.
+    pub window_seconds: u64,
+    /// Only calls to this service.
+    pub service: Option<String>,
+}
+
+/// Calls of one host's clients.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct HostReport {
+    /// Time in which they were made.
+    pub(crate) seconds: f64,
+    /// Reason why a data plane cannot be read.
+    pub(crate) trouble: Option<String>,
+    pub(crate) services: Vec<ServiceRow>,
+}
+
+/// Rounds to a number of significant digits, which keeps documents short.
+pub(crate) fn significant(number: f64, digits: i32) -> f64 {
+    if !number.is_normal() {
+        return 0.0;
+    }
+    let exponent = digits - 1 - number.abs().log10().floor() as i32;
+    let scale = 10_f64.powi(exponent.clamp(0, 12));
+    (number * scale).round() / scale
+}

@@ -1,0 +1,251 @@
+//! Sum of the reports of all hosts. Pure. The types are those of `/api/v2/traffic`: keys are added, never changed.
+
+use std::{collections::HashMap, time::Duration};
+
+use catalog::Timestamp;
+use proxy::calls::Unit;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    report::{CURVE_STEP, CURVE_STEPS, HostReport, significant},
+    table::{CallerKind, CallerRow, ServiceRow, Table},
+};
+
+/// Calls to the services over all hosts. A call is a request, a connection in mode tcp, or a UDP session.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct TrafficSummary {
+    /// Time of the summary.
+    pub at: Timestamp,
+    /// Time that it covers.
+    pub window_seconds: u64,
+    /// Time for which the agent repeats it. It grows with the cluster.
+    pub refresh_ms: u64,
+    /// Length of one step of the curves.
+    pub curve_step_seconds: u64,
+    /// All hosts, by name.
+    pub hosts: Vec<TrafficHost>,
+    /// Services with open connections, or with calls in the window or in the last ten minutes, by name.
+    pub services: Vec<ServiceTraffic>,
+}
+
+/// Contribution of a host: the calls of its clients.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TrafficHost {
+    /// Its name.
+    pub name: String,
+    /// Time that its figures cover: about the window, or less after a start of its agent.
+    pub seconds: f64,
+    /// Reason why it contributes nothing; otherwise null.
+    pub missing: Option<String>,
+    /// Reason why one of its data planes cannot be read; otherwise null.
+    pub trouble: Option<String>,
+    /// Whether it has requests whose times are unknown.
+    pub lacks_latency: bool,
+    /// Whether it has calls whose callers are unknown.
+    pub lacks_callers: bool,
+}
+
+/// Calls to one service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ServiceTraffic {
+    /// Its name.
+    pub name: String,
+    /// Kind of its calls.
+    pub unit: Unit,
+    /// Number of calls.
+    pub total: u64,
+    /// Calls per second.
+    pub per_second: f64,
+    /// Responses with a status from 500, and connections that no instance accepted.
+    pub errors: u64,
+    /// Their share of the calls, from 0 to 1; null without calls.
+    pub error_share: Option<f64>,
+    /// Connections that are open now.
+    pub open: u64,
+    /// Median time until the head of a response, within 4.5 %; null if unknown.
+    pub p50_ms: Option<f64>,
+    /// The same for the 99th percentile.
+    pub p99_ms: Option<f64>,
+    /// Share of the calls whose times are known.
+    pub timed_share: f64,
+    /// Calls per second in the last ten minutes, the oldest first.
+    pub curve: Vec<f64>,
+    /// Its callers, the busiest first.
+    pub callers: Vec<CallerTraffic>,
+}
+
+/// Calls of one caller to one service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CallerTraffic {
+    /// Kind of the caller.
+    pub kind: CallerKind,
+    /// Name of its service or host.
+    pub name: String,
+    /// Number of calls.
+    pub total: u64,
+    /// Calls per second.
+    pub per_second: f64,
+    /// Calls that failed.
+    pub errors: u64,
+    /// Connections that are open now.
+    pub open: u64,
+}
+
+/// Name of a host, with its report or the reason why there is none.
+pub(crate) type Answer = (String, Result<HostReport, String>);
+
+impl TrafficSummary {
+    pub(crate) fn of(
+        at: Timestamp,
+        window_seconds: u64,
+        refresh: Duration,
+        answers: &[Answer],
+    ) -> Self {
+        let (mut table, mut rates) = (Table::default(), HashMap::new());
+        for report in answers.iter().flat_map(|(_, report)| report) {
+            table.add(&report.services);
+            // Each host has observed a time of its own, so rates add up, not totals.
+            for row in &report.services {
+                for caller in &row.callers {
+                    let rate = rates.entry((&*row.name, caller.kind, &*caller.name));
+                    *rate.or_insert(0.0) += caller.total as f64 / report.seconds.max(1.0);
+                }
+            }
+        }
+        let service = |row: &ServiceRow| {
+            let rate = |caller: &CallerRow| rates[&(&*row.name, caller.kind, &*caller.name)];
+            ServiceTraffic::of(row, rate)
+        };
+        let mut hosts = Vec::from_iter(answers.iter().map(TrafficHost::of));
+        hosts.sort_unstable_by(|left, right| left.name.cmp(&right.name));
+        Self {
+            at,
+            window_seconds,
+            refresh_ms: u64::try_from(refresh.as_millis()).unwrap_or(u64::MAX),
+            curve_step_seconds: CURVE_STEP.as_secs(),
+            hosts,
+            services: table.rows().iter().map(service).collect(),
+        }
+    }
+}
+
+impl TrafficHost {
+    fn of((name, answer): &Answer) -> Self {
+        let empty = HostReport::default();
+        let report = answer.as_ref().unwrap_or(&empty);
+        let mut callers = report.services.iter().flat_map(|row| &row.callers);
+        // Only data planes without callers lack times. Requests of others have none until their responses begin.
+        let is_untimed = |row: &ServiceRow| {
+            let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
+            let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
+            row.unit == Unit::Requests && has_unknown && row.latency.count() == 0
+        };
+        Self {
+            name: name.clone(),
+            seconds: (report.seconds * 10.0).round() / 10.0,
+            missing: answer.as_ref().err().cloned(),
+            trouble: report.trouble.clone(),
+            lacks_latency: report.services.iter().any(is_untimed),
+            lacks_callers: callers.any(|caller| caller.kind == CallerKind::Unknown),
+        }
+    }
+}
+
+impl ServiceTraffic {
+    fn of(row: &ServiceRow, rate: impl Fn(&CallerRow) -> f64) -> Self {
+        let (total, errors) = (
+            row.sum(|caller| caller.total),
+            row.sum(|caller| caller.errors),
+        );
+        // A response may be in the window while its request is not.
+        let share = |part: u64| significant((part as f64 / total as f64).min(1.0), 4);
+        let millis = |time: Duration| significant(time.as_secs_f64() * 1e3, 3);
+        let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
+            kind: caller.kind,
+            name: caller.name.clone(),
+            total: caller.total,
+            per_second: significant(rate(caller), 4),
+            errors: caller.errors,
+            open: caller.open,
+        }));
+        callers.sort_by_key(|caller| std::cmp::Reverse((caller.total, caller.open)));
+        let curve = row.curve.iter().chain(std::iter::repeat(&0.0));
+        let curve = curve.map(|rate| significant(f64::from(*rate), 3));
+        Self {
+            name: row.name.clone(),
+            unit: row.unit,
+            total,
+            per_second: significant(row.callers.iter().map(rate).sum(), 4),
+            errors,
+            error_share: (total > 0).then(|| share(errors)),
+            open: row.sum(|caller| caller.open),
+            p50_ms: row.latency.quantile(0.5).map(millis),
+            p99_ms: row.latency.quantile(0.99).map(millis),
+            timed_share: match total {
+                0 => 0.0,
+                _ => share(row.latency.count()),
+            },
+            curve: curve.take(CURVE_STEPS).collect(),
+            callers,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn summary(answers: &[(&str, Result<&str, &str>)]) -> TrafficSummary {
+        let answers = answers.iter().map(|(host, answer)| {
+            let report = answer.map(|json| serde_json::from_str(json).unwrap());
+            ((*host).to_owned(), report.map_err(str::to_owned))
+        });
+        let answers = Vec::from_iter(answers);
+        TrafficSummary::of(Timestamp::EPOCH, 60, Duration::ZERO, &answers)
+    }
+
+    #[test]
+    fn adds_rates_and_histograms_of_hosts_and_names_the_gaps() {
+        let busy = r#"{"seconds":60,"services":[{"name":"web","unit":"requests","latency":[[79,5940]],"curve":[99],
+            "callers":[{"kind":"service","name":"shop","total":5940,"open":2}]}]}"#;
+        let restarted = r#"{"seconds":6,"services":[{"name":"web","unit":"requests","latency":[[159,66]],"curve":[0.5],
+            "callers":[{"kind":"service","name":"shop","total":66,"errors":66,"open":1}]}]}"#;
+        let haproxy = r#"{"seconds":60,"services":[{"name":"web","unit":"requests",
+            "callers":[{"kind":"unknown","name":"c","total":594}]}]}"#;
+        let summary = summary(&[
+            ("d", Err("no answer")),
+            ("a", Ok(busy)),
+            ("b", Ok(restarted)),
+            ("c", Ok(haproxy)),
+        ]);
+        let web = &summary.services[0];
+        assert_eq!((web.total, web.per_second, web.open), (6600, 119.9, 3));
+        assert_eq!((web.error_share, web.timed_share), (Some(0.01), 0.91));
+        assert_eq!((web.p50_ms, web.p99_ms), (Some(0.981), Some(1004.0)));
+        assert_eq!((web.curve[0], web.curve.len()), (99.5, CURVE_STEPS));
+        let callers = web.callers.iter();
+        let callers = callers.map(|caller| (&*caller.name, caller.per_second));
+        assert_eq!(Vec::from_iter(callers), [("shop", 110.0), ("c", 9.9)]);
+        let gaps = summary.hosts.iter();
+        let gaps = gaps.map(|host| (host.lacks_latency, host.lacks_callers, &host.missing));
+        let complete = (false, false, &None);
+        let missing = (false, false, &Some("no answer".to_owned()));
+        let expected = [complete, complete, (true, true, &None), missing];
+        assert_eq!(Vec::from_iter(gaps), expected);
+    }
+
+    #[test]
+    fn absurd_answer_of_a_later_version_yields_a_valid_document() {
+        let absurd = r#"{"seconds":-1,"later":1,"services":[{"name":"web","latency":[[9,18446744073709551615]],
+            "curve":[3e38],"callers":[{"kind":"pod","name":"x","total":18446744073709551615}]}]}"#;
+        let summary = summary(&[("a", Ok(absurd)), ("b", Ok(absurd))]);
+        let json = serde_json::to_string(&summary).unwrap();
+        let read: TrafficSummary = serde_json::from_str(&json).unwrap();
+        assert_eq!(read.services[0].total, u64::MAX);
+        assert_eq!(read.services[0].callers[0].kind, CallerKind::Unknown);
+    }
+}

@@ -1,0 +1,141 @@
+//! Calls by service and caller. Pure. Tables of different times or hosts add up.
+//!
+//! The rows are also part of the answers between agents: keys may be added, but never changed.
+
+use proxy::calls::{Histogram, Unit};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Memory that the allocator needs beside each block.
+const BLOCK_BYTES: usize = 24;
+
+/// Services in the order of their names.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Table(Vec<ServiceRow>);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceRow {
+    pub(crate) name: String,
+    pub(crate) unit: Unit,
+    pub(crate) latency: Histogram,
+    /// In the order of kind and name.
+    pub(crate) callers: Vec<CallerRow>,
+    /// Rates of the last ten minutes; only in answers.
+    pub(crate) curve: Vec<f32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CallerRow {
+    pub(crate) kind: CallerKind,
+    pub(crate) name: String,
+    pub(crate) total: u64,
+    pub(crate) errors: u64,
+    pub(crate) open: u64,
+}
+
+/// Kind of a caller.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum CallerKind {
+    /// The containers of a service, on any host.
+    Service,
+    /// The programs of a host that are in no known container.
+    Host,
+    /// Any client of a host whose data plane does not tell them apart.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl Table {
+    pub(crate) fn rows(&self) -> &[ServiceRow] {
+        &self.0
+    }
+
+    pub(crate) fn into_rows(self) -> Vec<ServiceRow> {
+        self.0
+    }
+
+    /// Returns the row of a service, an empty one if it is new.
+    pub(crate) fn row(&mut self, name: &str, unit: Unit) -> &mut ServiceRow {
+        let position = self.0.binary_search_by(|row| row.name.as_str().cmp(name));
+        let row = found_or_inserted(&mut self.0, position, || ServiceRow {
+            name: name.to_owned(),
+            ..ServiceRow::default()
+        });
+        row.unit = row.unit.max(unit);
+        row
+    }
+
+    pub(crate) fn add<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceRow>) {
+        for other in rows {
+            let row = self.row(&other.name, other.unit);
+            row.latency.add(&other.latency);
+            other.callers.iter().for_each(|caller| row.add(caller));
+            row.curve
+                .resize(row.curve.len().max(other.curve.len()), 0.0);
+            for (sum, rate) in row.curve.iter_mut().zip(&other.curve) {
+                *sum += rate;
+            }
+        }
+    }
+
+    /// Allocated memory.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let text = |text: &String| text.capacity() + BLOCK_BYTES;
+        let row = |row: &ServiceRow| {
+            let names: usize = row.callers.iter().map(|caller| text(&caller.name)).sum();
+            let callers = row.callers.capacity() * size_of::<CallerRow>();
+            text(&row.name) + names + callers + row.latency.heap_bytes() + 2 * BLOCK_BYTES
+        };
+        self.0.capacity() * size_of::<ServiceRow>() + self.0.iter().map(row).sum::<usize>()
+    }
+}
+
+impl ServiceRow {
+    pub(crate) fn add(&mut self, other: &CallerRow) {
+        let position = self
+            .callers
+            .binary_search_by(|row| (row.kind, &row.name).cmp(&(other.kind, &other.name)));
+        let row = found_or_inserted(&mut self.callers, position, || CallerRow {
+            kind: other.kind,
+            name: other.name.clone(),
+            ..CallerRow::default()
+        });
+        row.total = row.total.saturating_add(other.total);
+        row.errors = row.errors.saturating_add(other.errors);
+        row.open = row.open.saturating_add(other.open);
+    }
+
+    /// Returns the sum of one figure over all callers.
+    pub(crate) fn sum(&self, figure: impl Fn(&CallerRow) -> u64) -> u64 {
+        self.callers.iter().map(figure).fold(0, u64::saturating_add)
+    }
+}
+
+fn found_or_inserted<T>(
+    rows: &mut Vec<T>,
+    position: Result<usize, usize>,
+    new: impl FnOnce() -> T,
+) -> &mut T {
+    let index = position.unwrap_or_else(|index| {
+        rows.insert(index, new());
+        index
+    });
+    &mut rows[index]
+}
