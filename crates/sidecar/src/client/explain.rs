@@ -1,10 +1,10 @@
-//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not.
+//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not, and its callers.
 
 use std::time::Duration;
 
 use api::{
     explain::{Engine, World, explain},
-    schema::{Explanation, Hosts, Instances, encode},
+    schema::{Explanation, Hosts, Instances, TrafficSummary, encode},
 };
 use clap::Args;
 use net::{percent_encoded, resolver::Resolver};
@@ -17,6 +17,7 @@ use super::{
     output::{Colour, Output},
     settings::Settings,
     text::printable,
+    traffic,
 };
 use crate::config::{AgentFlags, environment};
 
@@ -38,6 +39,15 @@ pub struct Options {
     json: bool,
 }
 
+/// Output of `--json`.
+#[derive(Debug, serde::Serialize)]
+struct WithTraffic<'a> {
+    #[serde(flatten)]
+    explanation: &'a Explanation,
+    /// Calls to the service in the last hour; `None` if the agent is an older one.
+    traffic: Option<TrafficSummary>,
+}
+
 pub(super) async fn run(
     options: &Options,
     flags: &AgentFlags,
@@ -45,14 +55,30 @@ pub(super) async fn run(
 ) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
     let explanation = fetch(&agent, &options.subject, flags).await?;
+    let service = explanation.service.as_deref();
+    let calls = async || {
+        traffic::fetch(&agent, "1h", Some(service?))
+            .await
+            .ok()?
+            .read()
+            .ok()
+    };
     if options.json {
-        output.json(&encode(&explanation))?;
+        let (explanation, traffic) = (&explanation, calls().await);
+        output.json(&encode(&WithTraffic {
+            explanation,
+            traffic,
+        }))?;
     } else {
         let mut lines = lines(&explanation, output);
         if explanation.routed && agent.place.is_this_host() && may_drop_containers() {
             lines.push(FIREWALL.to_owned());
         }
         output.lines(&lines)?;
+        // Last, since a host that is down delays them.
+        if let Some((service, summary)) = service.zip(calls().await) {
+            output.lines(&traffic::callers(service, &summary, output.width))?;
+        }
     }
     Ok(if explanation.routed {
         Exit::Ok

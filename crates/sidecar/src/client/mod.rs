@@ -18,6 +18,7 @@ mod key_proof;
 mod members;
 mod output;
 mod preview;
+mod screen;
 #[cfg(test)]
 mod scripted;
 mod services;
@@ -25,6 +26,8 @@ mod services_file;
 mod settings;
 mod table;
 mod text;
+mod top;
+mod traffic;
 mod wait;
 mod watch;
 mod wrap;
@@ -45,6 +48,8 @@ pub enum Command {
     Members(members::Options),
     /// Show services with their health, or the instances of one.
     Services(services::Options),
+    /// Show rate, errors and latency of services over all hosts.
+    Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
     /// Take an instance out of rotation without stopping it.
@@ -57,7 +62,7 @@ pub enum Command {
     History(history::Options),
     /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
-    /// Explain why a service is or isn't routed.
+    /// Explain why a service is or isn't routed, and list its callers.
     Explain(explain::Options),
     /// Diagnose this host, with or without a running agent.
     Doctor(doctor::Options),
@@ -93,6 +98,7 @@ pub async fn run(
     match command {
         Command::Members(options) => members::run(options, output).await,
         Command::Services(options) => services::run(options, output).await,
+        Command::Top(options) => top::run(options, output).await,
         Command::Watch(options) => watch::run(options, output).await,
         Command::Drain(options) => drain::drain(options, output).await,
         Command::Undrain(options) => drain::undrain(options, output).await,
