@@ -2,8 +2,8 @@
 //! It runs in a process of its own, on a host or as the only program of a container.
 //!
 //! One thread, HTTP/1.1 with keep-alive and pipelining. `/large` returns [`LARGE_BYTES`], `/count` the number of requests
-//! so far, `/head` the request's head, and `/after/MS` the server's name after that many milliseconds. `/` and all other
-//! paths return the name at once. Requests may have a body with a length, which is discarded.
+//! so far, `/head` the request's head, and `/after/MS` the server's name after that many milliseconds. `/fail` has
+//! status 500. `/` and all other paths return the name at once. Requests may have a body with a length, which is discarded.
 //!
 //! After SIGTERM it serves for its linger time as before. Then it stops accepting connections, and ends when the
 //! requests in progress have their responses. It closes idle connections without notice, as most servers do. Clients
@@ -152,6 +152,7 @@ async fn converse(
             Page::Count => &Pages::text(&earlier.to_string()),
             Page::Head => &Pages::response(&read[..request.length]),
             Page::Large => &pages.large,
+            Page::Failure => &b"HTTP/1.1 500 Failure\r\nContent-Length: 0\r\n\r\n".to_vec(),
             Page::Small { after } => {
                 if !after.is_zero() {
                     tokio::time::sleep(after).await;
@@ -178,6 +179,7 @@ fn head_end(read: &[u8]) -> Option<usize> {
 enum Page {
     Small { after: Duration },
     Large,
+    Failure,
     Count,
     Head,
 }
@@ -196,6 +198,8 @@ impl Request {
         let path = head.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
         let page = if path == b"/large" {
             Page::Large
+        } else if path == b"/fail" {
+            Page::Failure
         } else if path == b"/count" {
             Page::Count
         } else if path == b"/head" {

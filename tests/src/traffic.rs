@@ -338,14 +338,14 @@ async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
 
 /// A complete response.
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
-    status: u16,
+pub(crate) struct Answer {
+    pub(crate) status: u16,
     body: String,
     closes: bool,
 }
 
 impl Answer {
-    fn parse(read: &[u8]) -> Result<Option<Self>, String> {
+    pub(crate) fn parse(read: &[u8]) -> Result<Option<Self>, String> {
         let Some(end) = read.windows(4).position(|it| it == b"\r\n\r\n") else {
             return Ok(None);
         };

@@ -11,6 +11,7 @@ mod api_shapes;
 mod api_v2;
 mod bad_input;
 mod changing_hosts;
+mod cluster_traffic;
 mod command_line;
 mod config_errors;
 mod datagrams;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blackbox::Lab;
+use blackbox::{Lab, sidecar};
 
 use crate::{
-    idle,
+    counting, idle,
     rounds::{self, CONNECTIONS, Figures, LARGE, LARGE_MB, Rounds, SMALL, medians},
     ways::{self, Way},
 };
@@ -17,9 +17,12 @@ const REDIRECTING: usize = 1;
 
 pub(crate) fn run() {
     let parts = std::env::var("PROXIES_PARTS")
-        .unwrap_or_else(|_| "small,connections,large,memory".to_owned());
+        .unwrap_or_else(|_| "small,connections,large,memory,counting".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
-    if parts != ["memory"] {
+    if parts
+        .iter()
+        .any(|part| !["memory", "counting"].contains(part))
+    {
         let lab = Lab::alone(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
         for host in lab.hosts() {
@@ -28,7 +31,7 @@ pub(crate) fn run() {
         let hosts = [PLAIN, REDIRECTING];
         let backends = hosts.map(|host| ways::backend(&lab, host));
         let backends = backends.each_ref().map(|it| it.pid());
-        let (_agent, builtin) = ways::builtin(&lab, PLAIN);
+        let (_agent, builtin) = ways::builtin(&lab, PLAIN, &sidecar());
         let (_haproxy, haproxy) = ways::haproxy(&lab, PLAIN);
         let envoy = ways::envoy(&lab, PLAIN);
         let (_programs, sockets) = ways::sockets(&lab, REDIRECTING);
@@ -49,6 +52,9 @@ pub(crate) fn run() {
     }
     if parts.contains(&"memory") {
         idle::run();
+    }
+    if parts.contains(&"counting") {
+        counting::run();
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn run() {
     for clients in [Clients::Connected, Clients::Served] {
         for mode in [0, 1] {
             with_lab(|lab| {
-                let (_agent, ways) = ways::builtin(lab, 0);
+                let (_agent, ways) = ways::builtin(lab, 0, &blackbox::sidecar());
                 measure(lab.host(0), &ways[mode], clients, connections);
             });
             with_lab(|lab| {

@@ -2,6 +2,7 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
+    path::Path,
     time::Duration,
 };
 
@@ -102,10 +103,6 @@ pub(crate) fn sockets(lab: &Lab, host: usize) -> (Agent, Way) {
     (agent, way)
 }
 
-fn agent(lab: &Lab, host: usize, plane: &str) -> Agent {
-    builder(lab, host, plane).start()
-}
-
 fn builder<'lab>(lab: &'lab Lab, host: usize, plane: &str) -> AgentBuilder<'lab> {
     AgentBuilder::new(lab, host)
         .without("SIDECAR_SEEDS")
@@ -115,8 +112,8 @@ fn builder<'lab>(lab: &'lab Lab, host: usize, plane: &str) -> AgentBuilder<'lab>
 }
 
 /// The built-in proxy in modes tcp and http, and in mode http with a preference for near instances.
-pub(crate) fn builtin(lab: &Lab, host: usize) -> (Agent, [Way; 3]) {
-    let agent = agent(lab, host, "builtin");
+pub(crate) fn builtin(lab: &Lab, host: usize, program: &Path) -> (Agent, [Way; 3]) {
+    let agent = builder(lab, host, "builtin").program(program).start();
     let at = [TCP, HTTP, NEAR].map(|port| SocketAddr::from((PROXY_IP, port)));
     at.iter().for_each(|at| serves(lab.host(host), *at));
     let worker = worker(lab.host(host));
