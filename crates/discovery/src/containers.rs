@@ -1,24 +1,217 @@
-//! Containers of this host by address and control group, to name the callers of services.
+//! Containers of this host by address and control group, to name the callers of services. Pure.
+//!
+//! Engines give the address of a stopped container to the next one at once, and calls are read seconds after they were made.
+//! So each address has a history of leases.
 
-use std::{net::IpAddr, time::SystemTime};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
+
+/// Time for which an ended lease stays, and the maximum number of them.
+const ENDED_TTL: Duration = Duration::from_secs(300);
+const ENDED_MAX: usize = 4096;
 
 /// Running and recently stopped containers, with or without a service of their own.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Containers {}
+pub struct Containers {
+    leases: BTreeMap<Origin, Vec<Lease>>,
+    pub(crate) has_host_network: bool,
+}
+
+/// Property of a connection that identifies a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Origin {
+    Address(IpAddr),
+    ControlGroup(u64),
+}
+
+/// Time in which one container had an origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Lease {
+    /// Full ID.
+    container: String,
+    name: String,
+    since: SystemTime,
+    until: Option<SystemTime>,
+}
+
+/// Current state of a running container.
+#[derive(Debug)]
+pub(crate) struct Running {
+    /// Name of its service.
+    pub(crate) name: String,
+    pub(crate) origins: BTreeSet<Origin>,
+    /// Earliest time at which it can have got those of them that are new.
+    pub(crate) since: SystemTime,
+}
 
 impl Containers {
     /// Returns the service name of the container that had this address at this time.
-    pub fn name_at(&self, _ip: IpAddr, _time: SystemTime) -> Option<&str> {
-        None
+    pub fn name_at(&self, ip: IpAddr, time: SystemTime) -> Option<&str> {
+        let leases = self.leases.get(&Origin::Address(ip))?.iter();
+        let covering = leases
+            .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
+        // The end of a lease is exact, its beginning may be too early.
+        let earliest = covering.min_by_key(|lease| (lease.until.is_none(), lease.until));
+        earliest.map(|lease| lease.name.as_str())
     }
 
     /// Returns the service name of the container with this control group (version 2).
-    pub fn name_in(&self, _control_group: u64) -> Option<&str> {
-        None
+    pub fn name_in(&self, control_group: u64) -> Option<&str> {
+        let leases = self.leases.get(&Origin::ControlGroup(control_group))?;
+        leases.last().map(|lease| lease.name.as_str())
     }
 
-    /// Returns whether a container shares the network of the host.
+    /// Returns whether a container shares the network of the host. It may be stopped, or about to start.
     pub fn has_host_network(&self) -> bool {
-        false
+        self.has_host_network
+    }
+
+    /// Records the state of these containers, by full ID. If the list `is_complete`, all others have ended. Returns whether
+    /// that is a change.
+    pub(crate) fn update(
+        &mut self,
+        running: &BTreeMap<&str, Running>,
+        is_complete: bool,
+        now: SystemTime,
+    ) -> bool {
+        let mut is_changed = false;
+        for (origin, leases) in &mut self.leases {
+            for lease in leases.iter_mut().filter(|lease| lease.until.is_none()) {
+                match running.get(lease.container.as_str()) {
+                    None if !is_complete => continue,
+                    Some(container) if container.origins.contains(origin) => {
+                        if lease.name == container.name {
+                            continue;
+                        }
+                        lease.name.clone_from(&container.name);
+                    }
+                    _ => lease.until = Some(now),
+                }
+                is_changed = true;
+            }
+        }
+        for (id, container) in running {
+            for origin in &container.origins {
+                let leases = self.leases.entry(*origin).or_default();
+                let is_current = |lease: &Lease| lease.until.is_none() && lease.container == *id;
+                if !leases.iter().any(is_current) {
+                    leases.push(Lease {
+                        container: (*id).to_owned(),
+                        name: container.name.clone(),
+                        since: container.since,
+                        until: None,
+                    });
+                    is_changed = true;
+                }
+            }
+        }
+        self.expire(now) || is_changed
+    }
+
+    /// Records the end of a container, which an update may have noticed with a later time. Returns whether that is a change.
+    pub(crate) fn end(&mut self, id: &str, time: SystemTime) -> bool {
+        let leases = self.leases.values_mut().flatten();
+        let mut is_changed = false;
+        for lease in leases.filter(|lease| lease.container == id && lease.since <= time) {
+            if lease.until.is_none_or(|until| time < until) {
+                lease.until = Some(time);
+                is_changed = true;
+            }
+        }
+        is_changed
+    }
+
+    /// Returns whether this container has an address or a control group now.
+    pub(crate) fn is_running(&self, id: &str) -> bool {
+        let mut leases = self.leases.values().flatten();
+        leases.any(|lease| lease.until.is_none() && lease.container == id)
+    }
+
+    /// Removes the leases that ended long ago, and the oldest ones beyond the limit. Returns whether there were any.
+    fn expire(&mut self, now: SystemTime) -> bool {
+        let leases = self.leases.values().flatten();
+        let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
+        ends.sort_unstable();
+        let surplus = ends.iter().rev().nth(ENDED_MAX).copied();
+        let last_expired = surplus.max(now.checked_sub(ENDED_TTL));
+        let is_expired = |until: SystemTime| Some(until) <= last_expired;
+        self.leases.retain(|_, leases| {
+            leases.retain(|lease| !lease.until.is_some_and(is_expired));
+            !leases.is_empty()
+        });
+        ends.first().copied().is_some_and(is_expired)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
+
+    fn at(seconds: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000 + seconds)
+    }
+
+    /// A container with its name as its ID, the address [`IP`] and this control group.
+    fn running(name: &str, group: u64, since: u64) -> BTreeMap<&str, Running> {
+        let container = Running {
+            name: name.to_owned(),
+            origins: [Origin::Address(IP), Origin::ControlGroup(group)].into(),
+            since: at(since),
+        };
+        [(name, container)].into()
+    }
+
+    #[test]
+    fn reused_address_has_the_name_of_its_holder_at_each_time() {
+        let mut containers = Containers::default();
+        assert!(containers.update(&running("job", 7, 10), false, at(11)));
+        assert!(!containers.update(&running("job", 7, 10), true, at(12)));
+        // A listing shows the successor before the event of the end is read. It was created long before its start.
+        containers.update(&running("web", 8, 5), true, at(30));
+        assert!(containers.end("job", at(20)));
+        assert!(!containers.end("job", at(21)));
+        let names = [4, 15, 20, 21, 99].map(|time| containers.name_at(IP, at(time)));
+        let [job, web] = ["job", "web"].map(Some);
+        assert_eq!(names, [None, job, job, web, web]);
+        let names = [7, 8, 9].map(|group| containers.name_in(group));
+        assert_eq!(names, [job, web, None]);
+        assert!(containers.is_running("web") && !containers.is_running("job"));
+    }
+
+    #[test]
+    fn calls_of_an_unknown_holder_get_no_name_of_a_neighbour_in_time() {
+        let mut containers = Containers::default();
+        containers.update(&running("before", 7, 10), false, at(10));
+        containers.end("before", at(11));
+        containers.update(&running("after", 8, 13), false, at(13));
+        assert_eq!(containers.name_at(IP, at(12)), None);
+    }
+
+    #[test]
+    fn ended_leases_are_bounded_in_time_and_number() {
+        let mut containers = Containers::default();
+        let mut many = running("web", 0, 0);
+        let groups = (1..ENDED_MAX as u64).map(Origin::ControlGroup);
+        many.get_mut("web").unwrap().origins.extend(groups);
+        containers.update(&running("job", u64::MAX, 0), true, at(0));
+        containers.update(&many, true, at(1));
+        many.get_mut("web").unwrap().origins.clear();
+        many.append(&mut running("db", 0, 2));
+        containers.update(&many, true, at(2));
+        assert_eq!(containers.name_in(u64::MAX), None);
+        assert!(containers.leases.values().flatten().count() <= ENDED_MAX + 2);
+
+        containers.end("db", at(3));
+        containers.update(&BTreeMap::new(), true, at(4));
+        assert_eq!(containers.name_in(0), Some("db"));
+        assert!(containers.update(&BTreeMap::new(), true, at(3) + ENDED_TTL));
+        assert_eq!(containers, Containers::default());
     }
 }

@@ -63,7 +63,7 @@ pub(super) const DOCKER_CHECK: &str = "Docker";
 /// Label of containers that belong to a swarm service.
 pub(super) const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 /// The network of containers that share the host's.
-const HOST_NETWORK: &str = "host";
+pub(super) const HOST_NETWORK: &str = "host";
 /// The network of containers that have none.
 const NO_NETWORK: &str = "none";
 /// Maximum length of the value of a label about checks, in bytes.

@@ -7,6 +7,7 @@
 //! changed data, the container is refreshed shortly after it (`looks`).
 //!
 //! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
+//! `watcher::callers` and `control_groups` identify the containers that call services.
 //!
 //! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
 //! HTTP (`client`, `tls`), the engine's JSON
@@ -14,6 +15,7 @@
 
 mod bridges;
 mod client;
+mod control_groups;
 mod correction;
 mod diagnose;
 mod endpoint;
@@ -71,7 +73,7 @@ pub struct DockerConfig {
     pub advertise_ip: IpAddr,
     /// Whether this host has a gossip key, so that tunnels lead to its private ports.
     pub has_gossip_key: bool,
-    /// Receives the status of the source.
+    /// Receives the status of the source, and its containers.
     pub sources_tx: watch::Sender<Sources>,
     /// Receives the ports that containers publish, and the namespaces of isolated ones.
     pub host_tx: watch::Sender<LocalHost>,
@@ -99,7 +101,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     let client = DockerClient::new(config.endpoint.clone(), resolver.clone());
-    let published = published::follow(client, config.host_tx.clone());
+    let published = published::follow(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
         () = shutdown.cancelled() => {}

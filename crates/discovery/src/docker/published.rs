@@ -1,8 +1,11 @@
 //! Ports that containers publish by their settings. A stopped container needs them to start again.
+//!
+//! The same settings show whether a container has the network of the host, before it makes its first connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,8 +14,10 @@ use tokio::sync::watch;
 
 use super::{
     client::{DockerClient, EngineError},
+    labels::HOST_NETWORK,
     types::{EventAction, PortBinding},
 };
+use crate::Sources;
 
 /// Time for the description of a new container. An engine needs longer only while it starts the container.
 const DESCRIBED_WITHIN: Duration = Duration::from_millis(4);
@@ -21,9 +26,15 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Publishes the ports of all containers, stopped ones included, for as long as the engine answers and after that. A new
 /// container starts within milliseconds, so this does not wait for the watcher.
-pub(super) async fn follow(mut client: DockerClient, host_tx: watch::Sender<LocalHost>) {
+pub(super) async fn follow(
+    mut client: DockerClient,
+    host_tx: watch::Sender<LocalHost>,
+    sources_tx: watch::Sender<Sources>,
+) {
     let mut ports = PublishedPorts {
         host_tx,
+        sources_tx,
+        is_local: false,
         containers: BTreeMap::new(),
     };
     loop {
@@ -35,13 +46,23 @@ pub(super) async fn follow(mut client: DockerClient, host_tx: watch::Sender<Loca
 
 struct PublishedPorts {
     host_tx: watch::Sender<LocalHost>,
-    /// Bindings with a fixed port, by the full ID of their container.
-    containers: BTreeMap<String, Vec<PortBinding>>,
+    sources_tx: watch::Sender<Sources>,
+    /// Whether the engine is on this host.
+    is_local: bool,
+    /// By full ID.
+    containers: BTreeMap<String, NetworkSettings>,
+}
+
+struct NetworkSettings {
+    /// Bindings with a fixed port.
+    bindings: Vec<PortBinding>,
+    has_host_network: bool,
 }
 
 impl PublishedPorts {
     async fn follow(&mut self, client: &mut DockerClient) -> Result<Infallible, EngineError> {
         client.negotiate().await?;
+        self.is_local = !client.is_remote().await?;
         let mut events = client.creations().await?;
         let listed = client.list().await?.containers;
         let listed: BTreeSet<String> = listed.into_iter().map(|container| container.id).collect();
@@ -66,7 +87,13 @@ impl PublishedPorts {
 
     async fn add(&mut self, client: &DockerClient, id: String) {
         match client.inspect(&id).await {
-            Ok(container) => drop(self.containers.insert(id, container.port_bindings)),
+            Ok(container) => {
+                let settings = NetworkSettings {
+                    bindings: container.port_bindings,
+                    has_host_network: container.network_mode == HOST_NETWORK,
+                };
+                self.containers.insert(id, settings);
+            }
             // It may be removed already.
             Err(error) => tracing::debug!(container = id, %error, "cannot inspect a container"),
         }
@@ -91,11 +118,23 @@ impl PublishedPorts {
         self.host_tx.send_if_modified(|host| {
             let is_at_bind =
                 |binding: &&PortBinding| host.bind.is_none_or(|ip| binding.host.covers(ip));
-            let bindings = self.containers.values().flatten().filter(is_at_bind);
+            let containers = self.containers.values();
+            let bindings = containers
+                .flat_map(|settings| &settings.bindings)
+                .filter(is_at_bind);
             let published: BTreeSet<(Protocol, u16)> =
                 bindings.flat_map(PortBinding::ports).collect();
             let differs = host.published != published;
             host.published = published;
+            differs
+        });
+        let mut containers = self.containers.values();
+        let is_shared = self.is_local && containers.any(|settings| settings.has_host_network);
+        self.sources_tx.send_if_modified(|sources| {
+            let differs = sources.containers.has_host_network != is_shared;
+            if differs {
+                Arc::make_mut(&mut sources.containers).has_host_network = is_shared;
+            }
             differs
         });
     }

@@ -1,6 +1,7 @@
 //! Tests of the source against a fake engine, which controls the content and the time of each
 //! event.
 
+mod callers;
 mod fake_engine;
 mod networks;
 mod outages;

@@ -1,5 +1,6 @@
 //! Watch loop for an engine: subscribes, lists, applies events, and starts over after a failure.
 
+mod callers;
 mod crash;
 mod instance;
 mod isolation;
@@ -10,7 +11,7 @@ mod sharing;
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use problem::{Problem, Reporter};
@@ -89,6 +90,10 @@ pub(super) struct DockerWatcher {
     network_users: BTreeMap<String, Vec<String>>,
     /// Drivers of networks, by name, since the latest listing; empty if unknown.
     drivers: BTreeMap<String, String>,
+    /// Whether the engine of the current session is on this host.
+    is_local: bool,
+    /// Time of the first of the recent network events of a container, by full ID.
+    connected_at: BTreeMap<String, SystemTime>,
     /// Ways to the private ports of containers.
     isolation: Isolation,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
@@ -128,6 +133,8 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             network_users: BTreeMap::new(),
             drivers: BTreeMap::new(),
+            is_local: false,
+            connected_at: BTreeMap::new(),
             isolation: Isolation::default(),
             latest_event: None,
             replay_until: None,
@@ -205,6 +212,7 @@ impl DockerWatcher {
     async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
         self.await_restart().await?;
         self.client.negotiate().await?;
+        self.is_local = !self.client.is_remote().await?;
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;
@@ -245,6 +253,7 @@ impl DockerWatcher {
 
     async fn handle_event(&mut self, event: EngineEvent) -> Result<(), SessionEnd> {
         self.latest_event = self.latest_event.max(event.at);
+        self.time_leases(&event);
         let now = Instant::now();
         match event.action {
             EventAction::Started(id) => {
@@ -301,7 +310,7 @@ impl DockerWatcher {
                 }
             }
             // A container is taken into its first networks before it starts.
-            EventAction::Network(id) if self.is_relevant(&id) => {
+            EventAction::Network(id) if self.is_relevant(&id) || self.is_caller(&id) => {
                 self.refresh(&id).await?;
                 self.refresh_users(&id).await?;
                 self.rechecks.schedule(&id, now);
@@ -443,6 +452,7 @@ impl DockerWatcher {
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
         self.note_stopped(&stopped);
+        self.note_callers(&containers, true).await;
         let unread = unreadable.iter().filter_map(|it| it.id.as_deref());
         let listed = containers.iter().map(|it| it.id.as_str()).chain(unread);
         let listed: BTreeSet<&str> = listed.map(short_id).collect();
@@ -524,6 +534,7 @@ impl DockerWatcher {
             // Its ports are listed with another container.
             return self.resync().await;
         }
+        self.note_callers(&listing.containers, false).await;
         self.describe_until = Instant::now() + DESCRIBE_WITHIN;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,

@@ -1,0 +1,119 @@
+//! Control groups (version 2) of containers, found by the container's ID in the name of a directory.
+//!
+//! Docker names them `<ID>` or `docker-<ID>.scope`, Podman `libpod-<ID>` or `libpod-<ID>.scope`, below any parent. This needs
+//! neither a request to the engine nor a view of its processes. The ID of a group is the inode of its directory.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::PathBuf,
+    sync::LazyLock,
+};
+
+/// Mount points of control groups. An agent in a container may have those of the host beside its own.
+static ROOTS: LazyLock<Vec<PathBuf>> =
+    LazyLock::new(|| mount_points(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()));
+/// Maximum number of groups that one search visits, and that it returns for one container.
+const VISITED_MAX: usize = 16_384;
+const GROUPS_MAX: usize = 64;
+/// Length of a full ID.
+const ID_DIGITS: usize = 64;
+
+/// Returns the groups of these containers with the groups inside them, by full ID. Blocks for about a millisecond.
+pub(super) fn find(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+    find_below(&ROOTS, ids)
+}
+
+/// Parses the mount points of version 2 from the text of `mounts`, see fstab(5).
+fn mount_points(mounts: &str) -> Vec<PathBuf> {
+    let points = mounts.lines().filter_map(|line| {
+        let mut words = line.split(' ').skip(1);
+        let (path, kind) = (words.next()?, words.next()?);
+        (kind == "cgroup2").then(|| path.into())
+    });
+    points.collect()
+}
+
+fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+    let mut found = BTreeMap::<String, Vec<u64>>::new();
+    let mut parents: Vec<(PathBuf, Option<&String>)> =
+        roots.iter().map(|root| (root.clone(), None)).collect();
+    let mut visited = 0;
+    while let Some((parent, outer)) = parents.pop() {
+        let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+        let groups = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        for group in groups.take(VISITED_MAX - visited) {
+            visited += 1;
+            let name = group.file_name();
+            let owner = match name.to_str().and_then(container_of) {
+                Some(id) => match ids.get(id).or(outer) {
+                    None => continue,
+                    owner => owner,
+                },
+                None => outer,
+            };
+            let Ok(metadata) = group.metadata() else {
+                continue;
+            };
+            if let Some(owner) = owner {
+                let groups = found.entry(owner.clone()).or_default();
+                if groups.len() == GROUPS_MAX {
+                    continue;
+                }
+                groups.push(metadata.ino());
+            }
+            // A directory with two links has no directory inside.
+            if metadata.nlink() != 2 {
+                parents.push((group.path(), owner));
+            }
+        }
+    }
+    found
+}
+
+/// Returns the container's ID in the name of a group. Podman's monitor, `libpod-conmon-<ID>.scope`, is no container.
+fn container_of(name: &str) -> Option<&str> {
+    let name = name.strip_suffix(".scope").unwrap_or(name);
+    let id = name.split_once('-').map_or(name, |(_, id)| id);
+    (id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_of_all_drivers_are_found_with_those_inside() {
+        let root = tempfile::tempdir().unwrap();
+        let make = |path: String| {
+            let path = root.path().join(path);
+            fs::create_dir_all(&path).unwrap();
+            fs::metadata(path).unwrap().ino()
+        };
+        let [plain, systemd, podman, other, absent] =
+            ["a", "b", "c", "d", "e"].map(|digit| digit.repeat(ID_DIGITS));
+        let user = "user.slice/user-1000.slice/user@1000.service/user.slice";
+        make(format!("{user}/libpod-conmon-{podman}.scope"));
+        make(format!("docker/{other}"));
+        let of_podman = vec![
+            make(format!("{user}/libpod-{podman}.scope")),
+            make(format!("{user}/libpod-{podman}.scope/container")),
+        ];
+        let of_plain = vec![make(format!("docker/{plain}"))];
+        let of_systemd = vec![make(format!("system.slice/docker-{systemd}.scope"))];
+        let mounts = format!(
+            "cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\nnone {} cgroup2 ro 0 0\n",
+            root.path().display()
+        );
+        let roots = mount_points(&mounts);
+        assert_eq!(roots, [root.path()]);
+        let ids = [&plain, &systemd, &podman, &absent].map(String::clone);
+        let expected = [
+            (plain, of_plain),
+            (systemd, of_systemd),
+            (podman, of_podman),
+        ];
+        assert_eq!(find_below(&roots, &ids.into()), expected.into());
+    }
+}

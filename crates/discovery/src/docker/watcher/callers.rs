@@ -1,0 +1,108 @@
+//! Addresses and control groups of all running containers, for [`Containers`]. They follow from the listings and events that
+//! the watcher reads in any case.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use tokio::{task::spawn_blocking, time::Instant};
+
+use super::{
+    super::{
+        control_groups,
+        event_overrides::EventOverride,
+        shared_network::{ContainerNetwork, resolve_network},
+        types::{Container, EngineEvent, EventAction, short_id},
+    },
+    DockerWatcher,
+};
+use crate::containers::{Containers, Origin, Running};
+
+/// Maximum length of a caller's name, in bytes. The labels of hidden containers are not validated.
+const NAME_BYTES_MAX: usize = 255;
+/// Time for which the network event of a container is kept for its start.
+const START_WITHIN: Duration = Duration::from_secs(60);
+
+impl DockerWatcher {
+    /// Records the time at which a container gets or loses its addresses.
+    pub(super) fn time_leases(&mut self, event: &EngineEvent) {
+        let nanos = event.at.and_then(|nanos| u64::try_from(nanos).ok());
+        let time = nanos.map_or_else(SystemTime::now, |nanos| {
+            SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
+        });
+        match &event.action {
+            // The event of the start may be later than the container's first call.
+            EventAction::Network(id) => drop(self.connected_at.entry(id.clone()).or_insert(time)),
+            EventAction::Ended(id) | EventAction::Failed { id, .. } => {
+                self.connected_at.remove(id);
+                self.change_containers(|containers| containers.end(id, time));
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether a container is known as a caller, announced or not.
+    pub(super) fn is_caller(&self, id: &str) -> bool {
+        self.config.sources_tx.borrow().containers.is_running(id)
+    }
+
+    /// Records the `listed` containers. If the listing `is_complete`, all others have ended.
+    pub(super) async fn note_callers(&mut self, listed: &[Container], is_complete: bool) {
+        let runs = |container: &&Container| {
+            let event_override = self.overrides.get(short_id(&container.id), Instant::now());
+            self.is_local
+                && !container.is_restarting()
+                && event_override != Some(EventOverride::Ended)
+        };
+        let running: Vec<&Container> = listed.iter().filter(runs).collect();
+        let ids = running.iter().map(|container| container.id.clone());
+        let mut groups = find_groups(ids.collect()).await;
+        let running = running.into_iter().map(|container| {
+            let groups = groups.remove(&container.id).unwrap_or_default();
+            let caller = self.caller(container, listed, groups);
+            (container.id.as_str(), caller)
+        });
+        let running = running.collect();
+        self.change_containers(|containers| {
+            containers.update(&running, is_complete, SystemTime::now())
+        });
+        if is_complete {
+            let is_recent = |time: &SystemTime| time.elapsed().is_ok_and(|age| age < START_WITHIN);
+            self.connected_at.retain(|_, time| is_recent(time));
+        }
+    }
+
+    /// A container in the network of another one has that one's address, and so its name as well.
+    fn caller(&self, container: &Container, listed: &[Container], groups: Vec<u64>) -> Running {
+        let owner = match resolve_network(container, listed) {
+            ContainerNetwork::Shared(owners) => owners.last().copied().unwrap_or(container),
+            ContainerNetwork::Own | ContainerNetwork::Absent(_) => container,
+        };
+        let name = Some(self.config.naming.name(owner));
+        let name = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        let addresses = container.addresses().map(Origin::Address);
+        let groups = groups.into_iter().map(Origin::ControlGroup);
+        let created = u64::try_from(container.created.unwrap_or_default()).unwrap_or_default();
+        let connected = self.connected_at.get(&container.id).copied();
+        Running {
+            name: name.unwrap_or_else(|| owner.display_name()).to_owned(),
+            origins: addresses.chain(groups).collect(),
+            since: connected.unwrap_or(SystemTime::UNIX_EPOCH + Duration::from_secs(created)),
+        }
+    }
+
+    fn change_containers(&self, change: impl FnOnce(&mut Containers) -> bool) {
+        let sources_tx = &self.config.sources_tx;
+        sources_tx.send_if_modified(|sources| change(Arc::make_mut(&mut sources.containers)));
+    }
+}
+
+async fn find_groups(ids: BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+    if ids.is_empty() {
+        return BTreeMap::new();
+    }
+    let search = spawn_blocking(move || control_groups::find(&ids));
+    search.await.unwrap_or_default()
+}
