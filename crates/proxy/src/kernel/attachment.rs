@@ -17,7 +17,7 @@ use std::{
 use aya::{
     Ebpf, EbpfLoader,
     maps::MapData,
-    programs::{CgroupAttachMode, CgroupSockAddr, links::FdLink},
+    programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
 use rustix::{
     fs::{Access, access, statfs},
@@ -38,7 +38,7 @@ use super::{
 /// Built from `program.c` by `build`.
 const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Names of the programs in `program.c`. Each is attached where its section says.
-const PROGRAMS: [&str; 8] = [
+const PROGRAMS: [&str; 9] = [
     "connect4",
     "connect6",
     "sendmsg4",
@@ -47,8 +47,9 @@ const PROGRAMS: [&str; 8] = [
     "recvmsg6",
     "getpeername4",
     "getpeername6",
+    "release",
 ];
-/// Locked memory for maps of the full size: 22 MiB, and twice that during an upgrade.
+/// Locked memory for maps of the full size: 25 MiB, and twice that during an upgrade.
 const FULL_MAPS_KIB: u64 = 64 * 1024;
 /// With a lower limit the maps are so many times smaller, and two versions fit into 8 MiB.
 const SMALL_MAPS_DIVISOR: u32 = 8;
@@ -162,10 +163,17 @@ fn versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
     for (name, program) in load(bind, Some(directory))?.programs_mut() {
-        let program: &mut CgroupSockAddr = program.try_into()?;
         // This mode means no flags. Links are always attached beside other programs.
-        let link = program.attach(group, CgroupAttachMode::Single)?;
-        FdLink::try_from(program.take_link(link)?)?.pin(directory.join(name))?;
+        let mode = CgroupAttachMode::Single;
+        let link = if let Program::CgroupSock(program) = program {
+            let link = program.attach(group, mode)?;
+            FdLink::try_from(program.take_link(link)?)?
+        } else {
+            let program: &mut CgroupSockAddr = program.try_into()?;
+            let link = program.attach(group, mode)?;
+            FdLink::try_from(program.take_link(link)?)?
+        };
+        link.pin(directory.join(name))?;
     }
     Ok(())
 }
@@ -192,7 +200,10 @@ fn load(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
     }
     let mut object = loader.load(OBJECT)?;
     for (_, program) in object.programs_mut() {
-        <&mut CgroupSockAddr>::try_from(program)?.load()?;
+        match program {
+            Program::CgroupSock(program) => program.load()?,
+            program => <&mut CgroupSockAddr>::try_from(program)?.load()?,
+        }
     }
     Ok(object)
 }
@@ -264,7 +275,7 @@ fn root_group() -> Result<PathBuf, KernelError> {
 }
 
 /// Mount point of the control groups of version 2 in the text of `mountinfo`, see proc_pid_mountinfo(5).
-fn mounted_groups(mounts: &str) -> Option<PathBuf> {
+pub(super) fn mounted_groups(mounts: &str) -> Option<PathBuf> {
     let mut mounts = mounts.lines().filter_map(|line| line.split_once(" - "));
     let (mount, _) = mounts.find(|(_, kind)| kind.starts_with("cgroup2 "))?;
     Some(mount.split(' ').nth(4)?.into())

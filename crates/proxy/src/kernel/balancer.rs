@@ -14,6 +14,7 @@ use tracing::debug;
 use super::{
     Settings,
     attachment::Attachment,
+    calls::CallCounters,
     closing,
     departures::Departures,
     eligibility::{self, IneligibleReason},
@@ -33,6 +34,7 @@ pub struct Balancer {
     settings: Settings,
     pub(super) attachment: Attachment,
     pub(super) tables: Tables,
+    pub(super) calls: Arc<CallCounters>,
     pub(super) departures: Departures,
     masquerade: Masquerade,
     /// Addresses of this host.
@@ -73,6 +75,7 @@ impl Balancer {
         let mut departures = Departures::default();
         departures.adopt(endpoints, snapshot, Instant::now());
         Ok(Self {
+            calls: Arc::new(CallCounters::open(&attachment.directory)?),
             masquerade: Masquerade::new(settings.bind, settings.gossip_port),
             pending: tables.endpoints().map(|(port, _)| port).collect(),
             settings,

@@ -21,7 +21,7 @@ use tracing::{debug, warn};
 
 use super::{
     departures::ServiceEndpoint,
-    sock_diag::{self, Identity, Selection},
+    sock_diag::{self, ANSWER_BYTES, Identity, Selection},
     tables::decode_endpoint,
 };
 use net::{
@@ -35,8 +35,7 @@ use net::{
 
 /// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
 const CONNECTED: Selection = (6, 0xfff & !(1 << 10) & !(1 << 6));
-/// `struct inet_diag_msg`, and the place of the socket's identity in it.
-const ANSWER_BYTES: usize = 72;
+/// Place of the socket's identity in `struct inet_diag_msg`.
 const ANSWER_IDENTITY: usize = 4;
 /// `INET_DIAG_REQ_SK_BPF_STORAGES` and `SK_DIAG_BPF_STORAGE_REQ_MAP_FD`.
 const REQUEST_STORAGES: u16 = 2;

@@ -201,6 +201,10 @@ impl Plane for KernelPlane {
         let status = KernelStatus {
             trouble: problem.map(|problem| problem.cause.clone()),
             remedy: problem.map(Problem::advice),
+            calls: self
+                .balancer
+                .as_ref()
+                .map(|balancer| balancer.calls.clone()),
             ..self.status.clone()
         };
         Report {

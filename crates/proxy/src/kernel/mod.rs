@@ -6,6 +6,7 @@
 //!
 //! - `driver`: the data plane; `attachment`: loads the programs, and pins them so that they outlive the agent;
 //! - `balancer`: from routes to `tables`, the maps; with `eligibility` and `round_robin`, which are pure;
+//! - `calls`: reads the numbers of connections by client and service;
 //! - `departures`, `host_test` and `closing`: find dead endpoints and close their connections;
 //! - `masquerade`: source address of connections from networks behind this host;
 //! - `old_rules` and `conntrack`: removal of the rules of versions that used nf_tables.
@@ -19,6 +20,8 @@
 mod attachment;
 #[cfg(target_os = "linux")]
 mod balancer;
+#[cfg(target_os = "linux")]
+mod calls;
 #[cfg(target_os = "linux")]
 mod closing;
 #[cfg(target_os = "linux")]
@@ -52,6 +55,7 @@ pub use self::status::{KernelEndpoint, KernelPort, KernelState, KernelStatus, Me
 pub use self::{
     attachment::{can_detach, check_requirements, detach},
     balancer::Balancer,
+    calls::CallCounters,
     driver::KernelPlane,
     error::KernelError,
     old_rules::OldRules,
@@ -71,7 +75,11 @@ pub struct Settings {
     pub control_group: Option<PathBuf>,
 }
 
-/// Returns the ID of the control group (version 2) of the socket of this host that is connected from `from` to `to`.
+#[cfg(target_os = "linux")]
+pub(crate) use self::sock_diag::control_group_of;
+
+/// Only Linux has control groups.
+#[cfg(not(target_os = "linux"))]
 pub(crate) fn control_group_of(
     _protocol: catalog::Protocol,
     _from: std::net::SocketAddr,

@@ -2,7 +2,8 @@
 // sendto(). From then on the socket communicates with the instance directly.
 //
 // The agent loads program.o, which `./build` makes from this file. It writes the maps `services`, `turns` and
-// `endpoints`; the programs write only counters in them, and the map `sockets`.
+// `endpoints`; the programs write only counters in them, and the maps `sockets` and `open_calls`. They add entries to
+// `calls` and `overflow_calls`, which the agent removes when they are idle.
 //
 // An address that cannot be replaced stays as it is, and the built-in proxy answers. So all programs return 1.
 //
@@ -15,7 +16,7 @@ typedef unsigned long long u64;
 
 // Kernel interface, from linux/bpf.h.
 enum { BPF_MAP_TYPE_HASH = 1, BPF_MAP_TYPE_SK_STORAGE = 24 };
-enum { BPF_F_NO_PREALLOC = 1, BPF_SK_STORAGE_GET_F_CREATE = 1 };
+enum { BPF_NOEXIST = 1, BPF_F_NO_PREALLOC = 1, BPF_SK_STORAGE_GET_F_CREATE = 1 };
 struct bpf_sock {
   u32 bound_dev_if;
   u32 family;
@@ -53,6 +54,8 @@ struct sockaddr_in6 {
 };
 enum { AF_INET = 2, AF_INET6 = 10, EADDRNOTAVAIL = 99, BPF_F_CURRENT_NETNS = -1 };
 static void *(*const map_lookup)(void *map, const void *key) = (void *)1;
+static long (*const map_update)(void *map, const void *key, const void *value, u64 flags) = (void *)2;
+static u64 (*const current_control_group)(void) = (void *)80;
 static void *(*const socket_storage)(void *map, void *socket, void *initial, u64 flags) = (void *)107;
 static int (*const bind)(void *context, void *address, int size) = (void *)64;
 static struct bpf_sock *(*const lookup_tcp)(void *context, void *tuple, u32 size, u64 netns, u64 flags) = (void *)84;
@@ -106,6 +109,20 @@ struct flows {
   struct endpoint flow[FLOWS];
 };
 
+struct call_key {
+  // ID of the client's control group; 0 in `overflow_calls`.
+  u64 control_group;
+  struct service_key service;
+  u32 padding;
+};
+
+struct call_counts {
+  // Connections, or flows of UDP sockets.
+  u64 total;
+  // Connections that were closed.
+  u64 closed;
+};
+
 // The agent sets the sizes of the maps.
 struct {
   MAP_NUMBER(type, BPF_MAP_TYPE_HASH);
@@ -141,6 +158,32 @@ struct {
   MAP_TYPE(key, int);
   MAP_TYPE(value, struct flows);
 } sockets SECTION(".maps");
+
+// Calls by client and service.
+struct {
+  MAP_NUMBER(type, BPF_MAP_TYPE_HASH);
+  MAP_NUMBER(max_entries, 1);
+  MAP_NUMBER(map_flags, BPF_F_NO_PREALLOC);
+  MAP_TYPE(key, struct call_key);
+  MAP_TYPE(value, struct call_counts);
+} calls SECTION(".maps");
+
+// Calls that found `calls` full, by service.
+struct {
+  MAP_NUMBER(type, BPF_MAP_TYPE_HASH);
+  MAP_NUMBER(max_entries, 1);
+  MAP_NUMBER(map_flags, BPF_F_NO_PREALLOC);
+  MAP_TYPE(key, struct call_key);
+  MAP_TYPE(value, struct call_counts);
+} overflow_calls SECTION(".maps");
+
+// Entry that has counted the connection of a socket; port 0 if there is none.
+struct {
+  MAP_NUMBER(type, BPF_MAP_TYPE_SK_STORAGE);
+  MAP_NUMBER(map_flags, BPF_F_NO_PREALLOC);
+  MAP_TYPE(key, int);
+  MAP_TYPE(value, struct call_key);
+} open_calls SECTION(".maps");
 
 // Address of all services.
 volatile const u32 bind_ip[4] = {0};
@@ -232,10 +275,52 @@ INLINE int select_endpoint(struct endpoint *selected) {
   return 0;
 }
 
-INLINE void count_connection(struct endpoint *endpoint) {
+// Returns 0 if the map is full.
+INLINE int add_call(void *map, const struct call_key *key) {
+  struct call_counts *counts = map_lookup(map, key);
+  if (!counts) {
+    // Another processor may add the same entry.
+    struct call_counts none = {0, 0};
+    map_update(map, key, &none, BPF_NOEXIST);
+    counts = map_lookup(map, key);
+    if (!counts)
+      return 0;
+  }
+  __sync_fetch_and_add(&counts->total, 1);
+  return 1;
+}
+
+// Counts a call for its endpoint and for its client. Writes the key of the client's entry.
+INLINE void count_call(struct endpoint *endpoint, struct call_key *key) {
   u64 *connections = map_lookup(&endpoints, endpoint);
   if (connections)
     __sync_fetch_and_add(connections, 1);
+  key->control_group = current_control_group();
+  key->service = endpoint->service;
+  if (add_call(&calls, key))
+    return;
+  key->control_group = 0;
+  add_call(&overflow_calls, key);
+}
+
+INLINE void count_close(const struct call_key *stored) {
+  struct call_key key = *stored;
+  if (!key.service.port)
+    return;
+  struct call_counts *counts = map_lookup(key.control_group ? (void *)&calls : (void *)&overflow_calls, &key);
+  if (counts)
+    __sync_fetch_and_add(&counts->closed, 1);
+}
+
+INLINE void count_connection(struct bpf_sock_addr *context, struct endpoint *endpoint) {
+  struct call_key key = {0};
+  count_call(endpoint, &key);
+  struct call_key *stored = socket_storage(&open_calls, context->sk, 0, BPF_SK_STORAGE_GET_F_CREATE);
+  if (!stored)
+    return count_close(&key);
+  // A socket can connect again after a failure.
+  count_close(stored);
+  *stored = key;
 }
 
 // Selects an endpoint for a connection. A UDP socket would keep its endpoint after that has died, and many programs ignore
@@ -257,7 +342,7 @@ INLINE int select_for_connection(struct bpf_sock_addr *context, int family, stru
     return 0;
   struct flows only = {.flow = {*selected}};
   *flows = only;
-  count_connection(selected);
+  count_connection(context, selected);
   return 1;
 }
 
@@ -288,7 +373,8 @@ INLINE int select_for_datagram(struct bpf_sock_addr *context, struct endpoint *s
   if (!free || !select_endpoint(selected))
     return 0;
   *free = *selected;
-  count_connection(selected);
+  struct call_key key = {0};
+  count_call(selected, &key);
   return 1;
 }
 
@@ -409,5 +495,12 @@ SECTION("cgroup/recvmsg4") int recvmsg4(struct bpf_sock_addr *context) { return 
 SECTION("cgroup/recvmsg6") int recvmsg6(struct bpf_sock_addr *context) { return restore6(context); }
 SECTION("cgroup/getpeername4") int getpeername4(struct bpf_sock_addr *context) { return restore4(context); }
 SECTION("cgroup/getpeername6") int getpeername6(struct bpf_sock_addr *context) { return restore6(context); }
+
+SECTION("cgroup/sock_release") int release(struct bpf_sock *socket) {
+  struct call_key *stored = socket_storage(&open_calls, socket, 0, 0);
+  if (stored)
+    count_close(stored);
+  return 1;
+}
 
 SECTION("license") char program_license[] = "MIT";

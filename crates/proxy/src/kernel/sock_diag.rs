@@ -7,6 +7,7 @@
 //! this is slower, but correct.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
@@ -14,8 +15,8 @@ use std::{
 use catalog::Protocol;
 use net::{
     netlink::{
-        ACK, DUMP, IPV4, IPV6, NetlinkError, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG,
-        read_ip,
+        ACK, DUMP, IPV4, IPV6, Messages, NetlinkError, Socket, attributes::AttributeReader,
+        connect, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG, read_ip, write_message,
     },
     port_owner::{process_name, processes, socket_inodes},
 };
@@ -30,9 +31,16 @@ const TCP_LISTEN: Selection = (6, 1 << 10);
 const UDP_UNCONNECTED: Selection = (17, 1 << 7);
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub(super) type Identity = [u8; 48];
-/// Its members for the address of the socket, and for the cookie.
+/// Its members for the addresses of the socket and its peer, and for the cookie.
 const SOURCE: usize = 4;
+const DESTINATION: usize = 20;
 const COOKIE: usize = 40;
+/// Length of `struct inet_diag_msg`.
+pub(super) const ANSWER_BYTES: usize = 72;
+/// `INET_DIAG_CGROUP_ID`, since Linux 5.8.
+const CONTROL_GROUP: u16 = 21;
+/// Size of the buffer for the description of one socket, which has about 150 bytes.
+const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Maximum number of sockets with one address: one for each thread group of HAProxy.
 const LISTENERS_MAX: usize = 64;
 
@@ -87,14 +95,63 @@ pub fn close_listener(address: SocketAddr) {
 
 /// Closes one socket that listens at exactly this address.
 pub(super) fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
-    let family = if address.is_ipv4() { IPV4 } else { IPV6 };
-    let mut identity: Identity = [0; 48];
-    identity[..2].copy_from_slice(&address.port().to_be_bytes());
-    let ip = ip_bytes(address.ip());
-    identity[SOURCE..SOURCE + ip.len()].copy_from_slice(&ip);
-    // Any cookie.
-    identity[COOKIE..].fill(0xff);
+    let (family, identity) = identify(address, (Ipv4Addr::UNSPECIFIED, 0).into());
     destroy(family, &identity)
+}
+
+/// Returns the ID of the control group (version 2) of the socket of this host that sends from `from` to `to`. Takes some
+/// microseconds, and needs no privilege.
+pub(crate) fn control_group_of(
+    protocol: Protocol,
+    from: SocketAddr,
+    to: SocketAddr,
+) -> Option<u64> {
+    thread_local! {
+        static SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
+    }
+    let canonical =
+        |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    let (from, to) = (canonical(from), canonical(to));
+    // For UDP the kernel expects the addresses of a packet that the socket would receive.
+    let (number, (family, identity)) = match protocol {
+        Protocol::Tcp => (TCP_LISTEN.0, identify(from, to)),
+        Protocol::Udp => (UDP_UNCONNECTED.0, identify(to, from)),
+    };
+    let mut message = Vec::with_capacity(DESCRIPTION_BYTES_MAX);
+    write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
+        bytes.extend(request(family, (number, u32::MAX), &identity));
+    });
+    SOCKET.with_borrow_mut(|kept| {
+        // After a failure the socket is closed, so that no later request gets this answer.
+        let socket = kept.take().or_else(|| connect(NETLINK_SOCK_DIAG).ok())?;
+        socket.send(&message, 0).ok()?;
+        message.clear();
+        socket.recv(&mut message, 0).ok()?;
+        *kept = Some(socket);
+        Some(())
+    })?;
+    let answer = Messages(&message).find(|answer| answer.kind == SOCK_DIAG_BY_FAMILY)?;
+    // Without the connection, the kernel describes a listener at the client's port. The second byte is the state.
+    if 1_u32.checked_shl((*answer.content.get(1)?).into()) == Some(TCP_LISTEN.1) {
+        return None;
+    }
+    let attributes = AttributeReader::new(answer.content.get(ANSWER_BYTES..)?);
+    Some(u64::from_ne_bytes(
+        attributes.value(CONTROL_GROUP)?.try_into().ok()?,
+    ))
+}
+
+/// Returns the family of a socket, and its identity with any cookie.
+fn identify(source: SocketAddr, destination: SocketAddr) -> (u8, Identity) {
+    let mut identity: Identity = [0; 48];
+    identity[..2].copy_from_slice(&source.port().to_be_bytes());
+    identity[2..4].copy_from_slice(&destination.port().to_be_bytes());
+    for (offset, address) in [(SOURCE, source), (DESTINATION, destination)] {
+        let ip = ip_bytes(address.ip());
+        identity[offset..offset + ip.len()].copy_from_slice(&ip);
+    }
+    identity[COOKIE..].fill(0xff);
+    (if source.is_ipv4() { IPV4 } else { IPV6 }, identity)
 }
 
 /// Returns the inodes of all listening sockets by their addresses.
@@ -150,9 +207,48 @@ fn listener(answer: &[u8]) -> Option<(SocketAddr, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::{
+        fs,
+        net::{TcpListener, TcpStream, UdpSocket},
+        os::unix::fs::MetadataExt as _,
+    };
 
     use super::*;
+
+    /// ID of the control group of this process. The root has the ID 1, and need not be mounted.
+    fn own_group() -> u64 {
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap();
+        let path = groups.lines().find_map(|line| line.strip_prefix("0::"));
+        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        let root = super::super::attachment::mounted_groups(&mounts);
+        let own = root
+            .zip(path)
+            .map(|(root, path)| format!("{}{path}", root.display()));
+        own.map_or(1, |path| fs::metadata(path).unwrap().ino())
+    }
+
+    #[test]
+    fn control_group_is_found_for_the_client_socket_only() {
+        let own = Some(own_group());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let client = TcpStream::connect(server).unwrap();
+        let from = client.local_addr().unwrap();
+        assert_eq!(control_group_of(Protocol::Tcp, from, server), own);
+        let mapped = (Ipv4Addr::LOCALHOST.to_ipv6_mapped(), from.port()).into();
+        assert_eq!(control_group_of(Protocol::Tcp, mapped, server), own);
+        // No other test uses this address.
+        let absent = "127.77.0.4:9".parse().unwrap();
+        assert_eq!(control_group_of(Protocol::Tcp, absent, server), None);
+        assert_eq!(control_group_of(Protocol::Tcp, server, absent), None);
+
+        let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let from = client.local_addr().unwrap();
+        assert_eq!(control_group_of(Protocol::Udp, from, absent), own);
+        client.connect(absent).unwrap();
+        assert_eq!(control_group_of(Protocol::Udp, from, absent), own);
+        assert_eq!(control_group_of(Protocol::Udp, absent, from), None);
+    }
 
     #[test]
     fn closed_listener_leaves_its_port_to_others() {

@@ -8,13 +8,15 @@ use routes::Routes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
+#[cfg(target_os = "linux")]
+use crate::calls::{Calls, Reading};
 use crate::{
     plane::Detail,
     traffic::{EndpointTraffic, Traffic},
 };
 
 /// Status of the kernel data plane in `/api/v2/local`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct KernelStatus {
     /// Part of the kernel that carries the connections.
@@ -64,6 +66,10 @@ pub struct KernelStatus {
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
     /// The same for UDP ports.
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
+    /// Source of the calls; `None` while no programs are attached.
+    #[cfg(target_os = "linux")]
+    #[serde(skip)]
+    pub calls: Option<Arc<super::CallCounters>>,
 }
 
 impl Detail for KernelStatus {
@@ -93,6 +99,14 @@ impl Detail for KernelStatus {
             }
         }
         Box::pin(async {})
+    }
+
+    #[cfg(target_os = "linux")]
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        match &self.calls {
+            Some(calls) => Box::pin(calls.clone().take(reading.routes)),
+            None => Box::pin(async { Ok(Vec::new()) }),
+        }
     }
 }
 

@@ -25,17 +25,24 @@ const SERVICES: &str = "services";
 const TURNS: &str = "turns";
 const ENDPOINTS: &str = "endpoints";
 pub(super) const SOCKETS: &str = "sockets";
+pub(super) const CALLS: &str = "calls";
+pub(super) const OVERFLOW_CALLS: &str = "overflow_calls";
+const OPEN_CALLS: &str = "open_calls";
 
 /// Maximum numbers of entries. The kernel takes 16 bytes for each of them at once, and the rest when it is used.
 const SERVICES_MAX: u32 = 16_384;
 const TURNS_MAX: u32 = 131_072;
 const ENDPOINTS_MAX: u32 = 65_536;
-/// Maps with their sizes. That of the socket storage grows with the sockets.
-pub(super) const MAPS: [(&str, Option<u32>); 4] = [
+const CALLS_MAX: u32 = 8192;
+/// Maps with their sizes. Those of socket storage grow with the sockets.
+pub(super) const MAPS: [(&str, Option<u32>); 7] = [
     (SERVICES, Some(SERVICES_MAX)),
     (TURNS, Some(TURNS_MAX)),
     (ENDPOINTS, Some(ENDPOINTS_MAX)),
     (SOCKETS, None),
+    (CALLS, Some(CALLS_MAX)),
+    (OVERFLOW_CALLS, Some(SERVICES_MAX)),
+    (OPEN_CALLS, None),
 ];
 
 /// Time for which former turns stay.
@@ -56,7 +63,7 @@ type TurnKey = [u8; 16];
 pub(super) type EndpointKey = [u8; 24];
 
 /// A hash map of the kernel.
-trait Table<K, V>: std::fmt::Debug + Send + Sync {
+pub(super) trait Table<K, V>: std::fmt::Debug + Send + Sync {
     fn keys(&self) -> Result<Vec<K>, MapError>;
     fn get(&self, key: &K) -> Result<V, MapError>;
     /// Fails if the table is full.
@@ -86,7 +93,7 @@ where
     }
 }
 
-fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, V>, MapError> {
+pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, V>, MapError> {
     Map::from_map_data(MapData::from_pin(path)?)?.try_into()
 }
 
@@ -319,7 +326,7 @@ fn service_key((protocol, port): PortKey) -> ServiceKey {
     [port[0], port[1], protocol[0], protocol[1]]
 }
 
-fn decode_service_key(key: ServiceKey) -> PortKey {
+pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
     let protocol = match u16::from_ne_bytes([key[2], key[3]]) {
         17 => Protocol::Udp,
         _ => Protocol::Tcp,
@@ -387,14 +394,17 @@ pub(super) fn decode_endpoint(key: &EndpointKey) -> (PortKey, SocketAddr) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use aya::sys::SyscallError;
 
     use super::*;
 
     /// A table of a limited size.
     #[derive(Debug)]
-    struct Limited<K, V>(BTreeMap<K, V>, usize);
+    pub(in super::super) struct Limited<K, V>(
+        pub(in super::super) BTreeMap<K, V>,
+        pub(in super::super) usize,
+    );
 
     impl<K, V> Table<K, V> for Limited<K, V>
     where

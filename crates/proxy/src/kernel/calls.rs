@@ -1,0 +1,176 @@
+//! Calls that the BPF programs have counted, by control group and ServicePort.
+//!
+//! The counters only grow. An entry without open connections is removed when it has not changed since the last reading,
+//! so that those of ended control groups do not fill the map. Only a call in the microsecond between the look-up and the
+//! removal is lost. The programs see no failures, and no end of a UDP flow.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use aya::maps::MapError;
+use catalog::Protocol;
+use routes::{PortKey, Routes};
+use tokio::task::spawn_blocking;
+
+use super::tables::{CALLS, OVERFLOW_CALLS, Table, decode_service_key, open};
+use crate::{
+    calls::{Calls, Source},
+    lock,
+};
+
+/// `struct call_key`: control group, and `struct service_key` with padding.
+type CallKey = [u64; 2];
+/// `struct call_counts`: total and closed.
+type CallCounts = [u64; 2];
+
+/// Reader of the calls in the maps of one attachment.
+#[derive(Debug)]
+pub struct CallCounters(Mutex<Reader>);
+
+#[derive(Debug)]
+struct Reader {
+    maps: [Box<dyn Table<CallKey, CallCounts>>; 2],
+    /// Totals of the entries that the last reading has left.
+    totals: BTreeMap<CallKey, u64>,
+    /// Routes of the last reading. They name the last calls to a port that has lost its route.
+    routes: Routes,
+}
+
+impl CallCounters {
+    /// Opens the maps that are pinned in `directory`. The calls that they have are of any age, and do not count.
+    pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
+        let mut reader = Reader {
+            maps: [
+                Box::new(open(directory.join(CALLS))?),
+                Box::new(open(directory.join(OVERFLOW_CALLS))?),
+            ],
+            totals: BTreeMap::new(),
+            routes: Routes::default(),
+        };
+        reader.read(Routes::default())?;
+        Ok(Self(Mutex::new(reader)))
+    }
+
+    /// Returns the calls since the last reading. Each entry takes two system calls.
+    pub(super) async fn take(self: Arc<Self>, routes: &Routes) -> Result<Vec<Calls>, String> {
+        let routes = routes.clone();
+        let read = spawn_blocking(move || lock(&self.0).read(routes)).await;
+        let read = read.map_err(|error| error.to_string())?;
+        read.map_err(|error| format!("cannot read the kernel's counters: {error}"))
+    }
+}
+
+impl Reader {
+    fn read(&mut self, routes: Routes) -> Result<Vec<Calls>, MapError> {
+        let keys = [self.maps[0].keys()?, self.maps[1].keys()?];
+        let earlier_totals = std::mem::take(&mut self.totals);
+        let earlier_routes = std::mem::replace(&mut self.routes, routes);
+        let mut calls = Vec::new();
+        for (map, keys) in self.maps.iter_mut().zip(keys) {
+            for key in keys {
+                let Ok([total, closed]) = map.get(&key) else {
+                    continue;
+                };
+                let (source, (protocol, port)) = decode_key(key);
+                let increase = total.saturating_sub(earlier_totals.get(&key).copied().unwrap_or(0));
+                let open = match protocol {
+                    Protocol::Tcp => total.saturating_sub(closed),
+                    Protocol::Udp => 0,
+                };
+                // A program may be about to count in an entry that it has just added.
+                let is_idle = increase == 0 && open == 0 && earlier_totals.contains_key(&key);
+                if is_idle && map.remove(&key).is_ok() {
+                    continue;
+                }
+                self.totals.insert(key, total);
+                let mut known = [&self.routes, &earlier_routes].into_iter();
+                let route = known.find_map(|routes| routes.of_protocol(protocol).get(&port));
+                calls.extend(
+                    route
+                        .filter(|_| increase > 0 || open > 0)
+                        .map(|route| Calls {
+                            service: route.service.clone(),
+                            source,
+                            total: increase,
+                            open,
+                            ..Calls::default()
+                        }),
+                );
+            }
+        }
+        Ok(calls)
+    }
+}
+
+fn decode_key([control_group, service]: CallKey) -> (Source, PortKey) {
+    let source = match control_group {
+        0 => Source::Unknown,
+        id => Source::ControlGroup(id),
+    };
+    let [service @ .., _, _, _, _] = service.to_ne_bytes();
+    (source, decode_service_key(service))
+}
+
+#[cfg(test)]
+mod tests {
+    use routes::Route;
+
+    use super::{super::tables::tests::Limited, *};
+
+    /// Keys for TCP and UDP port 80.
+    const TCP: u64 = u64::from_ne_bytes([80, 0, 6, 0, 0, 0, 0, 0]);
+    const UDP: u64 = u64::from_ne_bytes([80, 0, 17, 0, 0, 0, 0, 0]);
+
+    fn reader() -> Reader {
+        let map = || Box::new(Limited(BTreeMap::new(), 8));
+        Reader {
+            maps: [map(), map()],
+            totals: BTreeMap::new(),
+            routes: Routes::default(),
+        }
+    }
+
+    /// Source, total and open connections of the calls to `db`, at TCP port 80.
+    fn read(reader: &mut Reader, has_route: bool) -> Vec<(Source, u64, u64)> {
+        let route = Route {
+            service: "db".to_owned(),
+            ..Route::default()
+        };
+        let mut routes = Routes::default();
+        if has_route {
+            routes.by_port.insert(80, route.into());
+        }
+        let calls = reader.read(routes).unwrap().into_iter();
+        calls
+            .map(|calls| (calls.source, calls.total, calls.open))
+            .collect()
+    }
+
+    #[test]
+    fn idle_entries_are_removed_and_count_from_zero_when_they_return() {
+        let mut reader = reader();
+        let [job, pool] = [7, 8].map(Source::ControlGroup);
+        for (key, counts) in [([7, TCP], [3, 3]), ([8, TCP], [5, 1]), ([9, UDP], [2, 0])] {
+            reader.maps[0].insert(key, counts, 0).unwrap();
+        }
+        reader.maps[1].insert([0, TCP], [1, 1], 0).unwrap();
+        let first = [(job, 3, 0), (pool, 5, 4), (Source::Unknown, 1, 0)];
+        assert_eq!(read(&mut reader, true), first);
+        assert_eq!(read(&mut reader, true), [(pool, 0, 4)]);
+        assert_eq!(reader.maps[0].keys().unwrap(), [[8, TCP]]);
+        assert!(reader.maps[1].keys().unwrap().is_empty());
+        reader.maps[0].insert([7, TCP], [3, 3], 0).unwrap();
+        assert_eq!(read(&mut reader, true), [(job, 3, 0), (pool, 0, 4)]);
+    }
+
+    #[test]
+    fn last_calls_to_a_removed_route_have_its_service() {
+        let mut reader = reader();
+        assert_eq!(read(&mut reader, true), []);
+        reader.maps[0].insert([7, TCP], [2, 2], 0).unwrap();
+        assert_eq!(read(&mut reader, false), [(Source::ControlGroup(7), 2, 0)]);
+    }
+}
