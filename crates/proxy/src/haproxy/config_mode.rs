@@ -9,7 +9,7 @@ use std::{fmt::Display, path::Path, time::SystemTime};
 use catalog::Timestamp;
 use net::{file_stamp::FileStamp, user_file};
 use problem::{Problem, Reporter};
-use routes::View;
+use routes::{Routes, View};
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
@@ -78,7 +78,7 @@ impl ClassicMode {
         let routes = without_itself(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::of(&view.catalog, &routes);
         self.report_omissions(&catalog);
-        self.load(haproxy, &catalog).await?;
+        self.load(haproxy, &catalog, &routes).await?;
         self.is_current = true;
         let missing = catalog.omitted.into_iter().filter(|omitted| {
             // An instance with only UDP ports is not missing from HAProxy.
@@ -107,6 +107,7 @@ impl ClassicMode {
         &mut self,
         haproxy: &mut Haproxy,
         catalog: &TemplateCatalog,
+        routes: &Routes,
     ) -> Result<(), HaproxyError> {
         let (process, config) = (&haproxy.process, &haproxy.process.config);
         let (name, source) = read_template(config).map_err(in_step("template"))?;
@@ -135,7 +136,8 @@ impl ClassicMode {
             content.push('\n');
         }
         let (file, running) = (ConfigFile::new(&config.config_file), process.pids());
-        if let Err(error) = install(process, &file, &content).await {
+        let collect = haproxy.status.calls.collect(routes);
+        if let Err(error) = install(process, &file, &content, collect).await {
             file.discard();
             file.restore();
             return Err(error);
@@ -172,7 +174,12 @@ fn in_step<E: Display>(step: &'static str) -> impl Fn(E) -> HaproxyError {
 }
 
 /// Verifies and installs a configuration, and reloads HAProxy.
-async fn install(process: &Process, file: &ConfigFile, content: &str) -> Result<(), HaproxyError> {
+async fn install(
+    process: &Process,
+    file: &ConfigFile,
+    content: &str,
+    before_reload: impl Future<Output = ()>,
+) -> Result<(), HaproxyError> {
     let config = &process.config;
     let socket = handover_socket(&file.text());
     block_in_place(|| file.write(content))?;
@@ -191,6 +198,7 @@ async fn install(process: &Process, file: &ConfigFile, content: &str) -> Result<
         block_in_place(|| file.install())?;
         verify().await?;
     }
+    before_reload.await;
     let can_hand_over = config.reload_command.is_none() && !process.pids().is_empty();
     if let Some(socket) = socket.filter(|_| can_hand_over) {
         match process.start(&["-x", &socket]).await {

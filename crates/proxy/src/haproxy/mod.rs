@@ -5,10 +5,13 @@
 //!   functions), verified, installed and applied by a reload;
 //! - `runtime`: a fixed configuration, and changes over the admin socket.
 //!
+//! `traffic` and `calls` read its counters, which `stat` parses.
+//!
 //! HAProxy is a separate process that outlives the agent. The agent changes nothing before the first
 //! routes are decided, and removes nothing when it ends. Only if the agent leaves the cluster does a
 //! HAProxy in runtime mode finish its connections and exit as well. An agent with another data plane ends it (`retire`).
 
+mod calls;
 mod command;
 mod config_file;
 mod config_mode;
@@ -20,6 +23,7 @@ mod process;
 mod retire;
 mod runtime;
 mod settings;
+mod stat;
 mod status;
 mod syslog;
 mod template;
@@ -35,6 +39,7 @@ use std::{
 #[cfg(target_os = "linux")]
 pub use self::retire::retire;
 pub use self::{
+    calls::CallCounters,
     error::missing_program,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},

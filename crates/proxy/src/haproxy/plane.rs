@@ -7,6 +7,7 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     HaproxyConfig, HaproxyMode, HaproxyStatus, State,
+    calls::CallCounters,
     config_mode::ClassicMode,
     error::HaproxyError,
     process::Process,
@@ -75,6 +76,7 @@ impl HaproxyPlane {
         let status = HaproxyStatus {
             mode: name,
             counters: Arc::new(Counters::new(config)),
+            calls: Arc::new(CallCounters::new(config)),
             ..HaproxyStatus::default()
         };
         Self {

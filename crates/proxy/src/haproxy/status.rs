@@ -7,8 +7,12 @@ use routes::Routes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::traffic::Counters;
-use crate::{plane::Detail, traffic::Traffic};
+use super::{calls::CallCounters, traffic::Counters};
+use crate::{
+    calls::{Calls, Reading},
+    plane::Detail,
+    traffic::Traffic,
+};
 
 /// Status of HAProxy in `/api/v2/local`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -27,6 +31,9 @@ pub struct HaproxyStatus {
     /// Source of the traffic counters.
     #[serde(skip)]
     pub counters: Arc<Counters>,
+    /// Source of the calls.
+    #[serde(skip)]
+    pub calls: Arc<CallCounters>,
     /// Whether a HAProxy process runs; `None` if unknown.
     pub is_running: Option<bool>,
     /// Time of the last reload or start, RFC 3339.
@@ -62,6 +69,10 @@ impl Detail for HaproxyStatus {
                 traffic.trouble = Some(error.to_string());
             }
         })
+    }
+
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        Box::pin(self.calls.take(reading.routes))
     }
 }
 

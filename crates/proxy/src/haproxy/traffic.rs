@@ -8,6 +8,7 @@ use tokio::sync::Mutex;
 use super::{
     HaproxyConfig, HaproxyMode,
     runtime::{AdminSession, SocketError, ports_of_pools},
+    stat::{Table, named_port},
 };
 use crate::traffic::{EndpointTraffic, Traffic};
 
@@ -56,12 +57,6 @@ impl Counters {
     }
 }
 
-/// Parses the ServicePort from a backend name. The templates of Go Sidecar and the built-in one name
-/// backends `<service>-<ServicePort>`.
-fn named_port(backend: &str) -> Option<u16> {
-    backend.rsplit_once('-')?.1.parse().ok()
-}
-
 /// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.
 fn count(
     table: &str,
@@ -70,14 +65,8 @@ fn count(
     traffic: &mut Traffic,
 ) {
     let earlier = std::mem::take(sums);
-    let mut lines = table.lines();
-    let head = lines.next().unwrap_or_default().trim_start_matches("# ");
-    let columns: HashMap<&str, usize> = head.split(',').zip(0..).collect();
-    for line in lines {
-        let fields: Vec<&str> = line.split(',').collect();
-        let field = |name| columns.get(name).and_then(|index| fields.get(*index));
-        let field = |name| field(name).copied().unwrap_or_default();
-        let number = |name| field(name).parse().unwrap_or(0_u64);
+    for row in Table::new(table).rows() {
+        let (field, number) = (|name| row.text(name), |name| row.number(name));
         let (Some(port), Ok(address)) = (port_of(field("pxname")), field("addr").parse()) else {
             continue;
         };

@@ -28,7 +28,7 @@ pub(super) use self::{
     layout::{Capacity, ProcessLimits},
     published::needed_by_containers,
     socket::{AdminSession, SocketError},
-    state::ports_of_pools,
+    state::{identity, ports_of_pools},
 };
 #[cfg(target_os = "linux")]
 pub(super) use self::{layout::probe, start_files::LOCK_FILE};

@@ -43,7 +43,7 @@ pub(in crate::haproxy) enum SocketError {
 
 impl SocketError {
     /// Whether the socket has no listener, as opposed to an invalid response.
-    pub(super) fn is_absence(&self) -> bool {
+    pub(in crate::haproxy) fn is_absence(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, Self::Connect(_, error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }

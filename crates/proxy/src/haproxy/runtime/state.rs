@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     net::SocketAddr,
+    time::Duration,
 };
 
 use super::{
@@ -16,9 +17,11 @@ const FORCED_MAINTENANCE: u8 = 0x01;
 
 /// Identity of a HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct WorkerIdentity {
+pub(in crate::haproxy) struct WorkerIdentity {
     /// Process ID of the worker.
-    pub(super) pid: u32,
+    pub(in crate::haproxy) pid: u32,
+    /// Time since its start, in whole seconds.
+    pub(in crate::haproxy) uptime: Duration,
     /// `description` of its configuration.
     pub(super) description: String,
     /// Whether the worker has no connection of a client.
@@ -37,7 +40,9 @@ pub(super) enum CommandOutcome {
 }
 
 /// Queries the identity of the HAProxy process.
-pub(super) async fn identity(session: &mut AdminSession) -> Result<WorkerIdentity, SocketError> {
+pub(in crate::haproxy) async fn identity(
+    session: &mut AdminSession,
+) -> Result<WorkerIdentity, SocketError> {
     let answer = session.send("show info").await?;
     let field = |name: &str| {
         answer.lines().find_map(|line| {
@@ -48,8 +53,10 @@ pub(super) async fn identity(session: &mut AdminSession) -> Result<WorkerIdentit
     let pid = field("Pid").and_then(|pid| pid.parse().ok());
     let pid = pid.ok_or_else(|| unknown("show info", answer.lines().next().unwrap_or_default()))?;
     let description = field("description").or_else(|| field("Description"));
+    let uptime = field("Uptime_sec").and_then(|seconds| seconds.parse().ok());
     Ok(WorkerIdentity {
         pid,
+        uptime: uptime.map_or(Duration::MAX, Duration::from_secs),
         is_idle: field("CurrConns") == Some("0"),
         description: description.unwrap_or_default().to_owned(),
     })

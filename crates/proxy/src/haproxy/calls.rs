@@ -1,0 +1,325 @@
+//! Calls that HAProxy has counted, by service.
+//!
+//! A backend counts each request or connection once, whatever its retries, and also its own 503. The counters belong to
+//! one process: a new one begins at zero, and the last calls of its predecessor are lost unless they were collected before.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    path::PathBuf,
+    time::Duration,
+};
+
+use routes::Routes;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+
+use super::{
+    HaproxyConfig, HaproxyMode,
+    runtime::{AdminSession, SocketError, identity, ports_of_pools},
+    stat::{Table, named_port},
+};
+use crate::calls::{Calls, Unit};
+
+/// Timeout of a reading, and of one that delays a reload.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const RELOAD_DELAY_MAX: Duration = Duration::from_millis(200);
+/// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
+/// 1,536, used or not.
+const POOLS_READ_SINGLY_MAX: usize = 64;
+/// Selects the frontends and backends (types 1 and 2) of all proxies.
+const PROXIES: &str = "show stat -1 3 -1";
+
+/// Reader of the calls of a HAProxy on this host.
+#[derive(Debug, Default)]
+pub struct CallCounters {
+    socket: PathBuf,
+    has_pools: bool,
+    ledger: Mutex<Ledger>,
+}
+
+/// State of the last reading.
+#[derive(Debug)]
+struct Ledger {
+    /// Process ID and uptime of the process that was read.
+    process: Option<(u32, Duration)>,
+    read_at: Instant,
+    /// ServicePorts by pool, in runtime mode.
+    pools: HashMap<String, u16>,
+    /// By the name of the backend, or of a frontend without one.
+    proxies: HashMap<String, Counts>,
+    /// Calls that no reader has taken yet, by service.
+    untaken: BTreeMap<String, Calls>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Counts {
+    service: Option<String>,
+    unit: Unit,
+    total: u64,
+    errors: u64,
+    open: u64,
+}
+
+impl CallCounters {
+    pub(super) fn new(config: &HaproxyConfig) -> Self {
+        Self {
+            socket: config.admin_socket(),
+            has_pools: config.mode == HaproxyMode::Runtime,
+            ledger: Mutex::default(),
+        }
+    }
+
+    /// Returns the calls since the last time.
+    pub(super) async fn take(&self, routes: &Routes) -> Result<Vec<Calls>, String> {
+        let ledger = &mut *self.ledger.lock().await;
+        match timeout(READ_TIMEOUT, self.read(ledger, routes)).await {
+            Ok(Ok(())) => Ok(ledger.take()),
+            Ok(Err(error)) if error.is_absence() && !self.has_pools => Err(format!(
+                "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
+                self.socket.display()
+            )),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("HAProxy has not answered within {READ_TIMEOUT:?}")),
+        }
+    }
+
+    /// Saves the calls of a process that is about to be replaced, if they have a reader.
+    pub(super) async fn collect(&self, routes: &Routes) {
+        let collecting = async {
+            let ledger = &mut *self.ledger.lock().await;
+            if ledger.process.is_some() {
+                // The next reader learns of a lasting error.
+                let _ = self.read(ledger, routes).await;
+            }
+        };
+        let _ = timeout(RELOAD_DELAY_MAX, collecting).await;
+    }
+
+    /// Changes the ledger only after the last response, so it can be cancelled.
+    async fn read(&self, ledger: &mut Ledger, routes: &Routes) -> Result<(), SocketError> {
+        let began = Instant::now();
+        let mut session = AdminSession::open(&self.socket).await?;
+        let worker = identity(&mut session).await?;
+        let process = (worker.pid, worker.uptime);
+        let mut pools = HashMap::new();
+        if self.has_pools {
+            pools = ports_of_pools(&mut session).await?;
+        }
+        let is_few = self.has_pools && pools.len() <= POOLS_READ_SINGLY_MAX;
+        let is_partial = is_few && ledger.is_of(process) && ledger.pools == pools;
+        let mut tables = Vec::new();
+        if is_partial {
+            for pool in pools.keys() {
+                tables.push(session.send(&format!("show stat {pool} 2 -1")).await?);
+            }
+        } else {
+            tables.push(session.send(PROXIES).await?);
+        }
+        let service_of = |proxy: &str| {
+            let port = pools.get(proxy).copied().or_else(|| named_port(proxy))?;
+            Some(routes.by_port.get(&port)?.service.clone())
+        };
+        let proxies = tables.iter().flat_map(|table| parse(table, service_of));
+        ledger.enter(process, began, proxies.collect(), is_partial);
+        ledger.pools = pools;
+        Ok(())
+    }
+}
+
+impl Default for Ledger {
+    fn default() -> Self {
+        Self {
+            process: None,
+            read_at: Instant::now(),
+            pools: HashMap::new(),
+            proxies: HashMap::new(),
+            untaken: BTreeMap::new(),
+        }
+    }
+}
+
+impl Ledger {
+    /// Whether the last reading was of this process. In a container, a new process may have the ID of the last one.
+    fn is_of(&self, (pid, uptime): (u32, Duration)) -> bool {
+        self.process
+            .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
+    }
+
+    /// Enters a reading that `began` at this time. If it `is_partial`, the other proxies have no service and no new calls.
+    fn enter(
+        &mut self,
+        process: (u32, Duration),
+        began: Instant,
+        proxies: HashMap<String, Counts>,
+        is_partial: bool,
+    ) {
+        let is_same = self.is_of(process);
+        // The counts of an older process, such as a replaced one that still answers, are of any age.
+        let is_recent = is_same || process.1 <= self.read_at.elapsed();
+        (self.process, self.read_at) = (Some(process), began);
+        if !is_same {
+            self.proxies.clear();
+        }
+        for calls in self.untaken.values_mut() {
+            calls.open = 0;
+        }
+        for (name, counts) in proxies.iter().filter(|_| is_recent) {
+            let earlier = self.proxies.get(name).cloned().unwrap_or_default();
+            let service = match (earlier.service, &counts.service) {
+                // The counters do not show which calls were made before the proxy changed its service.
+                (Some(former), Some(service)) if former != *service => continue,
+                (Some(service), _) => service,
+                (None, Some(service)) => service.clone(),
+                (None, None) => continue,
+            };
+            // An operator can clear the counters.
+            let increase = |count: u64, earlier| count.checked_sub(earlier).unwrap_or(count);
+            let calls = self.untaken.entry(service).or_default();
+            calls.total += increase(counts.total, earlier.total);
+            calls.errors += increase(counts.errors, earlier.errors);
+            calls.open += counts.open;
+            calls.unit = calls.unit.max(counts.unit);
+        }
+        if !is_partial {
+            self.proxies.clear();
+        }
+        self.proxies.extend(proxies);
+        self.untaken
+            .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
+    }
+
+    fn take(&mut self) -> Vec<Calls> {
+        let untaken = std::mem::take(&mut self.untaken).into_iter();
+        untaken
+            .map(|(service, calls)| Calls { service, ..calls })
+            .collect()
+    }
+}
+
+/// Returns the counts of the backends in a table. A frontend counts if its port has no backend: it answers by itself.
+fn parse(table: &str, service_of: impl Fn(&str) -> Option<String>) -> HashMap<String, Counts> {
+    let mut proxies = HashMap::new();
+    for row in Table::new(table).rows() {
+        let (name, is_backend) = (row.text("pxname"), row.text("svname") == "BACKEND");
+        let (unit, total, errors) = match (row.text("mode"), is_backend) {
+            ("http", true) => (Unit::Requests, "stot", "hrsp_5xx"),
+            ("http", false) => (Unit::Requests, "req_tot", "hrsp_5xx"),
+            _ => (Unit::Connections, "stot", "econ"),
+        };
+        let counts = Counts {
+            service: service_of(name),
+            unit,
+            total: row.number(total),
+            errors: row.number(errors),
+            open: if is_backend { row.number("scur") } else { 0 },
+        };
+        proxies.insert((is_backend, name.to_owned()), counts);
+    }
+    let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
+    let with_backend: HashSet<u16> = with_backend
+        .filter_map(|(_, name)| named_port(name))
+        .collect();
+    let is_counted = |is_backend: bool, name: &str| {
+        is_backend || named_port(name).is_some_and(|port| !with_backend.contains(&port))
+    };
+    let counted = proxies.into_iter();
+    let counted = counted.filter(|((is_backend, name), _)| is_counted(*is_backend, name));
+    counted.map(|((_, name), counts)| (name, counts)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: &str = "# pxname,svname,scur,stot,econ,mode,hrsp_5xx,req_tot,\n";
+
+    /// Enters a complete reading, and returns service, total, errors and open connections.
+    fn read(
+        ledger: &mut Ledger,
+        (pid, uptime_secs): (u32, u64),
+        rows: &str,
+        service_of: impl Fn(&str) -> Option<&str>,
+    ) -> Vec<String> {
+        let service_of = |proxy: &str| service_of(proxy).map(str::to_owned);
+        let proxies = parse(&format!("{HEAD}{rows}"), service_of);
+        let process = (pid, Duration::from_secs(uptime_secs));
+        ledger.enter(process, Instant::now(), proxies, false);
+        let calls = ledger.take().into_iter();
+        let line = |calls: Calls| {
+            format!(
+                "{} {} {} {}",
+                calls.service, calls.total, calls.errors, calls.open
+            )
+        };
+        calls.map(line).collect()
+    }
+
+    #[test]
+    fn backends_of_a_service_add_up_and_a_frontend_counts_only_without_them() {
+        let rows = "\
+web-80,FRONTEND,4,5,,http,3,17,
+web-80,BACKEND,1,10,1,http,2,10,
+grpc-web-80,BACKEND,2,7,0,http,1,7,
+db-5432,FRONTEND,8,9,,tcp,,0,
+db-5432,BACKEND,8,9,1,tcp,,,
+vacant-81,FRONTEND,1,1,,http,6,6,
+stats,BACKEND,0,9,0,http,0,9,";
+        let calls = read(&mut Ledger::default(), (1, 0), rows, |proxy| {
+            proxy.rsplit('-').nth(1)
+        });
+        assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_process_that_is_younger_than_the_last_reading_counts_from_zero() {
+        let mut ledger = Ledger::default();
+        for (process, total, expected) in [
+            ((1, 900), 5000, None),
+            ((1, 910), 5004, Some(4)),
+            // A reload, after which the replaced process answers once more.
+            ((2, 3), 6000, Some(6000)),
+            ((1, 930), 5009, None),
+            ((2, 23), 6001, None),
+            ((2, 33), 6003, Some(2)),
+            // A restart with the same process ID.
+            ((2, 5), 7000, Some(7000)),
+        ] {
+            tokio::time::advance(Duration::from_secs(10)).await;
+            let row = format!("h0,BACKEND,0,{total},0,http,0,{total},");
+            let expected = Vec::from_iter(expected.map(|total| format!("web {total} 0 0")));
+            assert_eq!(read(&mut ledger, process, &row, |_| Some("web")), expected);
+        }
+    }
+
+    #[test]
+    fn reused_pool_gives_its_new_service_no_call_of_the_former_one() {
+        let mut ledger = Ledger::default();
+        for (service, total, expected) in [
+            (Some("web"), 100, Some("web 100 0 0")),
+            (None, 103, Some("web 3 0 0")),
+            (Some("shop"), 105, Some("shop 2 0 0")),
+            (Some("mail"), 120, None),
+            (Some("mail"), 121, Some("mail 1 0 0")),
+        ] {
+            let row = format!("h0,BACKEND,0,{total},0,http,0,{total},");
+            let calls = read(&mut ledger, (1, 0), &row, |_| service);
+            assert_eq!(calls, Vec::from_iter(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_admin_socket_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let counters = CallCounters {
+            socket: dir.path().join("haproxy_stats.sock"),
+            ..CallCounters::default()
+        };
+        let error = counters.take(&Routes::default()).await.unwrap_err();
+        assert!(
+            error.contains("has no admin socket: stats socket /"),
+            "{error}"
+        );
+    }
+}

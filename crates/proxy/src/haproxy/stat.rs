@@ -1,0 +1,52 @@
+//! Parser for HAProxy's CSV table of counters (`show stat`, Management Guide, 9.1).
+
+use std::collections::HashMap;
+
+/// A response to `show stat`.
+#[derive(Debug)]
+pub(super) struct Table<'a> {
+    columns: HashMap<&'a str, usize>,
+    lines: &'a str,
+}
+
+/// A frontend, backend or server.
+#[derive(Debug)]
+pub(super) struct Row<'a> {
+    columns: &'a HashMap<&'a str, usize>,
+    fields: Vec<&'a str>,
+}
+
+impl<'a> Table<'a> {
+    pub(super) fn new(text: &'a str) -> Self {
+        let (head, lines) = text.split_once('\n').unwrap_or((text, ""));
+        let columns = head.trim_start_matches("# ").split(',').zip(0..).collect();
+        Self { columns, lines }
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        self.lines.lines().map(|line| Row {
+            columns: &self.columns,
+            fields: line.split(',').collect(),
+        })
+    }
+}
+
+impl<'a> Row<'a> {
+    /// Returns a field; a missing one is empty.
+    pub(super) fn text(&self, column: &str) -> &'a str {
+        let index = self.columns.get(column);
+        let field = index.and_then(|index| self.fields.get(*index));
+        field.copied().unwrap_or_default()
+    }
+
+    /// Returns a counter; a missing one is 0.
+    pub(super) fn number(&self, column: &str) -> u64 {
+        self.text(column).parse().unwrap_or(0)
+    }
+}
+
+/// Parses the ServicePort from the name of a proxy. The templates of Go Sidecar and the built-in one name
+/// proxies `<service>-<ServicePort>`.
+pub(super) fn named_port(proxy: &str) -> Option<u16> {
+    proxy.rsplit_once('-')?.1.parse().ok()
+}
