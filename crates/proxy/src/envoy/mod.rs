@@ -12,6 +12,7 @@
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
 pub mod bootstrap;
+mod calls;
 mod draining;
 mod encode;
 mod hostnames;

@@ -1,25 +1,33 @@
 //! Traffic counters of Envoy, read from its administration interface: `/clusters` by endpoint, and
-//! response times by cluster from `/stats/prometheus`.
+//! response times by cluster from `/stats/prometheus`. `calls` interprets its `/stats`.
 
 use std::{
     collections::HashMap,
     net::{IpAddr, SocketAddr},
+    sync::Mutex,
     time::Duration,
 };
 
+use bytes::Bytes;
 use catalog::ProxyMode;
 use futures_util::future::BoxFuture;
 use net::http_client::HttpClient;
 use routes::Routes;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::time::Instant;
 
-use super::resources::listener_of;
+use super::{
+    calls::{self, LastStats, Stats},
+    resources::listener_of,
+};
 use crate::{
+    calls::{Calls, Reading},
+    lock,
     plane::Detail,
     traffic::{EndpointTraffic, Traffic},
 };
 
-/// Timeout for both requests, which run concurrently.
+/// Timeout for all requests of a reading.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a response, in bytes: 1.5 KiB for each of 10,000 endpoints, in both clusters of a port.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
@@ -30,9 +38,9 @@ const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 #[derive(Debug)]
 pub struct Admin {
     /// `host:port`; `None` if there is no such interface.
-    pub address: Option<String>,
-    /// Client for the requests.
-    pub client: HttpClient,
+    address: Option<String>,
+    client: HttpClient,
+    last_stats: Mutex<LastStats>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -98,23 +106,65 @@ impl Detail for Admin {
             }
         })
     }
+
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        Box::pin(async move {
+            let stats = self.read_stats().await?;
+            Ok(stats.take_calls(&mut lock(&self.last_stats), reading.routes))
+        })
+    }
 }
 
 impl Admin {
+    /// Creates a reader of the interface at `host:port`; `None` if Envoy has none.
+    pub fn new(address: Option<String>, client: HttpClient) -> Self {
+        Self {
+            address,
+            client,
+            last_stats: Mutex::default(),
+        }
+    }
+
     async fn read(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
-        let Self { address, client } = self;
-        let admin = address.as_ref().ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
-        let clusters = format!("http://{admin}/clusters?format=json");
-        let times =
-            format!("http://{admin}/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24");
-        let get = |url| client.get_document(url, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT);
-        let ((_, clusters), (_, times)) = tokio::try_join!(get(&clusters), get(&times)).map_err(|error| {
-            format!("{error}; SIDECAR_ENVOY_ADMIN must be the address of Envoy's administration interface")
-        })?;
-        let clusters = serde_json::from_slice(&clusters).map_err(|error| {
-            format!("http://{admin}/clusters does not answer as Envoy: {error}")
-        })?;
+        let get = |path| self.get(path, RESPONSE_TIMEOUT);
+        let times = get("/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24");
+        let ((_, clusters), (_, times)) = tokio::try_join!(get("/clusters?format=json"), times)?;
+        let clusters = self.decode("/clusters", &clusters)?;
         Ok((clusters, sums(&String::from_utf8_lossy(&times))))
+    }
+
+    async fn read_stats(&self) -> Result<Stats, String> {
+        let began = Instant::now();
+        let (status, mut body) = self.get(&calls::path(true), RESPONSE_TIMEOUT).await?;
+        if status != 200 {
+            let left = RESPONSE_TIMEOUT.saturating_sub(began.elapsed());
+            (_, body) = self.get(&calls::path(false), left).await?;
+        }
+        self.decode("/stats", &body)
+    }
+
+    /// Returns the status and the body of a response.
+    async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Bytes), String> {
+        let admin = self
+            .address
+            .as_ref()
+            .ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
+        let url = format!("http://{admin}{path}");
+        let response = self
+            .client
+            .get_document(&url, RESPONSE_BYTES_MAX, limit)
+            .await;
+        response.map_err(|error| {
+            let query = path.find('?').map_or("", |start| &path[start..]);
+            let error = error.to_string().replace(query, "");
+            format!("{error}; SIDECAR_ENVOY_ADMIN must be the address of Envoy's administration interface")
+        })
+    }
+
+    fn decode<T: DeserializeOwned>(&self, page: &str, body: &[u8]) -> Result<T, String> {
+        let admin = self.address.as_deref().unwrap_or_default();
+        serde_json::from_slice(body)
+            .map_err(|error| format!("http://{admin}{page} does not answer as Envoy: {error}"))
     }
 }
 

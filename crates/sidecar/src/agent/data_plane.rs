@@ -77,10 +77,10 @@ impl Agent {
             reserved_ports: self.agent_ports(),
             control_group: config.control_group.clone(),
             haproxy: config.haproxy.clone(),
-            envoy_admin: envoy::Admin {
-                address: config.envoy.admin.clone(),
-                client: HttpClient::new(Dialer::new(self.resolver.clone())),
-            },
+            envoy_admin: envoy::Admin::new(
+                config.envoy.admin.clone(),
+                HttpClient::new(Dialer::new(self.resolver.clone())),
+            ),
         });
         bind
     }
