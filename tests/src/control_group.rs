@@ -47,15 +47,19 @@ pub(crate) fn remove(is_wanted: impl Fn(&str) -> bool) {
     }
 }
 
-/// Group of this process.
-fn root() -> Option<PathBuf> {
+/// Mount point of the groups.
+pub(crate) fn mount_point() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
-    let mount = mounts.lines().find_map(|line| {
+    mounts.lines().find_map(|line| {
         let mut words = line.split(' ').skip(1);
         let (path, kind) = (words.next()?, words.next()?);
         (kind == KIND).then(|| PathBuf::from(path))
-    })?;
+    })
+}
+
+/// Group of this process.
+fn root() -> Option<PathBuf> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    Some(mount.join(own))
+    Some(mount_point()?.join(own))
 }

@@ -17,7 +17,9 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{Lab, host::Host, image::Image, process::Process, tools, wait::eventually};
+use crate::{
+    Lab, control_group, host::Host, image::Image, process::Process, tools, wait::eventually,
+};
 
 /// The image that [`Engine::start`] creates: `httpd` on port 80, serving `/www`.
 pub const IMAGE: &str = "lab/httpd:1.0";
@@ -140,6 +142,17 @@ impl Engine {
             down,
             process,
         }
+    }
+
+    /// Creates the control group (version 2) below which the engines of a lab put their containers.
+    ///
+    /// # Panics
+    /// When no such groups are mounted, or the system refuses.
+    pub fn control_group(lab: &Lab) -> PathBuf {
+        let root = control_group::mount_point().expect("control groups of version 2 are mounted");
+        let group = root.join(lab.tag());
+        fs::create_dir_all(&group).unwrap_or_else(|error| panic!("{}: {error}", group.display()));
+        group
     }
 
     /// Waits until its API responds.

@@ -69,6 +69,7 @@ mod simulate;
 mod static_file;
 mod systemd;
 mod terminal;
+mod traffic_planes;
 mod two_hosts_docker;
 mod two_hosts_one_name;
 mod unpublished_ports;
