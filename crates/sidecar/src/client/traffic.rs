@@ -70,8 +70,8 @@ pub(super) fn notes(summary: &TrafficSummary, shows_latency: bool) -> Vec<String
         host.missing.is_none() && host.seconds < summary.window_seconds as f64 * 0.75
     };
     let partial = summary.hosts.iter().filter(|host| is_partial(host));
-    let shortest = partial.map(|host| host.seconds).fold(f64::MAX, f64::min);
-    let shortest = span(Duration::try_from_secs_f64(shortest).unwrap_or_default());
+    let longest = partial.map(|host| host.seconds).fold(0.0, f64::max);
+    let longest = span(Duration::try_from_secs_f64(longest).unwrap_or_default());
     let mut hosts_by_note = BTreeMap::<_, Vec<_>>::new();
     for host in &summary.hosts {
         let lacks = match shows_latency {
@@ -81,7 +81,7 @@ pub(super) fn notes(summary: &TrafficSummary, shows_latency: bool) -> Vec<String
         let notes = [
             (host.missing.as_deref()).map(|reason| format!("no figures: {reason}")),
             (host.trouble.as_deref()).map(|reason| format!("figures are incomplete: {reason}")),
-            is_partial(host).then(|| format!("counted only for the last {shortest} or more")),
+            is_partial(host).then(|| format!("figures cover only the last {longest}")),
             lacks.map(str::to_owned),
         ];
         for note in notes.into_iter().flatten() {
@@ -117,7 +117,7 @@ mod tests {
               any client of host a   70           1       0
               service shop\u{1b}[2J  0            0       8
               a: callers are unknown
-              b: counted only for the last 4 min or more
+              b: figures cover only the last 4 min
               c, d\u{1b}: no figures: no answer in time"#]]
         .assert_eq(&callers("db", &summary, 80).join("\n"));
         let unused = &callers("web", &summary, 80)[0];
