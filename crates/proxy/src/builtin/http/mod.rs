@@ -101,7 +101,7 @@ async fn serve_connection(
                 boxed_cold(connection::serve_tcp(client, &said, port, meter, shared)).await;
             }
             End::Http2(said) => {
-                boxed_cold(h2::serve(client, said, address, port, meter, shared)).await
+                boxed_cold(h2::serve(client, said, address, port, meter, shared)).await;
             }
         }
         return;

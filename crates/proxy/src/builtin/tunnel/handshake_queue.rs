@@ -63,7 +63,9 @@ mod tests {
     async fn burst(queue: &HandshakeQueue, takes: Duration, succeeds: bool) -> (usize, Duration) {
         let handshake = async || {
             sleep(takes).await;
-            succeeds.then_some(()).ok_or(ErrorKind::TimedOut.into())
+            succeeds
+                .then_some(())
+                .ok_or_else(|| ErrorKind::TimedOut.into())
         };
         let began = Instant::now();
         let outcomes = join_all((0..1000).map(|_| queue.run(PATIENCE, handshake()))).await;
