@@ -63,6 +63,15 @@ fn expect_figures(agent: &Agent, expected: &[(&str, [u64; 3])]) {
     });
 }
 
+/// Waits for the sum of the series with this prefix.
+fn expect_metric(agent: &Agent, prefix: &str, expected: f64) {
+    eventually(prefix, SETTLED, || {
+        let series = agent.metrics(prefix)?;
+        let is_expected = series.values().sum::<f64>() == expected;
+        is_expected.then_some(()).ok_or(format!("{series:?}"))
+    });
+}
+
 /// Replaces the services, and waits until the data plane counts calls to the last one, `probe`. The others have their routes
 /// by then.
 fn serve(lab: &Lab, agent: &mut Agent, services: &[Value], (probe, port): (&str, u16)) {
@@ -79,10 +88,11 @@ fn serve(lab: &Lab, agent: &mut Agent, services: &[Value], (probe, port): (&str,
     });
 }
 
-/// Starts an agent, and waits until its services have their states and their calls are counted.
+/// Starts an agent with these services in its static file. Waits until they have their states and their calls are counted.
 fn start(lab: &Lab, agent: AgentBuilder<'_>, services: &[Value]) -> Agent {
-    let mut agent = agent.services(services).start();
+    let mut agent = agent.start();
     eventually("the services are checked", SETTLED, || {
+        agent.expect_ready()?;
         services.iter().try_for_each(|service| {
             let name = service["Service"]["Name"].as_str().expect("a name");
             let status = if name == "vacant" {
@@ -111,7 +121,7 @@ fn proxy_counts_each_call_once(lab: &Lab, agent: AgentBuilder<'_>) -> (Agent, Re
         target("broken-db", "tcp", CLOSED, BROKEN_DB),
         vacant,
     ];
-    let agent = start(lab, agent, &services);
+    let agent = start(lab, agent.services(&services), &services);
     let _pool = [(); 2].map(|()| host.connect(at(DB)).expect("a connection"));
     // HAProxy retries a connection for three seconds.
     thread::scope(|scope| {
@@ -198,7 +208,8 @@ fn kernel_counts_each_call_once_also_after_a_restart_of_the_agent() {
         target("db", "tcp", OPEN, DB),
         log,
     ];
-    let mut agent = start(&lab, agent, &services);
+    let mut agent = start(&lab, agent.services(&services), &services);
+    expect_metric(&agent, "sidecar_kernel_services ", 3.0);
     let mut pool = Vec::from([(); 3].map(|()| host.connect(at(DB)).expect("a connection")));
     let peer = pool[0].local_addr().expect("an address");
     assert_ne!(peer.ip(), PROXY_IP, "the kernel has connected it");
@@ -223,7 +234,7 @@ fn kernel_counts_each_call_once_also_after_a_restart_of_the_agent() {
     expect_figures(&agent, &[("db", [6, 0, 0])]);
 }
 
-/// Calls `db` from containers and from the host, and waits for their names.
+/// Calls `db` from containers and from the host, and waits for their names. The kernel connects `by_kernel` of the calls.
 fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     let host = lab.host(0);
     let _responder = Responder::start(host, (Ipv4Addr::UNSPECIFIED, OPEN).into());
@@ -282,11 +293,7 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     expect_caller("service", "cron", 4);
     call(host, DB, "/", 200, 5);
     expect_caller("host", &host.name, 5);
-    eventually("the expected data plane has served them", SETTLED, || {
-        let counts = agent.metrics("sidecar_kernel_connections_total")?;
-        let is_expected = counts.values().sum::<f64>() == by_kernel;
-        is_expected.then_some(()).ok_or(format!("{counts:?}"))
-    });
+    expect_metric(&agent, "sidecar_kernel_connections_total", by_kernel);
 }
 
 #[test]
