@@ -24,7 +24,7 @@ use crate::calls::{Calls, Unit};
 
 /// Timeout of a reading, and of one that delays a reload.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-const RELOAD_DELAY_MAX: Duration = Duration::from_millis(200);
+const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
 /// 1,536, used or not.
 const POOLS_READ_SINGLY_MAX: usize = 64;
