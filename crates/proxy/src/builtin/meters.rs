@@ -74,7 +74,10 @@ impl Meters {
         let client = if ip != port.address.ip() && !ip.is_loopback() {
             Client::Address(ip)
         } else if self.has_host_network.load(Relaxed) {
-            let to = SocketAddr::new(client.ip(), port.address.port());
+            let mut to = port.address;
+            if to.ip().is_unspecified() {
+                to.set_ip(ip);
+            }
             kernel::control_group_of(protocol, client, to)
                 .map_or(Client::Host, Client::ControlGroup)
         } else {
