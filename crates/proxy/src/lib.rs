@@ -8,6 +8,7 @@ pub mod envoy;
 pub mod haproxy;
 pub mod kernel;
 pub mod kinds;
+mod lost_host;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;

@@ -23,6 +23,7 @@ use super::{
     meters::Meter,
     upstream::Upstream,
 };
+use crate::lost_host::is_host_unreachable;
 use net::{descriptors::is_shortage, namespace::tcp_socket};
 
 /// TCP keep-alive: idle time before the first probe, and interval between probes. After several unanswered probes (9
@@ -206,24 +207,6 @@ pub(super) async fn within<T>(
 /// descriptors, memory, or local ports.
 fn is_local_error(error: &io::Error) -> bool {
     is_shortage(error) || error.kind() == io::ErrorKind::AddrNotAvailable
-}
-
-/// Returns whether the endpoint's host does not respond or is unreachable. A live host accepts or refuses.
-pub(super) fn is_host_unreachable(error: &io::Error) -> bool {
-    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
-    matches!(
-        error.kind(),
-        TimedOut | HostUnreachable | NetworkUnreachable
-    )
-}
-
-/// Returns whether the host of an address neither accepts nor refuses a connection within `limit`.
-pub(crate) async fn is_host_silent(address: SocketAddr, limit: Duration) -> bool {
-    match timeout(limit, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => false,
-        Ok(Err(error)) => is_host_unreachable(&error),
-        Err(_) => true,
-    }
 }
 
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own host can get that

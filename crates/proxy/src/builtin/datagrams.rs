@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Shared,
     balance::SelectedEndpoint,
-    connection::{ConnectionGuard, is_host_unreachable},
+    connection::ConnectionGuard,
     copy::byte_counters,
     listener::{OpenSocket, Port},
     lock,
@@ -35,6 +35,7 @@ use super::{
     opening::PortSocket,
     tunnel,
 };
+use crate::lost_host::is_host_unreachable;
 use routes::Destination;
 
 /// Time without a datagram after which a session ends.

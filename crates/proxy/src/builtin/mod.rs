@@ -61,8 +61,6 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-#[cfg(target_os = "linux")]
-pub(crate) use self::connection::is_host_silent;
 use self::{
     capacity::Capacity,
     http::AccessLog,

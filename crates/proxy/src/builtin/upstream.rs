@@ -9,12 +9,12 @@ use std::{
 use routes::Destination;
 
 use super::{
-    connection::is_host_silent,
     http::{h1::pool::H1Pool, h2::pool::H2Pool},
     latch::Latch,
     request_metrics::RequestMetrics,
     tunnel::datagrams::CarrierSlot,
 };
+use crate::lost_host::is_host_silent;
 
 /// Latencies below this are treated as equal: a single response that a busy machine delays must not move traffic.
 const LATENCY_FLOOR_MICROS: u64 = 20_000;

@@ -16,7 +16,7 @@ use super::{
     pool::H1Connection,
     socket::{self, Reader, Writer},
 };
-use crate::builtin::connection::{self, is_host_unreachable};
+use crate::{builtin::connection, lost_host::is_host_unreachable};
 
 /// Connection to an endpoint during one attempt.
 #[derive(Debug)]

@@ -1,0 +1,23 @@
+//! Signs of a lost host, as opposed to an instance that has ended.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use tokio::{net::TcpStream, time::timeout};
+
+/// Returns whether the endpoint's host does not respond or is unreachable. A live host accepts or refuses.
+pub(crate) fn is_host_unreachable(error: &io::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    matches!(
+        error.kind(),
+        TimedOut | HostUnreachable | NetworkUnreachable
+    )
+}
+
+/// Returns whether the host of an address neither accepts nor refuses a connection within `limit`.
+pub(crate) async fn is_host_silent(address: SocketAddr, limit: Duration) -> bool {
+    match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => false,
+        Ok(Err(error)) => is_host_unreachable(&error),
+        Err(_) => true,
+    }
+}
