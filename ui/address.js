@@ -1,6 +1,8 @@
 // State of the page in its URL: `#services?q=web&gone=1&open=web`. Reloads, links and the back button restore it.
 
-export const TABS = ["overview", "services", "hosts", "routes", "changes"];
+import { DEFAULT_WINDOW, WINDOWS } from "./calls.js";
+
+export const TABS = ["overview", "services", "hosts", "routes", "changes", "map"];
 // The URL keeps at most this many open rows.
 const OPEN_MAX = 50;
 
@@ -16,6 +18,11 @@ export function read() {
     open: new Set(words.getAll("open").slice(0, OPEN_MAX)),
     at: words.get("at") || "",
     range: words.get("range") || "",
+    window: WINDOWS.find(([name]) => name === words.get("window"))?.[0] || DEFAULT_WINDOW,
+    // A column of the services, after "-" for descending order.
+    sort: words.get("sort") || "",
+    // The selected node of the map.
+    node: words.get("node") || "",
   };
 }
 
@@ -26,6 +33,9 @@ export function text(state) {
   for (const name of [...state.open].slice(0, OPEN_MAX)) words.append("open", name);
   if (state.at) words.set("at", state.at);
   if (state.range) words.set("range", state.range);
+  if (state.window !== DEFAULT_WINDOW) words.set("window", state.window);
+  if (state.sort) words.set("sort", state.sort);
+  if (state.node && state.tab === "map") words.set("node", state.node);
   const query = words.toString();
   return `#${state.tab}${query ? `?${query}` : ""}`;
 }

@@ -74,6 +74,32 @@ export function routeSearch(item) {
   return { fields, text: words.join("\n").toLowerCase() };
 }
 
+// A predicate for the lines of the map: one end must match the words, and neither end may be excluded.
+export function lineFilter(store, text) {
+  const terms = parse(text);
+  const [wanted, excluding] = [false, true].map(not => terms.filter(term => term.not === not));
+  const verdicts = new Map();
+  const verdict = ({ key, kind, name }) => {
+    if (!verdicts.has(key)) {
+      const items = nodeSearch(store, kind, name);
+      verdicts.set(key, { isWanted: items.some(item => matches(item, wanted)), isAllowed: items.some(item => matches(item, excluding)) });
+    }
+    return verdicts.get(key);
+  };
+  return line => {
+    const from = verdict(line.from), to = verdict(line.to);
+    return (from.isWanted || to.isWanted) && from.isAllowed && to.isAllowed;
+  };
+}
+
+// The instances of a service, or its name if the catalog has none; or a host.
+function nodeSearch(store, kind, name) {
+  if (kind !== "service") return [hostSearch(store.hosts.get(name) || { name, state: "" })];
+  const present = store.services.get(name)?.list().filter(instance => instance.status !== TOMBSTONE);
+  const text = name.toLowerCase();
+  return present?.length ? present : [{ text, fields: { name: text, host: "", id: "", version: "", port: new Set(), status: [] } }];
+}
+
 const REASONS = {
   Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is down",
 };

@@ -2,11 +2,13 @@
 
 import { $, age, attribute, icon, lasting, make, place, tick, whole, write } from "./dom.js";
 import * as address from "./address.js";
+import { Calls } from "./calls.js";
 import { ChangesView } from "./changes.js";
 import { drain, undrain } from "./commands.js";
 import { Feed } from "./feed.js";
 import { Selection } from "./filter.js";
 import { HostsView } from "./hosts.js";
+import { MapView } from "./map.js";
 import { OverviewView } from "./overview.js";
 import { RoutesView } from "./routes.js";
 import { ServicesView } from "./services.js";
@@ -14,8 +16,10 @@ import { Store } from "./store.js";
 import { Traffic } from "./traffic.js";
 
 const LATE_MS = 500;
-const TITLES = { overview: "Overview", services: "Services", hosts: "Hosts", routes: "Routes", changes: "Changes" };
-const VIEWS = { overview: OverviewView, services: ServicesView, hosts: HostsView, routes: RoutesView, changes: ChangesView };
+const TITLES = { overview: "Overview", services: "Services", hosts: "Hosts", routes: "Routes", changes: "Changes", map: "Map" };
+const VIEWS = { overview: OverviewView, services: ServicesView, hosts: HostsView, routes: RoutesView, changes: ChangesView, map: MapView };
+// Sections with the traffic of the cluster.
+const WITH_CALLS = ["services", "map"];
 const THEMES = ["auto", "light", "dark"];
 // Delay from typing to the update of the URL: browsers limit the number of updates.
 const ADDRESS_AFTER_MS = 250;
@@ -24,6 +28,7 @@ class App {
   store = new Store();
   traffic = new Traffic();
   feed = new Feed(this.store, this.traffic, () => this.dirty());
+  calls = new Calls(() => this.dirty());
   state = address.read();
   selection = new Selection(this.store, () => this.state);
   views = {};
@@ -65,6 +70,7 @@ class App {
   draw() {
     const { tab } = this.state;
     for (const name of address.TABS) $(name).hidden = name !== tab;
+    this.calls.want(WITH_CALLS.includes(tab) ? this.state.window : "");
     this.views[tab] ||= new VIEWS[tab]($(tab), this);
     this.views[tab].draw();
     if (this.shown && this.shown !== tab) scrollTo(0, 0);
@@ -84,7 +90,13 @@ class App {
 
   // The URL of another state, for links.
   link(patch) {
-    return address.text({ tab: "overview", q: "", gone: false, open: new Set(), at: "", range: "", ...patch });
+    return address.text({ tab: "overview", q: "", gone: false, open: new Set(), at: "", range: "", window: this.state.window, ...patch });
+  }
+
+  // The URL of the map with this node selected. Links within the map keep its filter.
+  mapLink(node) {
+    const { tab, q, gone, sort } = this.state;
+    return this.link({ tab: "map", q: tab === "map" ? q : "", gone, sort, node });
   }
 
   open(key, open) {
@@ -124,6 +136,7 @@ class App {
   second() {
     if (document.hidden) return;
     tick($(this.state.tab));
+    this.calls.expire();
     if (this.feed.phase === "lost" || this.state.tab === "overview" || this.state.tab === "changes") this.dirty();
   }
 
@@ -163,7 +176,7 @@ class App {
       routes: this.selection.routes().length, changes: this.selection.changes().length,
     };
     for (const [tab, anchor] of this.links) {
-      attribute(anchor, "href", address.text({ ...state, tab, open: new Set(), at: "" }));
+      attribute(anchor, "href", address.text({ ...state, tab, open: new Set(), at: "", node: "" }));
       if (tab === state.tab) attribute(anchor, "aria-current", "page");
       else anchor.removeAttribute("aria-current");
       write(anchor.lastChild, store.overview && numbers[tab] !== undefined ? whole(numbers[tab]) : "");
@@ -266,9 +279,10 @@ class App {
       } else if (event.key === "Escape") {
         if (this.state.q) this.go({ q: "" });
         else if (this.state.at) this.go({ at: "" });
+        else if (this.state.node) this.go({ node: "" });
         else filter.blur();
       } else if (!writing && event.key >= "1" && event.key <= String(address.TABS.length)) {
-        this.go({ tab: address.TABS[Number(event.key) - 1], open: new Set(), at: "" });
+        this.go({ tab: address.TABS[Number(event.key) - 1], open: new Set(), at: "", node: "" });
       }
     });
   }

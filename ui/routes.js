@@ -16,16 +16,15 @@ export class RoutesView {
   constructor(root, app) {
     this.app = app;
     this.summary = make("p", { class: "faint" });
-    this.list = make("div", { class: "list" });
     this.note = make("p", { class: "empty" });
-    this.folds = new FoldList(this.list, "route", {
+    this.folds = new FoldList("route", {
       columns: HEADS,
       head: (fold, item) => this.head(fold, item),
       inside: (fold, item) => this.inside(fold, item),
       live: (fold, item) => this.live(fold, item),
       toggle: (item, open) => app.open(item.key, open),
     });
-    root.append(make("div", { class: "view-head" }, make("h2", { text: "Routes" }), this.summary), this.folds.heads, this.list, this.note);
+    root.append(make("div", { class: "view-head" }, make("h2", { text: "Routes" }), this.summary), this.folds.element, this.note);
   }
 
   draw() {

@@ -1,7 +1,10 @@
-// The section Services: all services with their instances.
+// The section Services: all services with their instances, traffic and callers.
 
-import { STATUSES, attribute, bar, counts, icon, make, moment, place, plural, setMoment, whole, write } from "./dom.js";
+import { STATUSES, attribute, bar, counts, icon, lasting, make, moment, place, plural, setMoment, whole, write } from "./dom.js";
+import { nodeKey } from "./calls.js";
+import { sparkline } from "./charts.js";
 import { Explanation } from "./explanation.js";
+import { CallTable, Coverage, latencyLimits, rate, writeErrors } from "./figures.js";
 import { parse, selectsStatus, withStatus } from "./filter.js";
 import { FoldList } from "./foldlist.js";
 import { ServiceHistory } from "./history.js";
@@ -9,32 +12,50 @@ import { InstanceTable } from "./instances.js";
 
 // A filter that finds at most this many instances opens their services.
 const OPENED_UP_TO = 12;
-const COLUMNS = [["", "Service"], ["health", "Instances"], ["versions", "Version"], ["ports", "Service port"],
-  ["mode", "Mode"], ["hosts-of", "Hosts"], ["changed", "Last change"]];
+// Name in the URL and class, heading, whether the first click sorts in descending order, and the value to sort by.
+const COLUMNS = [
+  ["name", "Service", false, ({ name }) => name],
+  ["health", "Instances", false, ({ facts }) => facts.present ? [facts.alive / facts.present, facts.present] : null],
+  ["rate", "Rate", true, ({ figures }) => figures?.per_second],
+  ["errors", "Errors", true, ({ figures }) => figures?.error_share],
+  ["p50", "Median", true, ({ figures }) => figures?.p50_ms],
+  ["p99", "99th pct.", true, ({ figures }) => figures?.p99_ms],
+  ["curve", "Last 10 min", true, ({ figures }) => figures?.curve.reduce((sum, value) => sum + value, 0)],
+  ["versions", "Version", false, ({ facts }) => [...facts.versions.keys()].sort(TEXTS.compare)[0] || null],
+  ["ports", "Port", false, ({ facts }) => facts.ports[0]],
+  ["mode", "Mode", false, ({ facts }) => facts.modes.join() || null],
+  ["hosts-of", "Hosts", true, ({ facts }) => facts.hosts.size],
+  ["changed", "Changed", true, ({ facts }) => Date.parse(facts.newest) || null],
+];
+const TEXTS = new Intl.Collator("en", { numeric: true });
+// Figures of a service with a service port that the traffic document leaves out.
+const NO_CALLS = { total: 0, per_second: 0, open: 0, curve: [], lines: [] };
 
 export class ServicesView {
   constructor(root, app) {
     this.app = app;
     this.chips = make("div", { class: "chips", role: "group", "aria-label": "Status" });
-    this.list = make("div", { class: "list" });
+    this.coverage = new Coverage(app);
     this.note = make("div", { class: "note" });
     this.explanation = new Explanation();
     this.summary = make("p", { class: "faint" });
     // Services that the user closed after the filter opened them.
     this.shut = new Set();
     this.words = "";
-    root.append(make("div", { class: "view-head" }, make("h2", { text: "Services" }), this.chips, this.summary));
-    this.folds = new FoldList(this.list, "service", {
+    root.append(make("div", { class: "view-head" }, make("h2", { text: "Services" }), this.chips, this.summary, this.coverage.windows));
+    this.folds = new FoldList("service", {
       columns: COLUMNS,
       head: (fold, item) => this.head(fold, item),
       inside: (fold, item) => this.inside(fold, item),
+      live: (fold, item) => this.live(fold, item),
+      sort: column => this.sortBy(column),
       toggle: (item, open) => {
         if (open) this.shut.delete(item.key);
         else this.shut.add(item.key);
         app.open(item.key, open);
       },
     });
-    root.append(this.folds.heads, this.list, this.note, this.explanation.element);
+    root.append(this.coverage.element, this.folds.element, this.note, this.explanation.element);
   }
 
   draw() {
@@ -52,7 +73,8 @@ export class ServicesView {
       const inside = `${key}|${state.q}|${state.at}|${store.revision.routes}|${store.revision.hosts}|${own ? `${store.revision.local}|${this.app.busy.size}` : ""}`;
       return { key: service.name, label: service.name, service, list, head: key, inside };
     });
-    this.folds.draw(items, item => state.open.has(item.key) || few && !this.shut.has(item.key));
+    this.coverage.draw();
+    this.folds.draw(this.sorted(items), item => state.open.has(item.key) || few && !this.shut.has(item.key));
     this.drawChips(found, terms);
     this.drawNote(found.rows.length);
     // A single word without a match may be a service that the user expects.
@@ -62,6 +84,36 @@ export class ServicesView {
     const words = `${plural(found.rows.length, "service")}, ${plural(found.instances, "instance")}`;
     write(this.summary, found.rows.length ? words : "");
     this.app.tell(terms.length ? `${words} found` : "");
+  }
+
+  // A heading sorts in its usual direction, then in the other one, and then restores the default order.
+  sortBy(column) {
+    const [, , isDescending] = COLUMNS.find(([name]) => name === column);
+    const steps = isDescending ? [`-${column}`, column, ""] : [column, `-${column}`, ""];
+    this.app.go({ sort: steps[steps.indexOf(this.app.state.sort) + 1] ?? steps[0] });
+  }
+
+  sorted(items) {
+    const { state, calls } = this.app;
+    const isDescending = state.sort.startsWith("-");
+    const [column, , , valueOf] = COLUMNS.find(([name]) => name === state.sort.slice(Number(isDescending))) || [];
+    const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), figures: this.figuresOf(service) });
+    const wanted = column ? sortedBy(items, value, isDescending) : items;
+    // Rows keep their places while the user points at the list or has the focus in it, until the user asks for others.
+    this.seconds = calls.report?.window_seconds ?? this.seconds;
+    const request = JSON.stringify([state.sort, state.q, state.gone, this.seconds]);
+    const isHeld = column && this.request === request && this.folds.root.matches(":hover, :focus-within");
+    const shown = isHeld ? sortedBy(wanted, item => this.places.get(item.key), false) : wanted;
+    this.request = request;
+    this.places = new Map(shown.map((item, index) => [item.key, index]));
+    this.folds.markSorted(column, isDescending, shown.some((item, index) => item !== wanted[index]));
+    return shown;
+  }
+
+  // Null if unknown.
+  figuresOf(service) {
+    const { calls } = this.app;
+    return calls.services.get(service.name) || (calls.isCounting() && service.summary().ports.length ? NO_CALLS : null);
   }
 
   // One button for each status, with the number of services that it shows.
@@ -108,6 +160,8 @@ export class ServicesView {
     const facts = service.summary();
     if (!fold.parts) {
       fold.parts = Object.fromEntries(COLUMNS.slice(1).map(([name]) => [name, make("span", { class: name })]));
+      fold.spark = sparkline();
+      fold.parts.curve.append(fold.spark.element);
       fold.cells.append(...Object.values(fold.parts));
       fold.parts.time = moment("");
       fold.parts.changed.append(fold.parts.time, " ago");
@@ -128,7 +182,37 @@ export class ServicesView {
     fold.element.classList.toggle("failing", facts.present > 0 && !facts.alive);
   }
 
+  live(fold, { service }) {
+    const { calls } = this.app;
+    const { parts } = fold;
+    const figures = this.figuresOf(service);
+    const stamp = `${calls.revision}|${service.revision}|${fold.open && this.app.mapLink("")}`;
+    if (fold.beat === stamp) return;
+    fold.beat = stamp;
+    const limits = figures ? latencyLimits(figures) : "";
+    write(parts.rate, !figures ? "–" : !figures.total && figures.open ? `${whole(figures.open)} open` : rate(figures.per_second, figures.unit));
+    writeErrors(parts.errors, figures?.error_share);
+    for (const [cell, ms] of [[parts.p50, figures?.p50_ms], [parts.p99, figures?.p99_ms]]) {
+      write(cell, `${limits && Number.isFinite(ms) ? "~" : ""}${lasting(ms)}`);
+      attribute(cell, "title", limits);
+      cell.classList.toggle("blank", !Number.isFinite(ms));
+    }
+    const curve = figures?.curve || [];
+    fold.spark.draw(curve, curve.length);
+    attribute(parts.curve, "title", curve.length ? `At most ${rate(Math.max(...curve), figures.unit)} in the last 10 min` : "");
+    fold.element.classList.toggle("called", figures?.total > 0);
+    if (!fold.open) return;
+    const { note, link, table } = fold.inner.callers;
+    const lines = figures?.lines || [];
+    const none = figures ? `No calls in ${calls.period()}.` : calls.isCounting() ? "Calls are counted at service ports, and this service has none." : "No traffic figures.";
+    write(note, lines.length ? limits : none);
+    link.hidden = !calls.lines.some(line => line.to.name === service.name || line.from.key === nodeKey("service", service.name));
+    attribute(link, "href", this.app.mapLink(nodeKey("service", service.name)));
+    table.draw(lines);
+  }
+
   inside(fold, { service, list }) {
+    fold.inner.callers ||= callers(this.app);
     fold.inner.table ||= new InstanceTable(this.app);
     fold.inner.history ||= new ServiceHistory(service.name);
     const explanation = fold.inner.explanation ||= new Explanation();
@@ -136,11 +220,30 @@ export class ServicesView {
     fold.inner.steps ||= make("details", { class: "reasons", toggle: explain },
       make("summary", { text: "Why it is routed or not" }), explanation.element);
     fold.inner.revision = `${service.revision}|${this.app.store.revision.routes}`;
-    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element]);
+    // The callers come last: their number changes without a user action.
+    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element, fold.inner.callers.element]);
     explain();
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);
   }
+}
+
+// Unknown values come last in both directions.
+function sortedBy(items, valueOf, isDescending) {
+  const rows = items.map(item => ({ item, value: valueOf(item) ?? null }));
+  const known = rows.filter(row => row.value !== null).sort((a, b) => (isDescending ? -1 : 1) * compareValues(a.value, b.value));
+  return [...known, ...rows.filter(row => row.value === null)].map(row => row.item);
+}
+
+// Compares numbers, texts, or pairs of numbers.
+function compareValues(a, b) {
+  if (Array.isArray(a)) return a[0] - b[0] || a[1] - b[1];
+  return typeof a === "string" ? TEXTS.compare(a, b) : a - b;
+}
+
+function callers(app) {
+  const parts = { note: make("p", { class: "faint" }), link: make("a", { text: "Show on the map" }), table: new CallTable(app, false) };
+  return { ...parts, element: make("div", { class: "callers" }, make("h4", { text: "Callers" }), " ", parts.link, parts.table.element, parts.note) };
 }
 
 // Instructions for a cluster without services.

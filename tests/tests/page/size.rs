@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{SHOWN, page};
 
-const PAGE_BYTES: u64 = 200 * 1024;
+const PAGE_BYTES: u64 = 260 * 1024;
 const SERVICES: usize = 1000;
 
 #[test]

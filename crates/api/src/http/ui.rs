@@ -123,17 +123,22 @@ files! {
     "first.js" SCRIPT,
     "main.js" SCRIPT,
     "address.js" SCRIPT,
+    "calls.js" SCRIPT,
     "changes.js" SCRIPT,
     "charts.js" SCRIPT,
     "commands.js" SCRIPT,
     "dom.js" SCRIPT,
     "explanation.js" SCRIPT,
     "feed.js" SCRIPT,
+    "figures.js" SCRIPT,
     "filter.js" SCRIPT,
     "foldlist.js" SCRIPT,
+    "graph.js" SCRIPT,
     "history.js" SCRIPT,
     "hosts.js" SCRIPT,
     "instances.js" SCRIPT,
+    "layout.js" SCRIPT,
+    "map.js" SCRIPT,
     "overview.js" SCRIPT,
     "routes.js" SCRIPT,
     "services.js" SCRIPT,
@@ -158,7 +163,7 @@ mod tests {
     use super::*;
 
     /// Size limit of the whole page, in bytes.
-    const BYTES_MAX: usize = 200 * 1024;
+    const BYTES_MAX: usize = 260 * 1024;
 
     #[test]
     fn the_page_is_small_and_all_files_are_embedded() {
