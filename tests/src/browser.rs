@@ -202,6 +202,12 @@ impl Browser {
         self.devtools("Emulation.setDeviceMetricsOverride", &size);
     }
 
+    /// Minimizes the window, which hides the page, or shows it again.
+    pub fn set_hidden(&self, is_hidden: bool) {
+        let action = if is_hidden { "minimize" } else { "maximize" };
+        self.in_session("POST", &format!("/window/{action}"), &json!({}));
+    }
+
     /// Emulates the preferred colour scheme `light` or `dark`.
     pub fn prefer_colours(&self, scheme: &str) {
         let feature = json!({ "name": "prefers-color-scheme", "value": scheme });

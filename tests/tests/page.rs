@@ -4,6 +4,7 @@ mod explanation;
 mod look;
 mod problems;
 mod size;
+mod traffic;
 mod use_of_it;
 
 use std::{fs, time::Duration};

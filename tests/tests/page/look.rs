@@ -5,12 +5,13 @@ use serde_json::{Value, json};
 
 use super::{SHOWN, Site, page};
 
-const SECTIONS: [&str; 5] = [
+const SECTIONS: [&str; 6] = [
     "#overview",
     "#services?open=shared&open=only-alpha",
     "#hosts",
     "#routes?open=9600",
     "#changes",
+    "#map",
 ];
 
 /// Brightness of the page's background, from 0 to 255.
@@ -71,17 +72,22 @@ const TOO_FAINT: &str = "
 ";
 
 pub(super) fn small_windows_need_no_scrolling_aside_and_texts_can_be_read(site: &Site) {
-    let browser = &site.browser;
     for section in SECTIONS {
-        for (width, scheme) in [(360, "light"), (1280, "light"), (1280, "dark")] {
-            browser.resize(width, 740);
-            browser.prefer_colours(scheme);
-            site.open(section);
-            let wide = browser.run(
-                "return [document.documentElement.scrollWidth, innerWidth]",
-                &[],
-            );
-            assert!(
+        expect_readable(&site.browser, section, || site.open(section));
+    }
+}
+
+/// Checks the width and the contrast of the page that `show` opens: on a phone, and in both colour schemes.
+pub(super) fn expect_readable(browser: &Browser, section: &str, show: impl Fn()) {
+    for (width, scheme) in [(360, "light"), (1280, "light"), (1280, "dark")] {
+        browser.resize(width, 740);
+        browser.prefer_colours(scheme);
+        show();
+        let wide = browser.run(
+            "return [document.documentElement.scrollWidth, innerWidth]",
+            &[],
+        );
+        assert!(
                 wide[0].as_u64() <= wide[1].as_u64(),
                 "{section} is {wide} pixels wide: {}",
                 browser.run(
@@ -90,9 +96,8 @@ pub(super) fn small_windows_need_no_scrolling_aside_and_texts_can_be_read(site: 
                     &[]
                 )
             );
-            let faint = browser.run(TOO_FAINT, &[]);
-            assert_eq!(faint, json!([]), "{section} in {scheme} colours");
-        }
+        let faint = browser.run(TOO_FAINT, &[]);
+        assert_eq!(faint, json!([]), "{section} in {scheme} colours");
     }
 }
 

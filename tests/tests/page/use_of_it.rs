@@ -296,8 +296,8 @@ pub(super) fn everything_is_reached_by_keyboard(site: &Site) {
         SHOWN,
         "return document.querySelector('#filter').value === '' && document.querySelectorAll('#services .fold').length === 4",
     );
-    // Tab order after the filter: the checkbox for tombstones, five statuses, the first service.
-    for _ in 0..12 {
+    // Tab order after the filter: the checkbox for tombstones, statuses, windows, headings, the first service.
+    for _ in 0..30 {
         browser.press(&[Key::Tab]);
         let at = browser.run("return document.activeElement.className", &[]);
         if at == json!("opener") {
