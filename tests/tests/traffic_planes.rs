@@ -46,7 +46,9 @@ fn traffic(agent: &Agent, service: &str) -> Result<Value, String> {
     let document: Value = serde_json::from_str(&body).map_err(|_| body.clone())?;
     let mut services = document["services"].as_array().into_iter().flatten();
     let found = services.find(|found| found["name"] == service);
-    found.cloned().ok_or(format!("no {service} in {body}"))
+    found
+        .cloned()
+        .ok_or_else(|| format!("no {service} in {body}"))
 }
 
 /// Waits for total, errors and open connections of services.
@@ -58,7 +60,7 @@ fn expect_figures(agent: &Agent, expected: &[(&str, [u64; 3])]) {
                 json!([found["total"], found["errors"], found["open"]]) == json!(figures);
             is_exact
                 .then_some(())
-                .ok_or(format!("{found}, not {figures:?}"))
+                .ok_or_else(|| format!("{found}, not {figures:?}"))
         })
     });
 }
@@ -68,7 +70,9 @@ fn expect_metric(agent: &Agent, prefix: &str, expected: f64) {
     eventually(prefix, SETTLED, || {
         let series = agent.metrics(prefix)?;
         let is_expected = series.values().sum::<f64>() == expected;
-        is_expected.then_some(()).ok_or(format!("{series:?}"))
+        is_expected
+            .then_some(())
+            .ok_or_else(|| format!("{series:?}"))
     });
 }
 
@@ -143,7 +147,7 @@ fn proxy_counts_each_call_once(lab: &Lab, agent: AgentBuilder<'_>) -> (Agent, Re
         ("vacant", [3, 3, 0]),
     ];
     expect_figures(&agent, &expected);
-    let [web, db] = ["web", "db"].map(|name| traffic(&agent, name).expect("it has calls"));
+    let [web, db] = ["web", "db"].map(|name| eventually(name, SETTLED, || traffic(&agent, name)));
     assert_eq!([&web["unit"], &db["unit"]], ["requests", "connections"]);
     assert_eq!(web["callers"][0]["kind"], "unknown");
     (agent, responder)

@@ -89,7 +89,8 @@ impl DockerWatcher {
         Running {
             name: name.unwrap_or_else(|| owner.display_name()).to_owned(),
             origins: addresses.chain(groups).collect(),
-            since: connected.unwrap_or(SystemTime::UNIX_EPOCH + Duration::from_secs(created)),
+            since: connected
+                .unwrap_or_else(|| SystemTime::UNIX_EPOCH + Duration::from_secs(created)),
         }
     }
 
