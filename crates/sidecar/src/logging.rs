@@ -10,11 +10,11 @@ use std::{
 
 use catalog::Timestamp;
 use tracing::{
-    Event, Level, Subscriber,
+    Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
 };
 use tracing_subscriber::{
-    filter::{LevelFilter, Targets},
+    filter::FilterFn,
     fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format::Writer},
     layer::SubscriberExt,
     registry::LookupSpan,
@@ -23,23 +23,6 @@ use tracing_subscriber::{
 
 pub use self::queue::{Stderr, flush};
 use crate::config::LogFormat;
-
-/// Crates of this workspace with log statements.
-const OWN_CRATES: [&str; 13] = [
-    "sidecar",
-    "api",
-    "cluster",
-    "discovery",
-    "dns",
-    "health",
-    "history",
-    "keys",
-    "memberlist",
-    "net",
-    "problem",
-    "proxy",
-    "routes",
-];
 
 /// Installs standard error as the log output of the process. Only the first call has an effect.
 pub fn start(level: Level, format: LogFormat) {
@@ -52,22 +35,34 @@ pub fn start_with(
     format: LogFormat,
     output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) {
-    // Libraries log warnings and errors only; their debug output is of no use to operators.
-    let filter = Targets::new()
-        .with_default(LevelFilter::from_level(level.min(Level::WARN)))
-        .with_targets(OWN_CRATES.map(|name| (name, level)));
     let lines = tracing_subscriber::fmt::layer()
         .event_format(Lines {
             json: format == LogFormat::Json,
         })
         .with_writer(output);
     let started = tracing_subscriber::registry()
-        .with(filter)
+        .with(filter(level))
         .with(lines)
         .try_init();
     if started.is_err() {
         tracing::debug!("log output was already set up");
     }
+}
+
+/// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their debug output is of
+/// no use to operators.
+fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
+    let is_logged = move |event: &Metadata<'_>| {
+        *event.level() <= level
+            && (*event.level() <= Level::WARN || event.file().is_some_and(is_own))
+    };
+    FilterFn::new(is_logged).with_max_level_hint(level)
+}
+
+/// Whether a source file belongs to a crate of this workspace: it is below the same directory as this crate.
+fn is_own(file: &str) -> bool {
+    let crates = file!().strip_suffix("sidecar/src/logging.rs");
+    crates.is_some_and(|crates| file.starts_with(crates))
 }
 
 struct Lines {
@@ -167,6 +162,14 @@ mod tests {
                 ("why", "no answer".to_owned()),
             ],
         }
+    }
+
+    #[test]
+    fn every_crate_of_the_workspace_is_own_and_no_library() {
+        assert!(is_own(file!()));
+        assert!(is_own("crates/future/src/lib.rs"));
+        assert!(!is_own("cargo/registry/src/index/h2-0.4.20/src/lib.rs"));
+        assert!(!is_own("/home/a/.cargo/registry/src/index/h2/src/lib.rs"));
     }
 
     #[test]
