@@ -1,7 +1,10 @@
 //! The block of lines in a file like `/etc/services` that sidecar maintains, separated from all other lines. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use super::entries::Ports;
+
+// `packaging/postrm` removes the block by the beginnings of these lines.
 const BEGIN: &str = "# BEGIN services of sidecar, which rewrites all lines up to their END";
 const END: &str = "# END services of sidecar";
 /// Prefix that identifies the first line of the block, in case later versions change the rest.
@@ -49,13 +52,13 @@ impl<'a> Others<'a> {
         }
     }
 
-    /// Returns the names of TCP ports outside the block.
-    pub(super) fn names(&self) -> BTreeSet<String> {
+    /// Returns the names of the ports of a protocol outside the block.
+    pub(super) fn names(&self, protocol: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         for line in String::from_utf8_lossy(&self.with("")).lines() {
             let line = line.split('#').next().unwrap_or_default();
             let mut words: Vec<&str> = line.split_whitespace().collect();
-            if words.len() > 1 && words.remove(1).ends_with("/tcp") {
+            if words.len() > 1 && words.remove(1).split('/').nth(1) == Some(protocol) {
                 names.extend(words.into_iter().map(str::to_owned));
             }
         }
@@ -72,8 +75,10 @@ impl<'a> Others<'a> {
 }
 
 /// Formats the block. Each name has its own line, since some programs read only 127 characters of a line.
-pub(super) fn block(ports: &BTreeMap<String, u16>) -> String {
-    let line = |(name, port)| format!("{name:<23} {port}/tcp\n");
+pub(super) fn block(ports: &Ports) -> String {
+    let line = |((name, protocol), port): (&(String, &str), &u16)| {
+        format!("{name:<23} {port}/{protocol}\n")
+    };
     let lines: String = ports.iter().map(line).collect();
     format!("{BEGIN}\n{lines}{END}\n")
 }
@@ -86,10 +91,10 @@ mod tests {
 
     const FILE: &str = "http\t80/tcp\twww  # WorldWideWeb\nntp 123/udp\n";
 
-    fn ports(names: &[(&str, u16)]) -> BTreeMap<String, u16> {
+    fn ports(names: &[(&str, u16)]) -> Ports {
         let names = names.iter();
         names
-            .map(|(name, port)| (name.to_string(), *port))
+            .map(|(name, port)| ((name.to_string(), "tcp"), *port))
             .collect()
     }
 
@@ -107,7 +112,8 @@ mod tests {
         let again = String::from_utf8(others.with(&block(&ports(&[])))).unwrap();
         assert_eq!(again, format!("{FILE}{BEGIN}\n{END}\nadded\t1/tcp"));
         let names = ["http", "www", "added"].map(str::to_owned);
-        assert_eq!(others.names(), names.into());
+        assert_eq!(others.names("tcp"), names.into());
+        assert_eq!(others.names("udp"), ["ntp".to_owned()].into());
     }
 
     #[test]

@@ -1,37 +1,49 @@
 //! Names for the well-known ports of services. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::Timestamp;
 
-use api::schema::{Instances, Routes};
+use api::schema::{Instances, Route, Routes};
 use dns::names::named;
 
-/// Ports by name, and one sentence for each omitted service with the reason.
+/// Ports by name and protocol (`tcp` or `udp`).
+pub(super) type Ports = BTreeMap<(String, &'static str), u16>;
+
+/// Ports with their names, and one sentence for each omitted service with the reason.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Entries {
-    pub(super) ports: BTreeMap<String, u16>,
-    pub(super) left_out: Vec<String>,
+    pub(super) ports: Ports,
+    pub(super) left_out: BTreeSet<String>,
 }
 
 /// Returns names for all services with a ServicePort, healthy or not: a service keeps its port while it exists. If
 /// several services claim a port, the one that the agent routes gets it, or without a route the oldest claim, as in
 /// routing.
 pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
+    let mut entries = Entries::default();
+    add(&mut entries, "tcp", instances, &routes.routes);
+    add(&mut entries, "udp", instances, &routes.udp_routes);
+    entries
+}
+
+fn add(entries: &mut Entries, protocol: &'static str, instances: &Instances, routes: &[Route]) {
     let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
     let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
     let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
     for instance in instances.instances.iter().filter(|it| !it.is_gone()) {
         let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
         let ports = instance.ports.iter();
-        for port in ports.filter(|it| it.service_port > 0 && it.kind.eq_ignore_ascii_case("tcp")) {
+        for port in
+            ports.filter(|port| port.service_port > 0 && port.kind.eq_ignore_ascii_case(protocol))
+        {
             let since = oldest.entry(&instance.name).or_insert(never);
             *since = claim.0.min(*since);
             let owner = owners.entry(port.service_port).or_insert(claim);
             *owner = claim.min(*owner);
         }
     }
-    for route in &routes.routes {
+    for route in routes {
         if let Some((_, owner)) = owners.get_mut(&route.service_port) {
             *owner = &route.service;
         }
@@ -42,18 +54,19 @@ pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
     }
     let age = |name: &str| oldest.get(name).copied().unwrap_or(never);
     let named = named(ports_of.keys().copied(), age);
-    let mut ports = BTreeMap::new();
+    let ports = &mut entries.ports;
     for (label, service) in &named.by_label {
         let owned = &ports_of[service];
-        ports.insert(label.clone(), owned[0]);
+        ports.insert((label.clone(), protocol), owned[0]);
         // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a service has that
         // name.
         for port in owned.iter().filter(|_| owned.len() > 1) {
-            ports.entry(format!("{label}-{port}")).or_insert(*port);
+            ports
+                .entry((format!("{label}-{port}"), protocol))
+                .or_insert(*port);
         }
     }
-    let left_out = named.nameless;
-    Entries { ports, left_out }
+    entries.left_out.extend(named.nameless);
 }
 
 #[cfg(test)]
@@ -104,14 +117,21 @@ mod tests {
         let (instances, routes) = documents(&instances.join(","), route);
         let found = entries(&instances, &routes);
         let ports = [
-            ("orders-db", 10432),
-            ("web", 10080),
-            ("web-10080", 10080),
-            ("web-10443", 10500),
+            ("orders-db", "tcp", 10432),
+            ("web", "tcp", 10080),
+            ("web", "udp", 10053),
+            ("web-10080", "tcp", 10080),
+            ("web-10443", "tcp", 10500),
         ];
-        let ports = ports.map(|(name, port)| (name.to_owned(), port));
+        let ports = ports.map(|(name, protocol, port)| ((name.to_owned(), protocol), port));
         assert_eq!(found.ports, ports.into());
         assert_eq!(found.left_out.len(), 1);
-        assert!(found.left_out[0].starts_with("orders_db has no name: orders-db"));
+        assert!(
+            found
+                .left_out
+                .first()
+                .unwrap()
+                .starts_with("orders_db has no name: orders-db")
+        );
     }
 }

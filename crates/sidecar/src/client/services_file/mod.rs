@@ -80,7 +80,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 async fn ask(agent: &Agent) -> Result<Entries, Failure> {
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let routes: Routes = agent.read("/api/v2/routes").await?;
-    if routes.routes.is_empty() && !overview.status.ready {
+    if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
         // An empty result would look as if there were no services.
         let awaited = overview.status.awaited.join(", ");
         return Err(Failure::no(format!(
@@ -144,10 +144,14 @@ impl ServicesFile<'_> {
             let old = read(self.path).map_err(|error| Failure::no(format!("{path}: {error}")))?;
             let others = Others::of(&old).map_err(|bad| Failure::no(format!("{path}: {bad}")))?;
             let (mut ports, mut left_out) = (found.ports.clone(), found.left_out.clone());
-            for name in others.names() {
-                let text =
-                    || format!("{path} already has the name {name} outside the lines of sidecar");
-                left_out.extend(ports.remove(&name).map(|_| text()));
+            for protocol in ["tcp", "udp"] {
+                for name in others.names(protocol) {
+                    if ports.remove(&(name.clone(), protocol)).is_some() {
+                        left_out.insert(format!(
+                            "{path} already has the name {name} outside the lines of sidecar"
+                        ));
+                    }
+                }
             }
             self.notices.set(left_out);
             let new = others.with(&block(&ports));
@@ -190,7 +194,7 @@ mod tests {
         {"service_port":10080,"service":"web","mode":"http","endpoints":[]}]}"#;
     const INSTANCES: &str = r#"{"instances":[
         {"id":"1","name":"web","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10080}]},
-        {"id":"2","name":"ntp","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10123}]}]}"#;
+        {"id":"2","name":"ntp","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10123},{"type":"udp","service_port":10124}]}]}"#;
 
     fn script(routes: &str) -> Script {
         Script::default()
@@ -212,7 +216,9 @@ mod tests {
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         let printed = output.text();
         assert!(
-            printed.contains("\nntp                     10123/tcp\nweb "),
+            printed.contains(
+                "\nntp                     10123/tcp\nntp                     10124/udp\nweb "
+            ),
             "{printed}"
         );
 
@@ -232,6 +238,7 @@ mod tests {
             "{written}"
         );
         assert!(!written.contains("10123"), "{written}");
+        assert!(written.contains(" 10124/udp\n"), "{written}");
         assert_eq!(file.notices.0.len(), 1);
         fs::remove_file(&path).unwrap();
         file.update(&ask(&agent).await.unwrap()).unwrap();
