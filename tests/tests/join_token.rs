@@ -182,7 +182,12 @@ fn a_key_is_rotated_from_one_host_while_another_is_away() {
     let rotated = join_token(&lab, lab.host(1), "--rotate");
     let newer = rotated.token();
     assert_ne!(newer, token);
-    assert!(rotated.notes.contains("three is away"), "{}", rotated.notes);
+    let away = "three is away: it takes over the change if it returns before --finish";
+    assert!(rotated.notes.contains(away), "{}", rotated.notes);
+    eventually("the change is logged", SETTLED, || {
+        let count = agents[1].mentions("gossip keys changed");
+        (count > 0).then_some(()).ok_or_else(|| agents[1].log())
+    });
     let refused = join_token(&lab, lab.host(0), "--finish");
     assert_eq!(refused.code, Some(1));
     assert!(refused.notes.contains("three is away"), "{}", refused.notes);

@@ -73,13 +73,15 @@ impl Event {
         known: Timestamp,
     ) -> Self {
         let delay = known.since(service.updated);
+        // For an image without a tag, Go Sidecar's version is the name of the image.
+        let version = Some(service.version()).filter(|version| *version != service.image);
         Self {
             at: service.updated,
             host: service.hostname.clone(),
             incident: Incident::Instance {
                 service: service.name.clone(),
                 id: service.id.clone(),
-                version: service.version().to_owned(),
+                version: version.unwrap_or_default().to_owned(),
                 previous,
                 status: service.status,
                 reason: reason.map(|reason| shortened(&reason)),
@@ -137,6 +139,28 @@ pub(crate) mod tests {
                 reason: None,
             },
             delay_us: Some(1500),
+        }
+    }
+
+    #[test]
+    fn image_without_a_tag_has_no_version() {
+        for (image, expected) in [("web:1.4", "1.4"), ("nginx", ""), ("host:5000/web", "")] {
+            let service = Service {
+                id: "1".into(),
+                name: "web".into(),
+                image: image.into(),
+                created: at(1),
+                hostname: "b".into(),
+                ports: None,
+                updated: at(1),
+                proxy_mode: String::new(),
+                status: Status::Alive,
+                weight: None,
+                locality: None,
+            };
+            let event = Event::of_instance(&service, Status::Unknown, None, at(2));
+            let event = serde_json::to_value(event).unwrap();
+            assert_eq!(event["version"], expected, "{image}");
         }
     }
 

@@ -127,7 +127,9 @@ impl fmt::Display for OwnKeysProblem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Away => f.write_str("is away: it cannot return with an old key"),
+            Self::Away => f.write_str(
+                "is away: it takes over the change if it returns before --finish, and cannot return with an old key afterwards",
+            ),
             Self::Silent(reason) => write!(f, "does not answer: {reason}"),
             Self::NoKey => f.write_str(
                 "has no common key: set the line of `sidecar join-token` there and restart its agent",
