@@ -82,7 +82,7 @@ fn the_start_tells_all_in_a_dozen_lines_and_the_next_host_joins_by_its_command()
         ],
         &["gossip is encrypted", &ip, "port 7946"],
         &["page and API", &page],
-        &["reachable at 192.168.168.168", "the built-in proxy"],
+        &["reachable through the built-in proxy at 192.168.168.168"],
         &[
             &found,
             "shy: its label SidecarDiscover=false hides it",

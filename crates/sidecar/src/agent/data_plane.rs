@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{Agent, route_acks::wait_for_first_routes};
+use super::{Agent, route_acks::wait_for_first_routes, systemd};
 #[cfg(target_os = "linux")]
 use {crate::proxy_worker as worker, proxy::kernel};
 
@@ -31,10 +31,13 @@ pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) 
     let place = match bind_address::ensure(wanted) {
         Err(problem) => return (bind_address::loopback(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
-        Ok(true) => format!("{wanted}, which was added to lo"),
+        Ok(true) => {
+            systemd::record_added_address(wanted);
+            format!("{wanted}, which was added to lo")
+        }
         Ok(false) => wanted.to_string(),
     };
-    info!("services are reachable at {place} through {plane}");
+    info!("services are reachable through {plane} at {place}");
     (wanted, None)
 }
 
