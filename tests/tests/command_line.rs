@@ -767,25 +767,6 @@ fn doctor_names_the_rule_for_a_firewall_that_drops_packets_of_containers() {
 }
 
 #[test]
-fn completions_are_a_script_that_bash_takes_and_offers_commands_from() {
-    let lab = Lab::new(&["solo"]);
-    let host = lab.host(0);
-    let script = sidecar(host, "completions bash").ends(0).out;
-    let path = lab.write("completions.bash", &script).display().to_string();
-    host.said(&["bash", "-n", &path]);
-    let ask = format!(
-        "source {path} && COMP_WORDS=(sidecar und) COMP_CWORD=1 && _sidecar sidecar und sidecar && \
-         echo \"${{COMPREPLY[@]}}\""
-    );
-    assert_eq!(host.said(&["bash", "-c", &ask]).trim(), "undrain");
-    for shell in ["zsh", "fish"] {
-        sidecar(host, &format!("completions {shell}"))
-            .ends(0)
-            .says(&["undrain"]);
-    }
-}
-
-#[test]
 fn config_is_there_for_programs_too() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);

@@ -84,6 +84,9 @@ pub enum Command {
     /// The help topic of `sidecar help variables`.
     #[command(hide = true, override_help = variables::help_text())]
     Variables,
+    /// Print the manual page in roff; packages contain it.
+    #[command(hide = true)]
+    ManPage,
     /// Print the version, and exit.
     #[command(hide = true)]
     Version,

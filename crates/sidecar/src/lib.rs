@@ -11,6 +11,7 @@ pub mod demo;
 pub mod haproxy_api;
 pub mod keygen;
 pub mod logging;
+pub mod man_page;
 pub mod process;
 #[cfg(target_os = "linux")]
 pub mod proxy_worker;

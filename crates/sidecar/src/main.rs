@@ -13,7 +13,7 @@ use sidecar::{
     config::{self, ConfigError, LogFormat},
     demo,
     haproxy_api::{self, settings::HaproxyApiFlags},
-    keygen, logging, process, sample_service,
+    keygen, logging, man_page, process, sample_service,
     signals::Signals,
     static_check,
 };
@@ -80,6 +80,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             worker::run(&serde_json::from_str(settings)?, *succeed)?;
         }
         Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
+        Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,
         Some(Command::Version) => output.write(&Cli::command().render_version())?,
         Some(Command::SampleService { listen, name }) => {
             let name = name.clone().unwrap_or_else(config::hostname);

@@ -70,6 +70,9 @@ pub enum Command {
     ServicesFile(services_file::Options),
     /// Print a shell completion script.
     Completions(completions::Options),
+    /// Print the candidates for a word; completion scripts call it.
+    #[command(hide = true)]
+    Complete(completions::Line),
 }
 
 /// Runs an endless command until Ctrl-C.
@@ -108,6 +111,7 @@ pub async fn run(
         Command::Explain(options) => explain::run(options, agent, output).await,
         Command::Doctor(options) => doctor::run(options, agent, output).await,
         Command::ServicesFile(options) => services_file::run(options, output).await,
-        Command::Completions(options) => completions::run(options, whole(), output),
+        Command::Completions(options) => completions::print_script(options, output),
+        Command::Complete(line) => completions::complete(line, whole(), output).await,
     }
 }

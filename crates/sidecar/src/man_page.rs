@@ -1,0 +1,186 @@
+//! The manual page sidecar(1), in roff. Commands, flags, settings and exit codes come from the definitions that the
+//! help uses. Pure.
+
+use clap::{Arg, Command};
+
+use crate::{client::EXIT_CODES_HELP, config::variables::VARIABLES};
+
+const SIGNALS: [(&str, &str); 3] = [
+    ("SIGTERM, SIGINT", "Leave the cluster and stop"),
+    (
+        "SIGUSR1",
+        "Stop for a restart: the services of this host stay in all routes, and the proxy keeps running",
+    ),
+    ("SIGHUP", "Read the static file again"),
+];
+
+/// Files of the Debian package.
+const FILES: [(&str, &str); 4] = [
+    (
+        "/etc/default/sidecar",
+        "Variables of the agent that systemd starts; `systemctl restart sidecar` applies them",
+    ),
+    ("/etc/sidecar/static.json", "Services without Docker"),
+    ("/var/lib/sidecar", "State directory (SIDECAR_STATE_DIR)"),
+    ("/usr/share/doc/sidecar", "The manual and examples"),
+];
+
+/// Returns the page. `program` is the definition of the whole command line.
+pub fn render(mut program: Command) -> String {
+    program.build();
+    let version = program.get_version().unwrap_or_default();
+    // Without hyphenation and justification, names of variables can be searched for and copied.
+    let mut page = Page(format!(
+        ".TH SIDECAR 1 \"\" \"sidecar {version}\"\n.nh\n.ad l\n"
+    ));
+    page.heading("SH", "NAME");
+    page.text(&format!("sidecar - {}", env!("CARGO_PKG_DESCRIPTION")));
+    page.heading("SH", "SYNOPSIS");
+    page.text(&usage(&program));
+    page.heading("SH", "DESCRIPTION");
+    page.description(&program);
+    page.heading("SH", "OPTIONS");
+    page.arguments(&program);
+    page.heading("SH", "COMMANDS");
+    page.subcommands(&program);
+    page.heading("SH", "ENVIRONMENT");
+    page.text("Settings of the agent. A flag overrides its variable.");
+    for variable in VARIABLES {
+        let flag = variable.flag.map(|flag| format!("--{flag}"));
+        let notes = [
+            ("Default", variable.default),
+            ("Flag", &flag.unwrap_or_default()),
+            ("Fallback", &variable.fallbacks.join(", ")),
+        ];
+        page.item(variable.name, variable.help, &notes);
+    }
+    for (title, items) in [("SIGNALS", &SIGNALS[..]), ("FILES", &FILES)] {
+        page.heading("SH", title);
+        for (name, text) in items {
+            page.item(name, text, &[]);
+        }
+    }
+    page.heading("SH", "EXIT STATUS");
+    for line in EXIT_CODES_HELP.lines() {
+        match line.trim().split_once("  ") {
+            Some((code, meaning)) => page.item(code, meaning, &[]),
+            None => page.text(line),
+        }
+    }
+    page.0
+}
+
+struct Page(String);
+
+impl Page {
+    fn heading(&mut self, request: &str, title: &str) {
+        self.0 += &format!(".{request}\n");
+        self.text(title);
+    }
+
+    /// Adds text in which no character has a meaning for roff. An empty line begins a paragraph.
+    fn text(&mut self, text: &str) {
+        for line in text.lines().map(str::trim) {
+            self.0 += if line.is_empty() { ".sp" } else { r"\&" };
+            for char in line.chars() {
+                match char {
+                    '\\' => self.0 += r"\e",
+                    '-' => self.0 += r"\-",
+                    // Roff would print these as typographic characters, which cannot be pasted into a shell.
+                    '\'' => self.0 += r"\(aq",
+                    '`' => self.0 += r"\(ga",
+                    '^' => self.0 += r"\(ha",
+                    '~' => self.0 += r"\(ti",
+                    ' '..='}' => self.0.push(char),
+                    _ => self.0 += &format!(r"\[u{:04X}]", u32::from(char)),
+                }
+            }
+            self.0.push('\n');
+        }
+    }
+
+    /// Adds a bold term with its text, and a line for each note that has a value.
+    fn item(&mut self, term: &str, text: &str, notes: &[(&str, &str)]) {
+        self.0 += ".TP\n.B\n";
+        self.text(term);
+        self.text(text);
+        for (label, value) in notes.iter().filter(|(_, value)| !value.is_empty()) {
+            self.0 += ".br\n";
+            self.text(&format!("{label}: {value}"));
+        }
+    }
+
+    fn description(&mut self, command: &Command) {
+        let about = command.get_long_about().or_else(|| command.get_about());
+        self.text(&about.map(ToString::to_string).unwrap_or_default());
+    }
+
+    fn arguments(&mut self, command: &Command) {
+        let is_shown = |argument: &&Arg| !argument.is_hide_set() && argument.get_id() != "help";
+        for argument in command.get_arguments().filter(is_shown) {
+            let short = argument.get_short().map(|short| format!("-{short}, "));
+            let help = argument.get_long_help().or_else(|| argument.get_help());
+            let (mut values, mut defaults) = (Vec::new(), Vec::new());
+            if argument.get_action().takes_values() {
+                let possible = argument.get_possible_values();
+                values.extend(possible.iter().map(|value| value.get_name().to_owned()));
+                let given = argument.get_default_values().iter();
+                defaults.extend(given.map(|value| value.to_string_lossy()));
+            }
+            self.item(
+                &format!("{}{argument}", short.unwrap_or_default()),
+                &help.map(ToString::to_string).unwrap_or_default(),
+                &[
+                    ("Values", &values.join(", ")),
+                    ("Default", &defaults.join(", ")),
+                ],
+            );
+        }
+    }
+
+    fn subcommands(&mut self, parent: &Command) {
+        let is_shown = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
+        for command in parent.get_subcommands().filter(is_shown) {
+            self.heading("SS", &usage(command));
+            self.description(command);
+            self.arguments(command);
+            self.subcommands(command);
+        }
+    }
+}
+
+fn usage(command: &Command) -> String {
+    let usage = command.clone().render_usage().to_string();
+    usage.trim_start_matches("Usage: ").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn page_has_every_visible_command_and_every_setting() {
+        let page = render(Cli::command()).replace(r"\-", "-");
+        for command in Cli::command().get_subcommands() {
+            let heading = format!(".SS\n\\&sidecar {}", command.get_name());
+            let is_there =
+                page.contains(&format!("{heading} ")) || page.contains(&format!("{heading}\n"));
+            assert_eq!(is_there, !command.is_hide_set(), "{heading}");
+        }
+        for variable in VARIABLES {
+            assert!(page.contains(&format!(".B\n\\&{}\n", variable.name)));
+        }
+        assert!(page.contains("sidecar static check [OPTIONS] [FILE]"));
+    }
+
+    #[test]
+    fn text_cannot_become_a_request_of_roff() {
+        let mut page = Page(String::new());
+        page.text(".so a\n\n'b' \\n --c …");
+        let escaped = "\\&.so a\n.sp\n\\&\\(aqb\\(aq \\en \\-\\-c \\[u2026]\n";
+        assert_eq!(page.0, escaped);
+    }
+}
