@@ -2,7 +2,7 @@
 #   ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28
 - name: Deploy awesome-svc
   hosts: all
-  serial: 1
+  serial: 1 # the first failure ends the deploy
   gather_facts: false
   vars:
     image: nginx:1.27
@@ -23,17 +23,27 @@
         restart_policy: unless-stopped
         labels:
           ServiceName: awesome-svc
-          ServicePort_80: "9500"
+          ServicePort_80: "9530"
           HealthCheck: HttpGet
-          HealthCheckArgs: !unsafe "http://{{ host }}:{{ tcp 9500 }}/"
+          HealthCheckArgs: !unsafe "http://{{ host }}:{{ tcp 9530 }}/"
       register: new
 
     - name: Wait until every host routes to it
-      ansible.builtin.uri:
-        url: "{{ sidecar }}/wait/{{ new.container.Id[:12] }}?timeout=60s"
-        timeout: 70
-      register: live
-      failed_when: live.json.outcome | default('') != 'confirmed'
+      block:
+        - name: Ask the agent
+          ansible.builtin.uri:
+            url: "{{ sidecar }}/wait/{{ new.container.Id[:12] }}?timeout=60s"
+            timeout: 70
+          register: live
+          failed_when: live.json.outcome | default('') != 'confirmed'
+      rescue:
+        - name: Remove the new container
+          community.docker.docker_container:
+            name: "{{ new.container.Id }}"
+            state: absent
+        - name: End the deploy
+          ansible.builtin.fail:
+            msg: "the old containers stay: {{ live.json | default(live.msg) }}"
 
     - name: Take the old ones out of all routes
       ansible.builtin.uri:
@@ -41,6 +51,8 @@
         method: POST
         status_code: 202
         timeout: 60
+      register: drained
+      failed_when: drained.status != 202 or drained.json.applied.unconfirmed | length > 0
       loop: "{{ old.containers }}"
       loop_control:
         label: "{{ item.Id[:12] }}"

@@ -8,11 +8,13 @@ job "awesome-svc" {
       port "http" { to = 80 }
     }
 
-    # One after the other, each new one before its predecessor goes.
+    # As many canaries as instances: all new ones run before the first old one stops. With fewer, Nomad stops each
+    # remaining old instance before it starts the successor.
     update {
       max_parallel     = 1
-      canary           = 1
+      canary           = 2
       auto_promote     = true
+      auto_revert      = true
       health_check     = "task_states"
       min_healthy_time = "10s"
     }
@@ -25,9 +27,9 @@ job "awesome-svc" {
         ports = ["http"]
         labels = {
           ServiceName     = "awesome-svc"
-          ServicePort_80  = "9500"
+          ServicePort_80  = "9530"
           HealthCheck     = "HttpGet"
-          HealthCheckArgs = "http://{{ host }}:{{ tcp 9500 }}/"
+          HealthCheckArgs = "http://{{ host }}:{{ tcp 9530 }}/"
         }
       }
 

@@ -9,9 +9,9 @@ services:
         mode: host # the swarm's own mesh would hide where the container is
     labels:
       ServiceName: awesome-svc
-      ServicePort_80: "9500"
+      ServicePort_80: "9530"
       HealthCheck: HttpGet
-      HealthCheckArgs: "http://{{ host }}:{{ tcp 9500 }}/"
+      HealthCheckArgs: "http://{{ host }}:{{ tcp 9530 }}/"
     stop_grace_period: 30s
     deploy:
       replicas: 2

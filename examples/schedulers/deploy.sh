@@ -18,14 +18,17 @@ while [ "$number" -gt 0 ]; do
   number=$((number - 1))
   new=$(docker run --detach --publish-all --restart unless-stopped \
     --label ServiceName=awesome-svc \
-    --label ServicePort_80=9500 \
+    --label ServicePort_80=9530 \
     --label HealthCheck=HttpGet \
-    --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9500 }}/' \
+    --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9530 }}/' \
     "$image")
 
   # Sidecar knows a container by the first 12 characters of its ID, as `docker ps` shows it.
   if ! sidecar wait "$(printf %.12s "$new")" --timeout 60s; then
     echo "the old containers stay" >&2
+    # It would get traffic if it became healthy later, and the next run would take it for an old one.
+    docker stop "$new"
+    docker rm "$new"
     exit 1
   fi
 

@@ -4,10 +4,12 @@ name: Deploy awesome-svc
 on:
   push:
     tags: ["v*"]
+concurrency: awesome-svc # never two deploys at a time
 jobs:
   deploy:
     strategy:
       max-parallel: 1
+      fail-fast: true # the first failure ends the deploy
       matrix:
         host: [web-01, web-02, web-03]
     runs-on: [self-hosted, "${{ matrix.host }}"]
@@ -19,13 +21,18 @@ jobs:
           docker ps --quiet --filter label=ServiceName=awesome-svc > old
           docker run --detach --publish-all --restart unless-stopped \
             --label ServiceName=awesome-svc \
-            --label ServicePort_80=9500 \
+            --label ServicePort_80=9530 \
             --label HealthCheck=HttpGet \
-            --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9500 }}/' \
+            --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9530 }}/' \
             "$IMAGE" > new
 
       - name: Wait until every host routes to it
-        run: sidecar wait "$(cut -c 1-12 new)" --timeout 60s
+        run: |
+          if ! sidecar wait "$(cut -c 1-12 new)" --timeout 60s; then
+            docker stop "$(cat new)"
+            docker rm "$(cat new)"
+            exit 1
+          fi
 
       - name: Remove the old containers
         run: |

@@ -1,12 +1,8 @@
 # .gitlab-ci.yml: replaces awesome-svc on one host after the other, without a failed request.
 # Each host has a shell runner with the name of the host as its tag.
-deploy:
+.deploy:
   stage: deploy
-  parallel:
-    matrix:
-      - HOST: [web-01, web-02, web-03]
-  tags: ["$HOST"]
-  resource_group: awesome-svc # one host after the other
+  resource_group: awesome-svc # never two jobs at a time, not even of different pipelines
   variables:
     IMAGE: nginx:1.27
   script:
@@ -14,14 +10,32 @@ deploy:
     - |
       new=$(docker run --detach --publish-all --restart unless-stopped \
         --label ServiceName=awesome-svc \
-        --label ServicePort_80=9500 \
+        --label ServicePort_80=9530 \
         --label HealthCheck=HttpGet \
-        --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9500 }}/' \
+        --label 'HealthCheckArgs=http://{{ host }}:{{ tcp 9530 }}/' \
         "$IMAGE")
-    - sidecar wait "$(echo "$new" | cut -c 1-12)" --timeout 60s
+    - |
+      if ! sidecar wait "$(echo "$new" | cut -c 1-12)" --timeout 60s; then
+        docker stop "$new"
+        docker rm "$new"
+        exit 1
+      fi
     - |
       for id in $old; do
         sidecar drain "$id" --wait
         docker stop "$id"
         docker rm "$id"
       done
+
+# Each host needs the one before, so the first failure ends the deploy. The jobs of a matrix would all run.
+web-01:
+  extends: .deploy
+  tags: [web-01]
+web-02:
+  extends: .deploy
+  tags: [web-02]
+  needs: [web-01]
+web-03:
+  extends: .deploy
+  tags: [web-03]
+  needs: [web-02]

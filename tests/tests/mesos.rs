@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 const SERVICE: &str = "awesome-svc";
-const SERVICE_PORT: u16 = 9500;
+const SERVICE_PORT: u16 = 9530;
 /// Timeout from a container's start, or a change of its health, until all hosts have it.
 const SETTLED: Duration = Duration::from_secs(20);
 /// Polling interval of the executor, which is 30 s in production.

@@ -1,5 +1,5 @@
 //! The files of `examples/schedulers`, used unchanged as in `docs/schedulers.md`. The lab's web server replaces the
-//! nginx image. For the files for Mesos see `mesos.rs`.
+//! nginx image. For the files for Mesos see `mesos.rs`, for the unit `package.rs`.
 
 use std::{
     fs,
@@ -8,14 +8,17 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Exit, Lab, PROXY_IP, Process, Route, Status, Traffic, eventually,
+    Agent, AgentBuilder, Engine, Exit, Lab, PROXY_IP, Process, Status, Traffic, eventually,
     haproxy_target, sidecar,
 };
+use serde_json::{Value, json};
 
 const SERVICE: &str = "awesome-svc";
-const SERVICE_PORT: u16 = 9500;
+const SERVICE_PORT: u16 = 9530;
 /// The image in the files.
 const IMAGE: &str = "nginx:1.27";
+const INVENTORY: &str =
+    "web-01 ansible_connection=local ansible_python_interpreter='{{ ansible_playbook_python }}'\n";
 /// Timeout from a container's start until it is routed.
 const STARTED: Duration = Duration::from_secs(90);
 /// Timeout of a tool with all its waits, on a busy machine.
@@ -69,6 +72,15 @@ impl<'lab> Site<'lab> {
     fn launch(&self, title: &str, command: &[&str]) -> Process {
         let engine = format!("DOCKER_HOST={}", self.engine.url());
         launch(self.lab, title, &[&[engine.as_str()], command].concat())
+    }
+
+    /// Replaces the image by one whose containers do not serve port 80.
+    fn break_image(&self) {
+        let program = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
+        let command = r#"CMD ["/lab-backend", "0.0.0.0:81", "backend"]"#;
+        let files = [(program, "lab-backend")];
+        self.engine
+            .import_files(self.lab, IMAGE, &files, &["EXPOSE 80", command]);
     }
 
     /// Running containers, by the 12 characters that `docker ps` shows.
@@ -180,22 +192,65 @@ fn pipeline_steps(text: &str) -> String {
     script
 }
 
+/// Returns the steps of a pipeline as a shell script.
+fn pipeline(lab: &Lab, name: &str) -> String {
+    let steps = fs::read_to_string(example(name)).expect("it is readable");
+    let steps = pipeline_steps(&steps);
+    assert!(
+        steps.contains("sidecar wait") && steps.contains("--wait"),
+        "{steps}"
+    );
+    // Both services stop at the first command that fails.
+    format!(
+        "set -eu\ncd {}\nIMAGE={IMAGE}\n{steps}",
+        lab.dir().display()
+    )
+}
+
+#[test]
+fn failed_deploy_removes_its_container_and_keeps_the_old_one() {
+    blackbox::require("ansible-playbook");
+    let lab = Lab::new(&["web-01"]);
+    let site = Site::start(&lab);
+    let read = |name| fs::read_to_string(example(name)).expect("it is readable");
+    site.run(
+        "first",
+        &[&example("deploy.sh").display().to_string(), IMAGE],
+    );
+    let before = site.running();
+    // The new containers do not serve port 80, so a short wait has the same result as a long one.
+    site.break_image();
+    let playbook = read("ansible.yml").replace("timeout=60s", "timeout=1s");
+    let playbook = lab.write("playbook.yml", &playbook);
+    let hosts = lab.write("hosts", INVENTORY);
+    let ansible = format!(
+        "ansible-playbook --inventory {} {} || exit 1",
+        hosts.display(),
+        playbook.display()
+    );
+    for script in [
+        read("deploy.sh"),
+        pipeline(&lab, "github-actions.yml"),
+        pipeline(&lab, "gitlab-ci.yml"),
+        ansible,
+    ] {
+        let script = script.replace("--timeout 60s", "--timeout 1s");
+        let mut deploy = site.launch("failing", &["sh", "-c", &script, "sh", IMAGE]);
+        assert_eq!(deploy.ends(DONE).0, Exit::Code(1), "{script}");
+        let all = site.engine.docker(&["ps", "--all", "--quiet"]);
+        assert_eq!(Vec::from_iter(all.lines()), before, "{script}");
+    }
+    let log = lab.logs();
+    assert!(log.contains("the old containers stay: "), "{log}");
+    eventually("the old one is healthy", STARTED, || site.has(1));
+}
+
 #[test]
 fn the_steps_of_pipelines_start_a_container_and_replace_it() {
     for name in ["github-actions.yml", "gitlab-ci.yml"] {
         let lab = Lab::new(&["web-01"]);
         let site = Site::start(&lab);
-        let steps = fs::read_to_string(example(name)).expect("it is readable");
-        let steps = pipeline_steps(&steps);
-        assert!(
-            steps.contains("sidecar wait") && steps.contains("--wait"),
-            "{steps}"
-        );
-        // Both services stop at the first command that fails.
-        let script = format!(
-            "set -eu\ncd {}\nIMAGE={IMAGE}\n{steps}",
-            lab.dir().display()
-        );
+        let script = pipeline(&lab, name);
         site.run(name, &["sh", "-c", &script]);
         site.is_replaced_unnoticed(|| site.run(name, &["sh", "-c", &script]));
         eventually("only the new one is left", STARTED, || site.has(1));
@@ -207,8 +262,7 @@ fn the_playbook_starts_a_container_and_replaces_it() {
     blackbox::require("ansible-playbook");
     let lab = Lab::new(&["web-01"]);
     let site = Site::start(&lab);
-    let hosts = "web-01 ansible_connection=local ansible_python_interpreter='{{ ansible_playbook_python }}'\n";
-    let hosts = lab.write("hosts", hosts).display().to_string();
+    let hosts = lab.write("hosts", INVENTORY).display().to_string();
     let playbook = example("ansible.yml").display().to_string();
     let command = ["ansible-playbook", "--inventory", &hosts, &playbook];
     site.run("ansible", &command);
@@ -271,12 +325,7 @@ fn compose_keeps_the_old_containers_if_only_another_host_has_new_healthy_ones() 
     site.run("first", &["sh", "-c", &replace]);
     eventually("all are healthy", STARTED, || site.has(4));
     let before = site.running();
-    // The new containers do not serve port 80.
-    let program = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
-    let command = r#"CMD ["/lab-backend", "0.0.0.0:81", "backend"]"#;
-    let files = [(program, "lab-backend")];
-    site.engine
-        .import_files(&lab, IMAGE, &files, &["EXPOSE 80", command]);
+    site.break_image();
     let mut script = site.launch("second", &["sh", "-c", &replace]);
     let (exit, _) = script.ends(2 * DONE);
     let log = script.log();
@@ -285,46 +334,34 @@ fn compose_keeps_the_old_containers_if_only_another_host_has_new_healthy_ones() 
     assert_eq!(site.running(), before, "{log}");
 }
 
-/// Values of a key in a unit, without the prefix that allows a command to fail.
-fn lines<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
-    let values = unit
-        .lines()
-        .filter_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-    values.map(|it| it.trim_start_matches('-')).collect()
+fn yaml(name: &str) -> Value {
+    let text = fs::read_to_string(example(name)).expect("it is readable");
+    yaml_serde::from_str(&text).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// No runner is available here, so this test reads the files.
+#[test]
+fn pipelines_end_at_the_first_failed_host() {
+    let strategy = &yaml("github-actions.yml")["jobs"]["deploy"]["strategy"];
+    assert_eq!(strategy["max-parallel"], 1);
+    assert_eq!(strategy["fail-fast"], true);
+    let gitlab = yaml("gitlab-ci.yml");
+    let jobs = gitlab.as_object().expect("a mapping").iter();
+    let mut needs = Value::Null;
+    for (host, job) in jobs.filter(|(name, _)| !name.starts_with('.')) {
+        assert_eq!((&job["tags"], &job["needs"]), (&json!([host]), &needs));
+        needs = json!([host]);
+    }
+    assert_eq!(needs, json!(["web-03"]));
 }
 
 #[test]
-fn the_unit_serves_from_its_start_and_is_drained_at_its_end() {
-    let lab = Lab::new(&["web-01"]);
-    let services = example("orders.json").display().to_string();
-    let agent = AgentBuilder::new(&lab, 0)
-        .env("STATIC_CONFIG_FILE", &services)
-        .start();
-    let unit = fs::read_to_string(example("orders.service")).expect("it is readable");
-    // Runs the unit's commands in the order of systemd. The test needs nothing else of it.
-    let start = |key| {
-        let commands = lines(&unit, key).into_iter().map(|command| {
-            let command = command.replace("/usr/local/bin/", "");
-            launch(&lab, key, &["sh", "-c", &format!("exec {command}")])
-        });
-        let mut commands: Vec<Process> = commands.collect();
-        assert_eq!(commands.len(), 1, "{key}");
-        commands.remove(0)
+fn nomad_job_has_a_canary_for_each_instance() {
+    let job = fs::read_to_string(example("awesome-svc.nomad.hcl")).expect("it is readable");
+    let value = |key: &str| {
+        let mut pairs = job.lines().filter_map(|line| line.split_once('='));
+        let (_, value) = pairs.find(|(name, _)| name.trim() == key).expect(key);
+        value.trim()
     };
-    let status = |wanted| agent.expect_instances("orders", &[("web-01", wanted)]);
-    for _ in 0..2 {
-        let service = start("ExecStart");
-        ends_well(&mut start("ExecStartPost"));
-        eventually("it is served", STARTED, || match agent.host.route(9510) {
-            Route::Answer(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
-        ends_well(&mut start("ExecStop"));
-        assert_eq!(status(Status::Draining), Ok(()));
-        agent
-            .host
-            .expect_route(9510, &Route::Closed)
-            .expect("nobody is sent there");
-        drop(service);
-    }
+    assert_eq!(value("canary"), value("count"));
 }
