@@ -1,7 +1,7 @@
 # An agent that cannot command the Docker engine: a HAProxy between the two lets it read, and nothing else. Whoever has
 # the engine's own socket is root on the host.
 #
-#   SIDECAR_SEEDS=10.0.0.1 docker compose --file docker/compose.yaml --file docker/compose.filter.yaml up --detach
+#   SIDECAR_JOIN=… docker compose --file docker/compose.yaml --file docker/compose.filter.yaml up --detach
 services:
   sidecar:
     environment:

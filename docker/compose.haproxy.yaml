@@ -1,10 +1,11 @@
 # Two containers on one host: the agent, and a HAProxy that a companion drives by what the agent tells it. Either can be
 # replaced without the other.
 #
-#   SIDECAR_SEEDS=10.0.0.1 docker compose --file docker/compose.haproxy.yaml up --detach
+#   SIDECAR_JOIN=… docker compose --file docker/compose.haproxy.yaml up --detach
 services:
   sidecar:
     image: sidecar
+    container_name: sidecar
     network_mode: host
     restart: unless-stopped
     read_only: true
@@ -12,13 +13,14 @@ services:
     environment:
       SIDECAR_JOIN:
       SIDECAR_SEEDS:
-      SIDECAR_CLUSTER_NAME: "${SIDECAR_CLUSTER_NAME:-default}"
+      SIDECAR_CLUSTER_NAME:
       SIDECAR_PROXY: none
     volumes:
       - ${DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
       - state:/var/lib/sidecar
   haproxy:
     image: sidecar:haproxy
+    container_name: sidecar-haproxy
     command: [haproxy-api, --follow, "127.0.0.1:7777"]
     network_mode: host
     restart: unless-stopped

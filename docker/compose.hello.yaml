@@ -1,6 +1,6 @@
-# A service to try the agent with. The same command on every host, with the address of one or more of them:
+# A service to try the agent with. The same command on every host, with the line that `sidecar join-token` prints:
 #
-#   export SIDECAR_SEEDS=10.0.0.1
+#   export SIDECAR_JOIN=…
 #   docker compose --file docker/compose.yaml --file docker/compose.hello.yaml up --detach
 #
 # Then `curl http://192.168.168.168:9500/` on any of them is answered by all in turn.

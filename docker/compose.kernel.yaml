@@ -1,6 +1,6 @@
 # Beside compose.yaml: the kernel leads the connections of this host's programs and containers directly to instances.
 #
-#   docker compose --file docker/compose.yaml --file docker/compose.kernel.yaml up --detach
+#   SIDECAR_JOIN=… docker compose --file docker/compose.yaml --file docker/compose.kernel.yaml up --detach
 services:
   sidecar:
     # Connections of containers to dead instances are closed, and containers are found by their processes.

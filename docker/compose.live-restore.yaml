@@ -1,7 +1,7 @@
 # For engines with live-restore: the agent follows the engine over its restarts. It has the directory of the engine's
 # socket mounted, not the socket, which each start of the engine replaces.
 #
-#   SIDECAR_SEEDS=10.0.0.1 docker compose --file docker/compose.yaml --file docker/compose.live-restore.yaml up --detach
+#   SIDECAR_JOIN=… docker compose --file docker/compose.yaml --file docker/compose.live-restore.yaml up --detach
 services:
   sidecar:
     environment:

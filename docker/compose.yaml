@@ -1,11 +1,13 @@
-# An agent on this host. The same command on every host, with the address of one or more of them:
+# An agent on this host. The same command on every host, with the line that `sidecar join-token` prints:
 #
-#   SIDECAR_SEEDS=10.0.0.1 docker compose --file docker/compose.yaml up --detach
+#   SIDECAR_JOIN=… docker compose --file docker/compose.yaml up --detach
 #
-# or, for encrypted gossip, with the line of `sidecar join-token` in place of SIDECAR_SEEDS.
+# Every later `up` needs the line, too: keep it in the file .env beside this one, with mode 600. In a trusted network,
+# SIDECAR_SEEDS=10.0.0.1 in its place starts a cluster without encryption.
 services:
   sidecar:
     image: sidecar
+    container_name: sidecar # for `docker exec sidecar sidecar services`
     # Gossip, checks and the bind address are the host's.
     network_mode: host
     restart: unless-stopped
@@ -17,7 +19,7 @@ services:
     environment:
       SIDECAR_JOIN:
       SIDECAR_SEEDS:
-      SIDECAR_CLUSTER_NAME: "${SIDECAR_CLUSTER_NAME:-default}"
+      SIDECAR_CLUSTER_NAME:
     volumes:
       - ${DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
       - state:/var/lib/sidecar
