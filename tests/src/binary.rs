@@ -1,6 +1,12 @@
 //! The program under test.
 
-use std::{path::PathBuf, process::Command, sync::OnceLock};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    sync::OnceLock,
+};
+
+use crate::{Lab, tools};
 
 /// The `sidecar` binary: `SIDECAR_BIN` if that is set. Otherwise builds the one of this workspace, in the profile of
 /// the running test, so that it is never older than the sources.
@@ -20,6 +26,14 @@ pub fn sidecar() -> PathBuf {
             None => build(),
         })
         .clone()
+}
+
+/// Copies a program into the lab's directory without its symbols, which are a large part of a debug build. Returns the
+/// path of the copy; the next call replaces it.
+pub fn stripped(lab: &Lab, program: &Path) -> String {
+    let copy = lab.dir().join("sidecar").display().to_string();
+    tools::run(&["strip", "-o", &copy, &program.display().to_string()]);
+    copy
 }
 
 /// Cargo puts the running test in `target/<target>/<profile>/deps`.

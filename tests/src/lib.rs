@@ -49,7 +49,7 @@ mod traffic;
 mod wait;
 
 pub use agent::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Instance, PROXY_IP, Route, Status};
-pub use binary::sidecar;
+pub use binary::{sidecar, stripped};
 pub use browser::{Browser, Key};
 pub use deploys::{Deploys, Round};
 pub use documentation::{Block, Note, Page, project};

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{API_PORT, Engine, Host, Lab, Request, eventually, require, sidecar};
+use blackbox::{API_PORT, Engine, Host, Lab, Request, eventually, require, sidecar, stripped};
 
 const STARTED: Duration = Duration::from_secs(30);
 const SERVICE_PORT: u16 = 9500;
@@ -18,14 +18,6 @@ const HAPROXY: &str = "haproxy:3.2";
 
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker")
-}
-
-/// The program under test without symbols, which are two thirds of a debug build.
-fn program(lab: &Lab) -> String {
-    let stripped = lab.dir().join("sidecar").display().to_string();
-    let built = sidecar().display().to_string();
-    lab.host(0).said(&["strip", "-o", &stripped, &built]);
-    stripped
 }
 
 /// A host with an engine that has the images.
@@ -40,7 +32,7 @@ impl<'lab> Site<'lab> {
         let host = lab.host(number);
         let engine = Engine::start(lab, host, "unused\n");
         let site = Self { host, engine };
-        let program = program(lab);
+        let program = stripped(lab, &sidecar());
         site.run(
             &["./build"],
             &[("SIDECAR_BIN", &program), ("HAPROXY", "none")],
@@ -66,7 +58,7 @@ impl<'lab> Site<'lab> {
         ];
         engine.import_files(lab, HAPROXY, &files, &changes);
         let site = Self { host, engine };
-        let program = program(lab);
+        let program = stripped(lab, &sidecar());
         site.run(
             &["./build"],
             &[("SIDECAR_BIN", &program), ("HAPROXY", HAPROXY)],
@@ -97,12 +89,12 @@ impl<'lab> Site<'lab> {
         self.compose(files, &["down", "--timeout", "5"], "");
     }
 
-    fn compose(&self, files: &[&str], words: &[&str], seeds: &str) {
+    fn compose(&self, files: &[&str], words: &[&str], join: &str) {
         require("docker-compose");
         let files = files.iter().flat_map(|&file| ["--file", file]);
         let command = ["docker-compose"].into_iter().chain(files);
         let command: Vec<_> = command.chain(words.iter().copied()).collect();
-        self.run(&command, &[("SIDECAR_SEEDS", seeds)]);
+        self.run(&command, &[("SIDECAR_JOIN", join)]);
     }
 
     /// Waits until the service responds from this many instances.
@@ -158,7 +150,7 @@ fn the_kernel_balances(site: &Site<'_>) {
             is_attached.then_some(()).ok_or(local)
         });
         // For hosts with AppArmor, and for Linux 5.10.
-        let settings = site.engine.docker(&["inspect", "docker_sidecar_1"]);
+        let settings = site.engine.docker(&["inspect", "sidecar"]);
         for setting in ["apparmor=unconfined", "memlock"] {
             assert!(settings.contains(setting), "{settings}");
         }
@@ -170,7 +162,7 @@ fn haproxy_stands_beside_it(site: &Site<'_>) {
     site.with(&["compose.haproxy.yaml", "compose.hello.yaml"], || {
         site.is_served(1);
         assert!(!site.host.processes("haproxy").is_empty(), "HAProxy serves");
-        site.engine.docker(&["stop", "docker_sidecar_1"]);
+        site.engine.docker(&["stop", "sidecar"]);
         site.is_served(1);
     });
 }
@@ -263,16 +255,29 @@ fn two_commands_lead_from_nothing_to_a_request_that_two_hosts_answer() {
         let lab = Lab::new(&["one", "two"]);
         let sites = [Site::start(&lab, 0), Site::start(&lab, 1)];
         let started = Instant::now();
-        let seed = lab.host(0).ip.to_string();
+        // The name of the cluster is part of the line.
+        let line = sites[0].engine.docker(&[
+            "run",
+            "--rm",
+            "--network=host",
+            "--env=SIDECAR_CLUSTER_NAME=shop",
+            "sidecar",
+            "join-token",
+        ]);
+        let join = line.trim_start_matches("SIDECAR_JOIN=");
         for site in &sites {
             let files = ["compose.yaml", "compose.hello.yaml"];
-            site.compose(&files, &["up", "--detach"], &seed);
+            site.compose(&files, &["up", "--detach"], join);
         }
         let commanded = started.elapsed();
         for site in &sites {
             site.is_served(2);
         }
         let took = started.elapsed();
+        let config = sites[1]
+            .engine
+            .docker(&["exec", "sidecar", "sidecar", "config"]);
+        assert!(config.contains("SIDECAR_CLUSTER_NAME: shop"), "{config}");
         println!(
             "run {run}: balanced over both hosts after {took:?}, {commanded:?} of it in the commands"
         );

@@ -1,0 +1,116 @@
+//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler and cargo-deny; all packing is real.
+
+use std::{fs, path::Path, process::Command};
+
+use blackbox::{project, require};
+use serde_json::Value;
+
+/// Makes a repository of the sources, small static programs, and the stand-ins. The program for the other architecture
+/// differs in the machine of its ELF header.
+const PREPARE: &str = r#"
+mkdir sources bin library
+(cd "$1" && tar -c .cargo .gitignore Cargo.* LICENSE *.md crates docker docs examples packaging \
+    tests/Cargo.toml tests/src tests/tests tests/benches) | tar -x -C sources
+echo 'int puts(const char *); int main() { return puts("sidecar 0.1.0") < 0; }' | cc -static -s -x c -o x86_64 -
+cp x86_64 aarch64
+[ "$(uname -m)" = x86_64 ] && set -- aarch64 '\267' || set -- x86_64 '\076'
+printf "$2" | dd of="$1" bs=1 seek=18 conv=notrunc status=none
+cat > sources/packaging/build <<END
+#!/bin/sh
+if [ "\$CARGO_TARGET_DIR" != first ] && [ -e $PWD/different ]; then echo $PWD/different; else echo $PWD/\${1%%-*}; fi
+END
+cat > bin/rustc <<END
+#!/bin/sh
+[ "\$2" = target-libdir ] && echo $PWD/library/\$4 || exec $(command -v rustc) "\$@"
+END
+printf '#!/bin/sh\n! grep -qsx -- "$2" %s/denied\n' "$PWD" > bin/cargo-deny
+chmod +x bin/*
+cd sources
+git init --quiet
+git add --all
+git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false commit --quiet --message test
+"#;
+
+/// Runs a shell script in a directory, with the stand-ins on the search path. Returns its output.
+fn shell(directory: &Path, script: &str) -> Result<String, String> {
+    let path = std::env::var("PATH").expect("there is a search path");
+    let output = Command::new("sh")
+        .args(["-e", "-c", script, "sh"])
+        .arg(project())
+        .current_dir(directory)
+        .env("STAND_INS", format!("{}/bin:{path}", directory.display()))
+        .env("CARGO_TARGET_DIR", "first")
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "cc")
+        .env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER", "cc")
+        .env("COMPRESSION", "none")
+        .output()
+        .expect("sh can be started");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    match output.status.success() {
+        true => Ok(text),
+        false => Err(text),
+    }
+}
+
+#[test]
+fn release_has_all_files_for_each_architecture_that_can_be_built() {
+    for program in ["cc", "git", "readelf", "dpkg"] {
+        require(program);
+    }
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let run =
+        |script: &str| shell(directory.path(), script).unwrap_or_else(|text| panic!("{text}"));
+    let release = |variables: &str| {
+        let script = format!("PATH=$STAND_INS {variables} sources/packaging/release");
+        shell(directory.path(), &script)
+    };
+    let refuses = |reason: &str| {
+        let output = release("").expect_err(reason);
+        assert!(output.contains(reason), "{output}");
+    };
+    run(PREPARE);
+
+    run("echo advisories > denied");
+    refuses("set ADVISORIES=no");
+    let output = release("ADVISORIES=no REBUILD=no").expect("a release for this machine");
+    for note in ["rustup target add", "ADVISORIES=no", "REBUILD=no"] {
+        assert!(output.contains(note), "{output}");
+    }
+    let first = run("cat sources/dist/SHA256SUMS");
+    assert_eq!(first.lines().count(), 4, "{first}");
+
+    run("rm denied; mkdir library/aarch64-unknown-linux-gnu library/x86_64-unknown-linux-gnu");
+    let output = release("").expect("a complete release");
+    assert!(!output.contains("left out"), "{output}");
+    let is_reproduced = first.lines().all(|line| output.contains(line));
+    assert!(is_reproduced, "{first}\n{output}");
+    for (processor, architecture) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
+        let target = format!("sidecar-0.1.0-{processor}-unknown-linux-gnu");
+        run(&format!(
+            r#"cd sources/dist
+            [ "$(dpkg-deb --field sidecar_0.1.0_{architecture}.deb Architecture)" = {architecture} ]
+            tar -xOf {target}.tar.gz sidecar | cmp - ../../{processor}
+            tar -xOf sidecar-0.1.0-image-{architecture}.tar --wildcards '*.json' | grep '"{architecture}"'"#
+        ));
+        let bill = directory
+            .path()
+            .join(format!("sources/dist/{target}.cdx.json"));
+        let bill: Value = serde_json::from_slice(&fs::read(bill).expect("a file")).expect("JSON");
+        let components = bill["components"].as_array().expect("a list");
+        let find = |name: &str| components.iter().find(|found| found["name"] == name);
+        let tokio = find("tokio").expect("a library of the program");
+        assert_eq!(tokio["licenses"][0]["expression"], "MIT");
+        assert_eq!(tokio["hashes"][0]["alg"], "SHA-256");
+        assert_eq!(find("proptest"), None, "only tests use it");
+    }
+
+    run("touch different");
+    refuses("differs when it is built in another directory");
+    run("truncate --size 20000000 x86_64 aarch64");
+    refuses("expected less than 20000000");
+    run("touch sources/uncommitted");
+    refuses("not committed");
+    // A refusal leaves the previous release in place.
+    let checked = run("cd sources/dist; sha256sum --check SHA256SUMS");
+    assert_eq!(checked.lines().count(), 8, "{checked}");
+}

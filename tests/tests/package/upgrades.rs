@@ -1,0 +1,61 @@
+//! Upgrades of the package under load. In CI only the packaging is an earlier one, and the program in it is the one under
+//! test: nothing is compiled twice. `tests/compatibility` supplies the program of the earlier commit, too.
+
+use blackbox::{AgentBuilder, Lab, PROXY_IP, Responder, project, stripped, under_load};
+
+use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, System, web};
+use crate::upgrade::before;
+
+/// Upgrades from the package that `tests/earlier-package` makes for this commit, and purges the result.
+#[expect(clippy::print_stdout, reason = "the report of tests/compatibility")]
+fn upgrade_from(commit: &str) {
+    let lab = Lab::new(&["packaged", "other"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let system = System::start(&lab);
+    let origin = lab.host(0).said(&[
+        &project()
+            .join("tests/earlier-package")
+            .display()
+            .to_string(),
+        commit,
+        &stripped(&lab, &before()),
+        &lab.dir().join("earlier.deb").display().to_string(),
+    ]);
+    println!("{} around {}", origin.trim_end(), before().display());
+
+    system.apt(&format!("install {EARLIER_PACKAGE}"));
+    let settings = system.configure("SIDECAR_CLUSTER_NAME=lab", &[web()]);
+    let _other = AgentBuilder::new(&lab, 1).start();
+    system.await_route(0);
+    system.await_route(1);
+
+    let agent = system.property("MainPID");
+    under_load(lab.host(0), &[SERVICE_PORT], || {
+        under_load(lab.host(1), &[SERVICE_PORT], || {
+            let output = system.apt(&format!("install {PACKAGE}"));
+            assert!(output.contains("1 upgraded"), "{output}");
+        });
+    });
+    system.run("systemctl is-active sidecar");
+    assert_eq!(system.property("UnitFileState"), "enabled");
+    assert_ne!(system.property("MainPID"), agent);
+    assert_eq!(system.run(&format!("cat {SETTINGS}")), settings);
+    assert_eq!(system.mode_of_settings(), "600 root");
+
+    // The first releases do not record that they have added the address, so the package has to leave it.
+    if origin.contains("first release") && std::env::var_os("SIDECAR_BIN_BEFORE").is_some() {
+        system.run(&format!("touch /run/sidecar/added-{PROXY_IP}"));
+    }
+    system.purge();
+}
+
+#[test]
+fn upgrade_from_the_commit_before_fails_no_request_and_keeps_the_settings() {
+    let commit = std::env::var("SIDECAR_COMMIT_BEFORE");
+    upgrade_from(commit.as_deref().unwrap_or("HEAD^"));
+}
+
+#[test]
+fn upgrade_from_the_first_release_fails_no_request_and_keeps_the_settings() {
+    upgrade_from("first");
+}
