@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{Agent, route_acks::wait_for_first_routes, systemd};
+use super::{Agent, route_acks::wait_for_first_routes};
 #[cfg(target_os = "linux")]
 use {crate::proxy_worker as worker, proxy::kernel};
 
@@ -32,7 +32,8 @@ pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) 
         Err(problem) => return (bind_address::loopback(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
         Ok(true) => {
-            systemd::record_added_address(wanted);
+            #[cfg(target_os = "linux")]
+            super::systemd::record_added_address(wanted);
             format!("{wanted}, which was added to lo")
         }
         Ok(false) => wanted.to_string(),
