@@ -96,7 +96,7 @@ function gapsOf({ hosts, window_seconds }) {
   const present = hosts.filter(host => !host.missing);
   add("Missing", hosts.filter(host => host.missing), host => host.missing, true);
   add("Trouble", present.filter(host => host.trouble), host => host.trouble);
-  add("Part of the window", present.filter(host => host.seconds < OBSERVED_MIN * window_seconds), host => `observed for ${lasting(1000 * host.seconds)}`);
+  add("Counted only part of the window", present.filter(host => host.seconds < OBSERVED_MIN * window_seconds), host => `observed for ${lasting(1000 * host.seconds)}`);
   add("Latency unknown", present.filter(host => host.lacks_latency), () => "a data plane there does not report the times of requests");
   add("Callers unknown", present.filter(host => host.lacks_callers), () => "a data plane there does not report its clients");
   return gaps;

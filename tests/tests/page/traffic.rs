@@ -276,7 +276,7 @@ fn unusual_and_large_traffic_is_drawn_in_place() {
         gaps,
         &json!([
             "Trouble",
-            "Part of the window",
+            "Counted only part of the window",
             "Latency unknown",
             "Callers unknown"
         ]),
