@@ -1,5 +1,5 @@
 # An agent on every node: it announces the pods of its node, and leads the node's pods to every service of the
-# agents' cluster. Needs rbac.yaml.
+# agents' cluster. Needs rbac.yaml, and the Secret `sidecar` that docs/kubernetes.md creates.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -23,8 +23,9 @@ spec:
           # An image with the program in it; see docs/kubernetes.md.
           image: registry.example.com/sidecar:0.1.0
           env:
-            # Any two hosts of the agents' cluster.
-            - { name: SIDECAR_SEEDS, value: "10.0.0.1,10.0.0.2" }
+            # The line of `sidecar join-token`. For a cluster in plain text, set SIDECAR_SEEDS instead.
+            - name: SIDECAR_JOIN
+              valueFrom: { secretKeyRef: { name: sidecar, key: SIDECAR_JOIN } }
             - { name: SIDECAR_DISCOVERY, value: kubernetes_api }
             - { name: K8S_NAMESPACE, value: default }
             # The agent is about to be replaced, not the node.

@@ -25,34 +25,29 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     ("README.md", "tests/run", "this is a part of it"),
     (
-        "docs/install.md",
-        "packaging/build",
-        "it takes minutes; packaging/release runs it",
+        "README.md",
+        "packaging/pack deb",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/install.md",
-        "cargo install --locked --path crates/sidecar",
-        "it builds a release, which takes minutes",
+        "packaging/pack deb",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/install.md",
-        "docker/build",
+        "sidecar join-token >> /etc/default/sidecar",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+    ),
+    (
+        "docs/install.md",
+        "packaging/pack image",
         "images.rs::images_and_compose_files_do_what_they_say",
     ),
     (
         "docs/install.md",
-        "SIDECAR_SEEDS=10.0.0.1 docker compose --file docker/compose.yaml up --detach",
-        "images.rs::two_commands_lead_from_nothing_to_a_request_that_two_hosts_answer",
-    ),
-    (
-        "docs/install.md",
-        "apt-get install ./sidecar_0.1.0-1_amd64.deb",
-        "packaging/release makes the package",
-    ),
-    (
-        "docs/install.md",
-        "systemctl restart sidecar",
-        "systemd.rs::it_starts_restarts_revives_and_stops_the_agent",
+        "apt-get purge sidecar",
+        "package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "docs/start.md",
@@ -61,7 +56,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/kubernetes.md",
-        "kubectl apply -f docs/kubernetes/rbac.yaml -f docs/kubernetes/daemonset.yaml -f docs/kubernetes/example.yaml",
+        "kubectl apply -f docs/kubernetes/rbac.yaml",
         "there is no Kubernetes to apply them to",
     ),
     (
@@ -75,12 +70,12 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "kubernetes.rs::hosts_outside_reach_pods_and_pods_reach_services_outside",
     ),
     (
-        "docs/schedulers.md",
+        "docs/deploys.md",
         "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
         "schedulers.rs::the_playbook_starts_a_container_and_replaces_it",
     ),
     (
-        "docs/schedulers.md",
+        "docs/deploys.md",
         "deploy.sh nginx:1.28",
         "schedulers.rs::the_script_starts_three_containers_and_replaces_them",
     ),
@@ -115,11 +110,19 @@ fn service(name: &str, image: &str, service_port: u16) -> Value {
     })
 }
 
-/// An agent with these services and variables, which the pages presuppose.
+/// Prints the join line on the first host, as "Getting started" does before all other pages.
+fn private_cluster(lab: &Lab) -> Reader<'_> {
+    let reader = Reader::new(lab);
+    let printed = reader.types(0, "sidecar join-token", 0);
+    printed.expect("it prints the line");
+    reader
+}
+
+/// An agent of the private cluster with these services and variables, which the pages presuppose.
 fn agent(reader: &mut Reader<'_>, host: usize, services: &[Value], variables: &str) {
     let file = format!("services-{host}.json");
     reader.puts(host, &file, &Value::from(services.to_vec()).to_string());
-    let script = format!("{variables} STATIC_CONFIG_FILE={file} sidecar");
+    let script = format!("SIDECAR_JOIN=… {variables} STATIC_CONFIG_FILE={file} sidecar");
     reader.starts(host, &script);
 }
 
@@ -156,6 +159,24 @@ fn containers_are_offered_and_reached_as_shown() {
     ] {
         reader.follows_part("docs/migration.md", part);
     }
+    replace_agent_by_compose(&reader);
+}
+
+/// Replaces the second host's agent with that of the annotated Compose file, whose service the first host then reaches.
+fn replace_agent_by_compose(reader: &Reader<'_>) {
+    require("docker-compose");
+    let blocks = Page::read("docs/install.md").part("### Compose");
+    let [file, commands, ..] = &blocks[..] else {
+        panic!("{blocks:#?}");
+    };
+    reader.puts(1, "compose.yaml", &file.text);
+    // Debian has Compose as a program, not as a plug-in.
+    let commands = commands.text.replace("docker compose", "docker-compose");
+    let script = format!("docker stop sidecar\ndocker rm sidecar\n{commands}");
+    reader.types(1, &script, 0).expect("Compose starts both");
+    eventually("the other host reaches the service", SOON, || {
+        reader.types(0, "curl -f http://192.168.168.168:10088/", 0)
+    });
 }
 
 #[test]
@@ -164,15 +185,16 @@ fn a_running_cluster_is_asked_and_changed_as_shown() {
     // The third host has no agent.
     let lab = hosts(&["web-01", "web-02", "web-03"]);
     let _services = Responder::on_each(&lab, REAL_PORT);
-    let mut reader = Reader::new(&lab);
+    let mut reader = private_cluster(&lab);
     reader.puts(0, "token", "0123456789abcdef0123456789abcdef\n");
-    let variables =
-        "SIDECAR_SEEDS=10.0.0.1,10.0.0.2 SIDECAR_API_TOKEN_FILE=token SIDECAR_PROFILER=true";
+    let variables = "SIDECAR_API_TOKEN_FILE=token SIDECAR_PROFILER=true";
     let database = service("orders-db", "postgres 16.2", 10432);
+    let mut failing = service("billing", "billing:3", 10090);
+    failing["Check"] = json!({ "Type": "External", "Args": "false" });
     agent(
         &mut reader,
         0,
-        &[service("web", "web:1.2", 10080), database],
+        &[service("web", "web:1.2", 10080), database, failing],
         variables,
     );
     agent(
@@ -188,12 +210,17 @@ fn a_running_cluster_is_asked_and_changed_as_shown() {
     });
     for page in [
         "docs/command-line.md",
-        "docs/access.md",
+        "docs/deploys.md",
+        "docs/security.md",
+        "docs/troubleshooting.md",
+        "docs/traffic.md",
         "docs/api.md",
         "docs/metrics.md",
         "docs/configuration.md",
         "docs/static-file.md",
-        "docs/simulator.md",
+        "docs/measured.md",
+        "docs/private-traffic.md",
+        "docs/keys.md",
     ] {
         follow(&mut reader, page);
     }
@@ -206,9 +233,9 @@ fn names_are_asked_for_as_shown() {
     }
     let lab = hosts(&["web-01", "web-02"]);
     let _services = Responder::on_each(&lab, REAL_PORT);
-    let mut reader = Reader::new(&lab);
+    let mut reader = private_cluster(&lab);
     let service = service("awesome-svc", "web:1.2", 10080);
-    agent(&mut reader, 1, &[service], "SIDECAR_SEEDS=10.0.0.1");
+    agent(&mut reader, 1, &[service], "");
     // The page queries the host's resolver before it describes its configuration.
     reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
     follow(&mut reader, "docs/dns.md");
@@ -219,13 +246,8 @@ fn envoy_is_fed_as_shown() {
     require("envoy");
     let lab = hosts(&["web-01", "web-02"]);
     let _services = Responder::on_each(&lab, REAL_PORT);
-    let mut reader = Reader::new(&lab);
-    agent(
-        &mut reader,
-        1,
-        &[service("web", "web:1.2", 10080)],
-        "SIDECAR_SEEDS=10.0.0.1",
-    );
+    let mut reader = private_cluster(&lab);
+    agent(&mut reader, 1, &[service("web", "web:1.2", 10080)], "");
     follow(&mut reader, "docs/envoy.md");
 }
 
@@ -235,8 +257,15 @@ fn every_data_plane_is_chosen_as_shown() {
         require(program);
     }
     let lab = hosts(&["web-01", "web-02", "web-03"]);
-    let mut reader = Reader::new(&lab);
-    follow(&mut reader, "docs/proxies.md");
+    let mut reader = private_cluster(&lab);
+    for page in ["docs/kernel.md", "docs/haproxy.md"] {
+        follow(&mut reader, page);
+    }
+    eventually("both agents are in one cluster", SOON, || {
+        let said = reader.types(0, "sidecar members", 0)?;
+        let is_joined = said.matches(" alive ").count() == 2;
+        is_joined.then_some(()).ok_or(said)
+    });
 }
 
 #[test]

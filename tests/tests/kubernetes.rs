@@ -45,7 +45,8 @@ fn daemon<'lab>(lab: &'lab Lab, host: usize, api: &KubeApi) -> AgentBuilder<'lab
     variables.fold(agent, |agent, variable| {
         let name = variable["name"].as_str().expect("variables have names");
         match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
-            _ if name == "SIDECAR_SEEDS" => agent,
+            // The lab gives its agents their seeds.
+            _ if name == "SIDECAR_JOIN" => agent,
             Some("spec.nodeName") => agent.env(name, &node.name),
             Some("status.hostIP") => agent.env(name, &node.ip.to_string()),
             _ => agent.env(name, variable["value"].as_str().expect("it has a value")),

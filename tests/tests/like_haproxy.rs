@@ -17,7 +17,7 @@ const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;
 const SEEN: Duration = Duration::from_secs(20);
 
-/// Differences by their reason in `docs/proxies.md`, with the affected cases.
+/// Differences by their reason in `docs/haproxy.md`, with the affected cases.
 const REASONS: &[(&str, &[&str])] = &[
     (
         "HTTP/1.0 is passed on as HTTP/1.1",
@@ -141,7 +141,7 @@ fn requests_fare_as_with_haproxy_but_for_known_differences() {
     for name in known {
         assert!(
             differences.remove(name).is_some(),
-            "{name}: the difference is gone; its reason in docs/proxies.md may be, too"
+            "{name}: the difference is gone; its reason in docs/haproxy.md may be, too"
         );
     }
     let unknown: String = differences
@@ -154,10 +154,10 @@ fn requests_fare_as_with_haproxy_but_for_known_differences() {
         differences.len(),
         cases.len()
     );
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/proxies.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/haproxy.md");
     let manual = std::fs::read_to_string(manual);
     let manual = manual.expect("the manual is there");
     for (reason, _) in REASONS {
-        assert!(manual.contains(reason), "docs/proxies.md lacks {reason:?}");
+        assert!(manual.contains(reason), "docs/haproxy.md lacks {reason:?}");
     }
 }

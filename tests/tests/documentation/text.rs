@@ -31,6 +31,81 @@ const PREFIXES: &[&str] = &[
     "LISTENERS_",
 ];
 
+/// Words of all pages in `docs`, counted as by `wc -w`.
+const WORDS_MAX: usize = 28_000;
+/// Pages that a new operator reads first, and their words.
+const FIRST_PAGES: [&str; 3] = ["docs/start.md", "docs/install.md", "docs/operation.md"];
+const FIRST_WORDS_MAX: usize = 4_000;
+
+#[test]
+fn manual_stays_short() {
+    let words = |page: &Page| page.text.split_whitespace().count();
+    let pages = Page::all();
+    let manual = pages.iter().filter(|page| page.name.starts_with("docs/"));
+    let all: usize = manual.map(words).sum();
+    assert!(all <= WORDS_MAX, "docs/ has {all} words");
+    let first: usize = FIRST_PAGES.map(Page::read).iter().map(words).sum();
+    assert!(first <= FIRST_WORDS_MAX, "{FIRST_PAGES:?}: {first} words");
+}
+
+#[test]
+fn quoted_figures_are_those_of_the_measurements() {
+    let measured = Page::read("docs/measured.md").text;
+    for name in ["README.md", "docs/operation.md"] {
+        let page = Page::read(name);
+        let rows = page.text.lines().filter(|line| line.starts_with('|'));
+        let words: Vec<&str> = rows.flat_map(str::split_whitespace).collect();
+        let is_figure = |pair: &&[&str]| ["MB", "ms", "%", "B/s", "kB/s"].contains(&pair[1]);
+        let figures: Vec<&[&str]> = words.windows(2).filter(is_figure).collect();
+        assert!(!figures.is_empty(), "{name} quotes no figure");
+        for figure in figures {
+            let figure = figure.join(" ");
+            assert!(measured.contains(&format!(" {figure}")), "{name}: {figure}");
+        }
+    }
+}
+
+#[test]
+fn index_links_every_page() {
+    let links = Page::read("docs/README.md").links();
+    for page in Page::all() {
+        let is_linked = links
+            .iter()
+            .any(|(_, path, _)| path.as_os_str() == &*page.name);
+        assert!(
+            is_linked || page.name.ends_with("README.md"),
+            "{}",
+            page.name
+        );
+    }
+}
+
+/// An agent that is started without its join line leaves its cluster.
+#[test]
+fn agents_are_started_with_the_join_line() {
+    let is_start = |line: &&str| {
+        let mut command = line.split_whitespace().filter(|word| !word.contains('='));
+        command.next() == Some("sidecar") && matches!(command.next(), None | Some("&"))
+    };
+    let mut starts = 0;
+    for page in Page::all() {
+        let blocks = page.blocks().into_iter();
+        for script in blocks.filter_map(|block| block.script()) {
+            for line in script.lines().filter(is_start) {
+                starts += 1;
+                // Go Sidecar cannot be a member of a private cluster.
+                let is_beside_go = page.name == "docs/migration.md";
+                assert!(
+                    is_beside_go || line.contains("SIDECAR_JOIN=…"),
+                    "{}: {line}",
+                    page.name
+                );
+            }
+        }
+    }
+    assert!(starts > 4, "only {starts} starts are found");
+}
+
 #[test]
 fn every_block_says_what_it_is_and_holds_that() {
     for page in Page::all() {
