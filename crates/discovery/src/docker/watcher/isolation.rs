@@ -221,7 +221,7 @@ impl PrivateContainer {
             Some(obstacle) => problem
                 .because(format!("{cause}, and the agent cannot enter the container's network namespace: {obstacle}"))
                 .fix(format!(
-                    "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/install.md), or {direct}"
+                    "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/security.md), or {direct}"
                 )),
             None => problem.because(cause).fix(direct),
         };
