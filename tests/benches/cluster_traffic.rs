@@ -138,7 +138,7 @@ mod figures {
             scope.spawn(|| shop.call(15, 1, 150, 20));
             thread::sleep(Duration::from_secs(15));
             let closed = measure();
-            browser.open(&format!("http://{}:{API_PORT}/#/map", agent.host.ip));
+            browser.open(&format!("http://{}:{API_PORT}/ui/#map", agent.host.ip));
             (closed, measure(), summary(agent))
         });
         let requests = "return performance.getEntriesByType('resource').filter(entry => entry.name.includes('v2/traffic')).length";

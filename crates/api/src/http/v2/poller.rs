@@ -19,6 +19,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// To read the figures of a large data plane takes time: the interval is at least this many times as long.
 const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
+/// Average rate of `traffic` events, which have about 300 bytes for each endpoint.
+const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
 /// Polls and publishes.
 pub async fn run(api: Api) {
@@ -58,13 +60,13 @@ async fn publish_agent(api: &Api) {
 
 async fn publish_traffic(api: &Api) {
     let mut subscribers_rx = api.journal.subscribers();
-    while wait_for_subscriber(&mut subscribers_rx, |it| it.traffic).await {
+    while wait_for_subscriber(&mut subscribers_rx, |counts| counts.traffic).await {
         let began = Instant::now();
         let routes = api.views_rx.borrow().routes.clone();
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
         let ports = traffic.ports.into_iter();
-        api.journal.publish_traffic(&encode(&Traffic {
+        let event = encode(&Traffic {
             at: SystemTime::now().into(),
             trouble: traffic.trouble,
             ports: ports
@@ -73,9 +75,11 @@ async fn publish_traffic(api: &Api) {
                     traffic,
                 })
                 .collect(),
-        }));
-        tokio::time::sleep_until(began + TRAFFIC_INTERVAL_MIN.max(took * TRAFFIC_INTERVAL_FACTOR))
-            .await;
+        });
+        api.journal.publish_traffic(&event);
+        let transfer = Duration::from_secs_f64(event.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
+        let interval = transfer.max(took * TRAFFIC_INTERVAL_FACTOR);
+        tokio::time::sleep_until(began + interval.max(TRAFFIC_INTERVAL_MIN)).await;
     }
 }
 
