@@ -10,6 +10,10 @@ hosts | memberlist/src/node/config.rs members_max
 name of a host | memberlist/src/node/config.rs NAME_BYTES_MAX
 name of the cluster | memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
 gossip keys | memberlist/src/wire/limits.rs KEYS_MAX
+incoming gossip connections | memberlist/src/driver/streams/admission.rs INBOUND_MAX
+of these from one address | memberlist/src/driver/streams/admission.rs INBOUND_PER_ADDRESS_MAX
+encrypted gossip message | memberlist/src/wire/limits.rs SEALED_STREAM_BYTES_MAX
+state sent by a Go Sidecar | memberlist/src/wire/limits.rs USER_STATE_BYTES_MAX
 a record's time, ahead of the cluster's | catalog/src/state.rs FUTURE_STAMP_MAX
 age of a Go Sidecar's record | catalog/src/state.rs LIFESPAN
 the same while it drains | catalog/src/state.rs DRAINING_LIFESPAN
@@ -19,9 +23,16 @@ name, image or other text | catalog/src/service.rs TEXT_BYTES_MAX
 ports of an instance | catalog/src/service.rs PORTS_MAX
 size of the static file | discovery/src/static_file.rs FILE_BYTES_MAX
 entries of the static file | discovery/src/static_file/schema.rs TARGETS_MAX
+argument of a static check | discovery/src/static_file/schema.rs ARGS_BYTES_MAX
 value of a `HealthCheck…` label | discovery/src/docker/labels.rs CHECK_BYTES_MAX
 header fields of a check | health/src/check/kinds.rs HEADERS_MAX
 response head of a check | net/src/http_client.rs HEAD_BYTES_MAX
+response body of a check | net/src/http_client.rs BODY_BYTES_MAX
+output of a check's command | net/src/command.rs OUTPUT_BYTES_MAX
+source of a template | gotemplate/src/lib.rs SOURCE_BYTES_MAX
+output of a template | gotemplate/src/lib.rs OUTPUT_BYTES_MAX
+steps of a template | gotemplate/src/lib.rs STEPS_MAX
+Docker's list of containers | discovery/src/docker/client.rs LISTING_BYTES_MAX
 labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX
 webhooks | api/src/webhooks/mod.rs LISTENERS_MAX
 clients, if [open files](#open-files) suffice | proxy/src/builtin/mod.rs connections_max
@@ -30,6 +41,11 @@ fields in a head | proxy/src/builtin/http/h1/head.rs FIELDS_MAX
 streams of an HTTP/2 connection | proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
 time to send a request head | proxy/src/builtin/mod.rs client_timeout
 silence between requests | proxy/src/builtin/mod.rs idle_timeout
+idle connections to one instance | proxy/src/builtin/http/h1/pool.rs IDLE_MAX
+idle time of such a connection | proxy/src/builtin/http/h1/pool.rs IDLE_TIME_MAX
+unused connection of a tunnel | proxy/src/builtin/tunnel/outbound.rs IDLE_TIME_MAX
+handshake of a tunnel | proxy/src/builtin/tunnel/inbound.rs HANDSHAKE_TIMEOUT
+queued lines of the access log | proxy/src/builtin/http/access.rs LINES_MAX
 UDP session without a datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT
 the same after only one datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT_SINGLE
 datagrams waiting in a socket | proxy/src/builtin/datagrams.rs SOCKET_BUFFER_BYTES
@@ -38,17 +54,26 @@ HAProxy, runtime mode: connections | proxy/src/haproxy/runtime/layout.rs CONNECT
 HAProxy, classic mode: time for a command | proxy/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | proxy/src/kernel/tables.rs SERVICES_MAX
 kernel: endpoints | proxy/src/kernel/tables.rs ENDPOINTS_MAX
+kernel: turns of all services, by weight | proxy/src/kernel/tables.rs TURNS_MAX
+kernel: turns of one service | proxy/src/kernel/round_robin.rs TURNS_MAX
 connected Envoys | proxy/src/envoy/server.rs STREAMS_MAX
 connections | api/src/http/limits.rs CONNECTIONS_MAX
 event streams | api/src/http/limits.rs WATCHERS_MAX
 changes kept for streams and webhooks | api/src/http/v2/event_log.rs CHANGES_MAX
 request head | api/src/http/connection.rs BUFFER_BYTES_MAX
+fields of a request | api/src/http/connection.rs HEADERS_MAX
 request body | api/src/http/connection.rs BODY_BYTES_MAX
+time for a head, and between requests | api/src/http/connection.rs HEAD_TIMEOUT
 a client that does not read | api/src/http/connection.rs WRITE_TIMEOUT
 tokens | api/src/api_tokens.rs TOKENS_MAX
 `wait` of a drain | api/src/http/commands.rs WAIT_MAX
 `timeout` of a drain | api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
+instances in a wait | api/src/http/v2/wait.rs INSTANCES_MAX
+simultaneous requests for confirmation | cluster/src/route_ack.rs INQUIRIES_MAX
+simultaneous explanations | api/src/http/handlers.rs EXPLANATIONS_MAX
+instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
+document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX
 duration of a profile | api/src/http/profile.rs SECONDS_MAX
 events in the history | history/src/journal.rs EVENTS_MAX
 hosts asked for their history | history/src/collect.rs HOSTS_MAX
@@ -56,6 +81,7 @@ UDP answer | dns/src/answer.rs DATAGRAM_BYTES_MAX
 the same without EDNS | dns/src/answer.rs PLAIN_BYTES_MAX
 long UDP answers to another host, per second | dns/src/rate_limit.rs BYTES_PER_SECOND
 records in an answer | dns/src/answer.rs RECORDS_MAX
+TCP connections | dns/src/streams.rs CONNECTIONS_MAX
 name of a service | dns/src/names.rs LABEL_BYTES_MAX
 ";
 
