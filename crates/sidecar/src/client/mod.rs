@@ -62,7 +62,7 @@ pub enum Command {
     History(history::Options),
     /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
-    /// Explain why a service is or isn't routed, and list its callers.
+    /// Explain why a service is or isn't routed; list its callers.
     Explain(explain::Options),
     /// Diagnose this host, with or without a running agent.
     Doctor(doctor::Options),

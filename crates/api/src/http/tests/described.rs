@@ -240,7 +240,7 @@ async fn responses_match_their_schemas() {
         );
         compared += 1;
     }
-    assert_eq!(compared, 21);
+    assert_eq!(compared, 22);
     for path in [
         "/api/v2/services/nobody",
         "/api/services/nobody.json",
