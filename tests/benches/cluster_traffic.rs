@@ -135,8 +135,9 @@ mod figures {
             [bytes as f64 / 1e3, time.as_secs_f64() * 100.0].map(|total| total / seconds)
         };
         let (closed, open, summary) = thread::scope(|scope| {
-            scope.spawn(|| shop.call(15, 1, 150, 20));
-            thread::sleep(Duration::from_secs(15));
+            scope.spawn(|| shop.call(15, 1, 210, 20));
+            // The gossip of the start has to end first.
+            thread::sleep(Duration::from_secs(80));
             let closed = measure();
             browser.open(&format!("http://{}:{API_PORT}/ui/#map", agent.host.ip));
             (closed, measure(), summary(agent))
