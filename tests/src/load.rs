@@ -29,7 +29,7 @@ pub fn under_load(host: &Host, ports: &[u16], act: impl FnOnce()) -> usize {
                         requests.fetch_add(1, Ordering::Relaxed);
                         match host.route(port) {
                             Route::Answer(_) => {}
-                            other => failures.push((port, other)),
+                            other => failures.push((port, other, std::time::SystemTime::now())),
                         }
                         thread::sleep(PAUSE);
                     }
@@ -44,8 +44,9 @@ pub fn under_load(host: &Host, ports: &[u16], act: impl FnOnce()) -> usize {
             let failures = client.join().expect("a client does not panic");
             assert!(
                 failures.is_empty(),
-                "{} requests failed, the first: {:?}",
+                "{} requests of {} failed, the first with its time: {:?}",
                 failures.len(),
+                host.name,
                 failures[0]
             );
         }
