@@ -311,6 +311,9 @@ fn the_api_listens_where_it_is_told() {
         202
     );
     assert_eq!(ask(alpha, (alpha.ip, API_PORT), &path, &[]).0, 202);
+    eventually("the agent is ready", Duration::from_secs(30), || {
+        agent.expect_ready()
+    });
     assert_eq!(ask(beta, (alpha.ip, API_PORT), "GET /ready", &[]).0, 200);
     assert_eq!(ask(beta, (alpha.ip, API_PORT), &path, &[]).0, 403);
 }
