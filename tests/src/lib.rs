@@ -70,7 +70,7 @@ pub use legacy::{
     Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, LegacyState,
     Network, Timing,
 };
-pub use load::under_load;
+pub use load::{under_load, under_load_of};
 pub use process::{Exit, Process};
 pub use profile::Profile;
 pub use reader::Reader;

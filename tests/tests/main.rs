@@ -62,6 +62,7 @@ mod planes_agree;
 mod private_traffic;
 mod proxy_outlives_agents;
 mod published_ports;
+mod redirection;
 mod remedies;
 mod restart_without_outage;
 mod schedulers;

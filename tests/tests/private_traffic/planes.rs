@@ -1,8 +1,6 @@
 //! Tunnels with every data plane.
 
-use std::sync::Arc;
-
-use blackbox::{Agent, Bootstrap, Envoy, GOSSIP_PORT, Haproxy, Host, Lab, eventually, under_load};
+use blackbox::{Agent, Bootstrap, Envoy, GOSSIP_PORT, Haproxy, Lab, eventually, under_load_of};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -46,7 +44,7 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
     });
 
     // An instance on a private host moves the route to the built-in proxy, and its end moves the route back.
-    under_load_of(clients, &mut || {
+    under_load_of(clients, &[HELLO], || {
         for (services, instances) in [
             (with_hello(NONE), &PLANES[..]),
             (targets(NONE), &PLANES[..NONE]),
@@ -77,7 +75,7 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
     let mut sessions: Vec<_> = pairs
         .map(|(client, server)| Sessions::start(&clients[client], server))
         .collect();
-    under_load_of(clients, &mut || {
+    under_load_of(clients, &[HELLO], || {
         for (host, (agent, plane)) in agents.iter_mut().zip(PLANES).enumerate() {
             stop(agent, Signal::KILL);
             // They need more tunnels than the client's host has.
@@ -90,12 +88,4 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
     });
     sessions.into_iter().for_each(Sessions::finish);
     assert_eq!(recording.found(), NO_TEXT);
-}
-
-/// Runs a function while each of the hosts sends requests, none of which may fail.
-fn under_load_of(hosts: &[Arc<Host>], act: &mut dyn FnMut()) {
-    match hosts {
-        [] => act(),
-        [host, others @ ..] => drop(under_load(host, &[HELLO], || under_load_of(others, act))),
-    }
 }

@@ -71,7 +71,7 @@ use self::{
 };
 pub use self::{
     meters::Meters,
-    relay::{Relay, Share},
+    relay::{Relay, Share, behind_relay},
     request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
     status::{
         EndpointStatus, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus,
@@ -495,17 +495,19 @@ impl BuiltinPlane {
 
     /// Publishes the status of all ports.
     fn publish(&self) {
-        let known = self.status_tx.borrow().clone();
+        let published = self.status_tx.borrow().clone();
         let is_as_known = |(protocol, number): &PortKey, running: &RunningListener| {
-            let known = known.of_protocol(*protocol).get(number);
-            known.is_some_and(|known| !running.port.has_changed(known))
+            let published = published.of_protocol(*protocol).get(number);
+            published.is_some_and(|published| !running.port.has_changed(published))
         };
         let present = self.ports.iter();
         let news = present.filter(|(number, running)| !is_as_known(number, running));
-        let gone = [Protocol::Tcp, Protocol::Udp].into_iter().flat_map(|it| {
-            let ports = known.of_protocol(it).keys();
-            ports.map(move |number| (it, *number))
-        });
+        let gone = [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .flat_map(|protocol| {
+                let ports = published.of_protocol(protocol).keys();
+                ports.map(move |number| (protocol, *number))
+            });
         let gone = gone.filter(|number| !self.ports.contains_key(number));
         let numbers: Vec<PortKey> = news.map(|(number, _)| *number).chain(gone).collect();
         self.publish_some(&numbers);
@@ -514,8 +516,8 @@ impl BuiltinPlane {
     /// Publishes the status of these ports, and that of the plane.
     fn publish_some(&self, numbers: &[PortKey]) {
         let now = Instant::now();
-        let known = self.status_tx.borrow().clone();
-        let (mut ports, mut udp) = (known.ports.clone(), known.udp.clone());
+        let published = self.status_tx.borrow().clone();
+        let (mut ports, mut udp) = (published.ports.clone(), published.udp.clone());
         for key in numbers {
             let (protocol, number) = key;
             let statuses = match protocol {
@@ -542,7 +544,7 @@ impl BuiltinPlane {
                 .as_ref()
                 .map_or(0, AccessLog::dropped),
         };
-        if new != *known {
+        if new != *published {
             self.status_tx.send_replace(Arc::new(new));
         }
     }
@@ -558,12 +560,12 @@ impl BuiltinPlane {
             match socket {
                 // The listeners' tasks have ended, so nothing else holds the sockets.
                 OpenSocket::Tcp(socket) => {
-                    let socket = Arc::into_inner(socket).and_then(|it| it.into_std().ok());
-                    listeners.tcp.extend(socket.map(|it| (number, it)));
+                    let socket = Arc::into_inner(socket).and_then(|socket| socket.into_std().ok());
+                    listeners.tcp.extend(socket.map(|socket| (number, socket)));
                 }
                 OpenSocket::Udp(socket) => {
                     let shared = socket.share().ok();
-                    listeners.udp.extend(shared.map(|it| (number, it)));
+                    listeners.udp.extend(shared.map(|socket| (number, socket)));
                     replying.push(socket);
                 }
             }
@@ -594,8 +596,8 @@ impl BuiltinPlane {
     async fn stop(mut self) {
         let ports = std::mem::take(&mut self.ports);
         // Open UDP sockets let the last replies pass.
-        let replying = ports.values().filter_map(|it| it.port.socket());
-        let replying = replying.filter(|it| matches!(it, OpenSocket::Udp(_)));
+        let replying = ports.values().filter_map(|running| running.port.socket());
+        let replying = replying.filter(|socket| matches!(socket, OpenSocket::Udp(_)));
         let _replying: Vec<OpenSocket> = replying.collect();
         close(ports.into_values().collect()).await;
         self.publish();

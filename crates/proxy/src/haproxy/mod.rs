@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn haproxy_is_never_led_to_itself() {
+    fn routes_to_own_listener_are_removed() {
         let own = routes(&[
             (80, &["10.0.0.1:80", "192.168.168.168:80"]),
             (81, &["192.168.168.168:81"]),

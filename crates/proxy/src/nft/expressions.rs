@@ -72,6 +72,18 @@ impl Expressions<'_, '_> {
         })
     }
 
+    /// Continues if the byte in the register has none of these bits.
+    pub(crate) fn lacks(&mut self, bits: u8) -> &mut Self {
+        self.add("bitwise", |attributes| {
+            attributes.number(1, REGISTER);
+            attributes.number(2, REGISTER);
+            attributes.number(3, 1);
+            attributes.nested(4, |mask| mask.bytes(DATA_VALUE, &[bits]));
+            attributes.nested(5, |xor| xor.bytes(DATA_VALUE, &[0]));
+        })
+        .equals(&[0])
+    }
+
     /// Continues if the set contains the value in the registers.
     pub(crate) fn is_in(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {

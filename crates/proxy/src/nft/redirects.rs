@@ -2,6 +2,9 @@
 //!
 //! Docker redirects connections to a port that it publishes, those to the bind address included. The chains here come
 //! before Docker's.
+//!
+//! On a host without Docker, connection tracking may begin with this table. The kernel then takes the next packet of each
+//! open connection for its first. So TCP packets with an acknowledgement are not redirected.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,6 +26,11 @@ const COMMENT: &str = "sidecar: service ports that programs of this host may use
 /// Base chains with their hooks.
 const CHAINS: [(&str, u32); 2] = [("prerouting", 0), ("output", 3)];
 const PRIORITY: i32 = -105;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+/// Offset of the flags in a TCP header, and the flag ACK (RFC 9293, 3.1).
+const TCP_FLAGS: u32 = 13;
+const ACK: u8 = 0x10;
 
 /// The redirected ports of one bind address.
 #[derive(Debug)]
@@ -101,8 +109,8 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 
 fn key((protocol, port): PortKey) -> Vec<u8> {
     let protocol = match protocol {
-        Protocol::Tcp => 6,
-        Protocol::Udp => 17,
+        Protocol::Tcp => TCP,
+        Protocol::Udp => UDP,
     };
     [[protocol, 0, 0, 0], port_key(port)].concat()
 }
@@ -112,14 +120,20 @@ fn fill(ruleset: &Ruleset, batch: &mut Batch) {
     let (offset, length) = ruleset.destination_field();
     for (chain, hook) in CHAINS {
         ruleset.add_chain(batch, chain, hook, PRIORITY);
-        ruleset.add_rule(batch, chain, COMMENT, &|rule| {
-            rule.meta(META_FAMILY).equals(&[ruleset.family()]);
-            rule.payload(NETWORK_HEADER, offset, length)
-                .equals(&ip_bytes(ruleset.bind));
-            rule.meta(META_PROTOCOL)
-                .payload_into(REGISTER + 1, TRANSPORT_HEADER, 2, 2)
-                .value_of(MAP)
-                .destination(ruleset.family(), ruleset.behind_address());
-        });
+        for protocol in [TCP, UDP] {
+            ruleset.add_rule(batch, chain, COMMENT, &|rule| {
+                rule.meta(META_FAMILY).equals(&[ruleset.family()]);
+                rule.payload(NETWORK_HEADER, offset, length)
+                    .equals(&ip_bytes(ruleset.bind));
+                rule.meta(META_PROTOCOL).equals(&[protocol]);
+                if protocol == TCP {
+                    rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).lacks(ACK);
+                }
+                rule.meta(META_PROTOCOL)
+                    .payload_into(REGISTER + 1, TRANSPORT_HEADER, 2, 2)
+                    .value_of(MAP)
+                    .destination(ruleset.family(), ruleset.behind_address());
+            });
+        }
     }
 }

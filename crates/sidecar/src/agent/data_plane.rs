@@ -54,27 +54,35 @@ impl Agent {
             ..Planes::new(views_rx.clone(), self.shutdown.clone())
         };
         let kind = self.config.proxy;
-        let bind_ip = (kind.builtin != Share::None).then(|| self.start_planes(kind, &planes));
+        let mut others = planes.clone();
+        if kind.builtin == Share::Relayed {
+            let (delayed, forward) = builtin::behind_relay(&planes);
+            others = delayed;
+            self.spawn(forward);
+        }
+        let start = || self.start_planes(kind, &planes, &others);
+        let bind_ip = (kind.builtin != Share::None).then(start);
         if bind_ip.is_none() {
             info!("no data plane: SIDECAR_PROXY is none");
             if self.config.gossip_security.keys != GossipKeys::None {
                 self.start_builtin(kind.builtin, self.config.bind_ip, &planes);
             }
         }
-        self.start_xds(&planes, bind_ip.filter(|_| kind.name == EnvoyPlane::NAME));
+        self.start_xds(&others, bind_ip.filter(|_| kind.name == EnvoyPlane::NAME));
         self.start_succession(planes.clone(), bind_ip);
         let plane = kind.name.to_owned();
         (planes, schema::Plane { plane, bind_ip })
     }
 
-    /// Starts the data planes of this kind, and returns the address that they serve.
-    fn start_planes(&self, kind: &Kind, planes: &Planes) -> IpAddr {
+    /// Starts the data planes of this kind, and returns the address that they serve. `planes` has the inputs of the
+    /// built-in proxy.
+    fn start_planes(&self, kind: &Kind, planes: &Planes, others: &Planes) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind.name == EnvoyPlane::NAME);
         let bind = self.bind(of_envoy.unwrap_or(config.bind_ip), kind.title);
         self.start_builtin(kind.builtin, bind, planes);
         (kind.start)(Setup {
-            planes,
+            planes: others,
             tasks: &self.tasks,
             bind,
             gossip_port: config.gossip_bind.port(),
@@ -246,6 +254,6 @@ impl Agent {
             Some(config.gossip_bind),
             config.dns.bind,
         ];
-        own.into_iter().flatten().map(|it| it.port()).collect()
+        own.into_iter().flatten().map(|bind| bind.port()).collect()
     }
 }
