@@ -118,11 +118,12 @@ fn write(
         }
     }
     if let Some(edns) = edns {
-        let mut ours = Edns::new();
-        ours.set_max_payload(DATAGRAM_BYTES_MAX)
+        let mut reply_edns = Edns::new();
+        reply_edns
+            .set_max_payload(DATAGRAM_BYTES_MAX)
             .set_dnssec_ok(edns.flags().dnssec_ok)
             .set_rcode_high(writer.head.response_code.high());
-        ours.emit(&mut writer.encoder)?;
+        reply_edns.emit(&mut writer.encoder)?;
         writer.counts.additionals += 1;
     }
     let ResponseWriter {
@@ -196,25 +197,29 @@ impl ResponseWriter<'_> {
         match (kind, node) {
             (RecordType::ANY, _) => {
                 // RFC 8482: a minimal answer instead of all records.
-                let words = HINFO::new("RFC8482".to_owned(), String::new());
-                let record = EncodedRecord::new(zone.ttl(), RData::HINFO(words));
+                let info = HINFO::new("RFC8482".to_owned(), String::new());
+                let record = EncodedRecord::new(zone.ttl(), RData::HINFO(info));
                 self.write_answers([&record], rotation)
             }
             (RecordType::SOA, Node::Apex) => self.write_answers([&zone.soa], rotation),
             (RecordType::NS, Node::Apex) => self.write_answers([&zone.ns], rotation),
-            (RecordType::A, Node::Addresses(it)) => self.write_answers(&it.v4, rotation),
-            (RecordType::AAAA, Node::Addresses(it)) => self.write_answers(&it.v6, rotation),
-            (RecordType::A | RecordType::AAAA, Node::Address(it))
-                if it.ip.is_ipv4() == (kind == RecordType::A) =>
+            (RecordType::A, Node::Addresses(addresses)) => {
+                self.write_answers(&addresses.v4, rotation)
+            }
+            (RecordType::AAAA, Node::Addresses(addresses)) => {
+                self.write_answers(&addresses.v6, rotation)
+            }
+            (RecordType::A | RecordType::AAAA, Node::Address(target))
+                if target.ip.is_ipv4() == (kind == RecordType::A) =>
             {
-                self.write_answers([&it.address], rotation)
+                self.write_answers([&target.address], rotation)
             }
             (RecordType::SRV, Node::Endpoints(endpoints, port)) => {
-                let wanted = endpoints
-                    .iter()
-                    .filter(|it| port.is_none_or(|port| it.service_ports.contains(&port)));
+                let wanted = endpoints.iter().filter(|endpoint| {
+                    port.is_none_or(|port| endpoint.service_ports.contains(&port))
+                });
                 let first = self.encoder.offset();
-                self.write_answers(wanted.clone().map(|it| &it.srv), rotation)?;
+                self.write_answers(wanted.clone().map(|endpoint| &endpoint.srv), rotation)?;
                 if self.head.truncation {
                     return Ok(());
                 }

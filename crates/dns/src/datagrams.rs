@@ -95,7 +95,7 @@ impl Server {
         };
         let source = meta.addr.ip().to_canonical();
         // A client that has the queried address itself is on this host.
-        if meta.dst_ip.map(|it| it.to_canonical()) != Some(source) {
+        if meta.dst_ip.map(|ip| ip.to_canonical()) != Some(source) {
             let second = || self.started.elapsed().as_secs();
             let length = self.out.len();
             if !self

@@ -37,16 +37,16 @@ impl Default for ResponseRateLimiter {
 }
 
 impl ResponseRateLimiter {
-    /// Whether an answer of `answer` bytes may be sent to the source of a query of `asked` bytes. `second` is
+    /// Whether an answer of `answer` bytes may be sent to the source of a query of `query_bytes` bytes. `second` is
     /// the time of any clock.
     pub(super) fn allows(
         &mut self,
         source: IpAddr,
-        asked: usize,
+        query_bytes: usize,
         answer: usize,
         second: impl FnOnce() -> u64,
     ) -> bool {
-        let free = 2 * (asked + PACKET_HEAD_BYTES);
+        let free = 2 * (query_bytes + PACKET_HEAD_BYTES);
         let sent = answer + PACKET_HEAD_BYTES;
         // Packets from a loopback address cannot come from another host.
         if sent <= free || source.is_loopback() {

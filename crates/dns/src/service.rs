@@ -63,7 +63,7 @@ impl ServiceRecords {
         inputs: ServiceInputs,
         before: Option<&Arc<Self>>,
     ) -> Arc<Self> {
-        if let Some(before) = before.filter(|it| it.inputs == inputs) {
+        if let Some(before) = before.filter(|records| records.inputs == inputs) {
             return before.clone();
         }
         let name = instances
@@ -72,7 +72,7 @@ impl ServiceRecords {
             .expect("invariant: a label fits below a short name");
         let tcp = service_endpoints(&name, ttl, &inputs.tcp);
         let udp = service_endpoints(&name, ttl, &inputs.udp);
-        let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|it| it.ip).collect();
+        let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|endpoint| endpoint.ip).collect();
         Arc::new(Self {
             is_routed: inputs.is_routed,
             addresses: Addresses::new(ttl, ips),
@@ -85,7 +85,7 @@ impl ServiceRecords {
     /// The address of the instances with this label; see [`address_label`].
     pub(super) fn address(&self, label: &[u8]) -> Option<&ServiceEndpoint> {
         let mut endpoints = self.tcp.iter().chain(&self.udp);
-        endpoints.find(|it| address_label(it.ip).as_bytes() == label)
+        endpoints.find(|endpoint| address_label(endpoint.ip).as_bytes() == label)
     }
 }
 

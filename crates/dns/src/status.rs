@@ -71,7 +71,7 @@ impl Board {
 
     /// The present state.
     pub fn status(&self) -> DnsStatus {
-        let count = |it: &AtomicU64| it.load(Ordering::Relaxed);
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let kinds = RECORD_TYPES.into_iter().map(<&str>::from);
         let kinds = kinds.chain(["other"]).zip(&self.queries);
         let queries = kinds.map(|(kind, counts)| {
@@ -100,7 +100,9 @@ impl Board {
     }
 
     pub(super) fn count_answer(&self, answer: &AnsweredQuery) {
-        let kind = RECORD_TYPES.iter().position(|it| Some(*it) == answer.kind);
+        let kind = RECORD_TYPES
+            .iter()
+            .position(|kind| Some(*kind) == answer.kind);
         let counts = &self.queries[kind.unwrap_or(RECORD_TYPES.len())];
         counts[answer.outcome as usize].fetch_add(1, Ordering::Relaxed);
         if answer.truncated {

@@ -165,15 +165,19 @@ impl Zone {
                 .udp
                 .extend(direct.filter_map(|(port, endpoint)| self.contact(*port, endpoint, true)));
         }
-        let existing = || snapshot.services().filter(|it| !it.is_tombstone());
+        let existing = || {
+            snapshot
+                .services()
+                .filter(|service| !service.is_tombstone())
+        };
         let oldest = |name: &str| {
-            let services = existing().filter(|it| it.name == name);
-            let created = services.map(|it| it.created);
+            let services = existing().filter(|service| service.name == name);
+            let created = services.map(|service| service.created);
             created.min().unwrap_or(Timestamp::EPOCH)
         };
         // A service keeps its label while none of its instances is healthy, as it keeps its ServicePorts.
-        let unhealthy = existing().filter(|it| !it.is_alive() && has_names(it));
-        let unhealthy = unhealthy.map(|it| it.name.as_str());
+        let unhealthy = existing().filter(|service| !service.is_alive() && has_names(service));
+        let unhealthy = unhealthy.map(|service| service.name.as_str());
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
         let names = named(names, oldest);
         let instances = name("instances.service.sidecar.");
@@ -263,8 +267,9 @@ impl Zone {
                     [port] => Some(service_port(port)?),
                     _ => return None,
                 };
-                let leads =
-                    |it: &ServiceEndpoint| port.is_none_or(|port| it.service_ports.contains(&port));
+                let leads = |endpoint: &ServiceEndpoint| {
+                    port.is_none_or(|port| endpoint.service_ports.contains(&port))
+                };
                 let is_there = endpoints.iter().any(leads);
                 is_there.then_some(Node::Endpoints(endpoints, port))
             }
@@ -284,7 +289,7 @@ impl Zone {
         } else {
             Cow::Borrowed(label)
         };
-        self.services.get(&*label).map(|it| &**it)
+        self.services.get(&*label).map(|records| &**records)
     }
 }
 

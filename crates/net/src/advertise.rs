@@ -66,17 +66,24 @@ pub fn choose(
     exclude: &[IpAddr],
     current: Option<IpAddr>,
 ) -> Option<Advertised> {
-    let is_own = |ip: &IpAddr| interfaces.iter().any(|it| it.addresses.contains(ip));
+    let is_own = |ip: &IpAddr| {
+        interfaces
+            .iter()
+            .any(|interface| interface.addresses.contains(ip))
+    };
     let fits = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified() && !exclude.contains(ip);
     let pick = |candidates: Vec<IpAddr>, rule| {
         let current = current.filter(|ip| candidates.contains(ip));
         let ip = current.or_else(|| candidates.first().copied())?;
         Some(Advertised { ip, rule })
     };
-    let named = seeds.iter().map(|it| it.seed);
+    let named = seeds.iter().map(|route| route.seed);
     let named = named.filter(|ip| fits(ip) && is_own(ip)).collect();
-    let routed = seeds.iter().filter(|it| !it.seed.is_loopback());
-    let routed = routed.filter_map(|it| it.source).filter(fits).collect();
+    let routed = seeds.iter().filter(|route| !route.seed.is_loopback());
+    let routed = routed
+        .filter_map(|route| route.source)
+        .filter(fits)
+        .collect();
     pick(named, Rule::Seed)
         .or_else(|| pick(routed, Rule::Route))
         .or_else(|| pick(by_interface(interfaces, fits), Rule::Interface))
@@ -91,7 +98,7 @@ pub fn equally_good(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr>
 /// The best addresses of the interfaces: all that are equally good.
 fn by_interface(interfaces: &[Interface], fits: impl Fn(&IpAddr) -> bool) -> Vec<IpAddr> {
     let mut ranked: Vec<((Reach, Family), IpAddr)> = Vec::new();
-    for interface in interfaces.iter().filter(|it| it.is_up) {
+    for interface in interfaces.iter().filter(|interface| interface.is_up) {
         let reach = reach(interface, interfaces);
         if reach == Reach::Inside {
             continue;

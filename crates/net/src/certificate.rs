@@ -55,12 +55,13 @@ impl Certificate {
     pub(super) fn is_authority(&self) -> bool {
         let fields = self.0.tbs_certificate();
         let usage = fields.get_extension::<KeyUsage>();
-        let may_sign = usage.map(|it| it.map(|(_, usage)| usage.key_cert_sign()));
+        let may_sign = usage.map(|extension| extension.map(|(_, usage)| usage.key_cert_sign()));
         let extensions = fields.extensions().into_iter().flatten();
-        let mut constraints = extensions.filter(|it| it.extn_id == BasicConstraints::OID);
+        let mut constraints =
+            extensions.filter(|extension| extension.extn_id == BasicConstraints::OID);
         let is_marked = match constraints.next() {
             // A sequence that begins with the value `true`. The library refuses some that go on with a long path length.
-            Some(it) => matches!(it.extn_value.as_bytes(), [_, _, 1, 1, 0xff, ..]),
+            Some(extension) => matches!(extension.extn_value.as_bytes(), [_, _, 1, 1, 0xff, ..]),
             None if self.is_v1() => self.issuer() == self.subject(),
             None => may_sign == Ok(Some(true)),
         };
@@ -73,7 +74,7 @@ impl Certificate {
             Ok(Some((_, purposes))) => purposes
                 .0
                 .iter()
-                .any(|it| [ID_KP_SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(it)),
+                .any(|purpose| [ID_KP_SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(purpose)),
             Ok(None) => true,
             Err(_) => false,
         }
@@ -106,14 +107,19 @@ impl Certificate {
         match self.0.tbs_certificate().get_extension::<SubjectAltName>() {
             Ok(None) => {}
             Ok(Some((_, names)))
-                if !names.0.iter().any(|it| {
-                    matches!(it, GeneralName::DnsName(_) | GeneralName::IpAddress(_))
+                if !names.0.iter().any(|name| {
+                    matches!(name, GeneralName::DnsName(_) | GeneralName::IpAddress(_))
                 }) => {}
             Ok(Some(_)) | Err(_) => return false,
         }
-        let attributes = self.subject().iter().filter(|it| it.oid == COMMON_NAME);
+        let attributes = self
+            .subject()
+            .iter()
+            .filter(|attribute| attribute.oid == COMMON_NAME);
         // The last one is the most specific.
-        let name = attributes.last().map(|it| str::from_utf8(it.value.value()));
+        let name = attributes
+            .last()
+            .map(|attribute| str::from_utf8(attribute.value.value()));
         let Some(Ok(name)) = name else {
             return false;
         };
@@ -122,7 +128,9 @@ impl Certificate {
             ServerName::DnsName(_) => text.split_once('.').map(|(_, domain)| domain),
             _ => None,
         };
-        let pattern = name.strip_prefix("*.").filter(|it| it.contains('.'));
+        let pattern = name
+            .strip_prefix("*.")
+            .filter(|domain| domain.contains('.'));
         name.eq_ignore_ascii_case(&text)
             || pattern
                 .zip(domain)
@@ -149,9 +157,9 @@ impl Certificate {
         };
         let mut algorithms = algorithms.iter();
         self.issuer() == issuer.subject()
-            && algorithms.any(|it| {
-                is(self.0.signature_algorithm(), it.signature_alg_id())
-                    && issuer.has_signed(*it, &content, signature)
+            && algorithms.any(|algorithm| {
+                is(self.0.signature_algorithm(), algorithm.signature_alg_id())
+                    && issuer.has_signed(*algorithm, &content, signature)
             })
     }
 
@@ -172,7 +180,7 @@ impl Certificate {
 /// Whether it is this algorithm, in the form of rustls: without the header of its sequence.
 fn is(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
     let der = algorithm.to_der();
-    der.is_ok_and(|der| AnyRef::from_der(&der).is_ok_and(|it| it.value() == id.as_ref()))
+    der.is_ok_and(|der| AnyRef::from_der(&der).is_ok_and(|parsed| parsed.value() == id.as_ref()))
 }
 
 #[cfg(test)]

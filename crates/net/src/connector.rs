@@ -328,12 +328,12 @@ impl Dialer {
         address: &Address,
         deadline: Deadline,
     ) -> Result<TcpStream, DialError> {
-        let found = self.endpoints(address, deadline).await?;
+        let endpoints = self.endpoints(address, deadline).await?;
         let connect = |address| async move {
             let (socket, address) = tcp_socket(address, self.entrance(address))?;
             socket.connect(address).await
         };
-        connect_any(&found, deadline, connect).await
+        connect_any(&endpoints, deadline, connect).await
     }
 
     /// The same without a connection for the server, see [`half_open`]. Returns the address that accepts.
@@ -345,12 +345,12 @@ impl Dialer {
         address: &Address,
         deadline: Deadline,
     ) -> Result<SocketAddr, DialError> {
-        let found = self.endpoints(address, deadline).await?;
+        let endpoints = self.endpoints(address, deadline).await?;
         let test = |address| async move {
             let tested = half_open::test_behind(address, self.entrance(address)).await;
             tested.map(|()| address)
         };
-        connect_any(&found, deadline, test).await
+        connect_any(&endpoints, deadline, test).await
     }
 
     fn entrance(&self, address: SocketAddr) -> Option<Entrance> {

@@ -13,20 +13,22 @@ pub const RECOMMENDED_MIN: usize = 4096;
 /// Maximum number of open files of this process.
 pub fn limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
-    limit.map_or(usize::MAX, |it| usize::try_from(it).unwrap_or(usize::MAX))
+    limit.map_or(usize::MAX, |limit| {
+        usize::try_from(limit).unwrap_or(usize::MAX)
+    })
 }
 
 /// Whether an operation failed because this process or host has no free file descriptor, or no memory for a socket.
 /// Such an error says nothing about the peer.
 pub fn is_shortage(error: &io::Error) -> bool {
-    let ours = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
-    Errno::from_io_error(error).is_some_and(|error| ours.contains(&error))
+    let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
+    Errno::from_io_error(error).is_some_and(|error| shortages.contains(&error))
 }
 
 /// Whether [`is_shortage`] holds for the error or for one of its sources.
 pub fn is_caused_by_shortage(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
-    causes.any(|it| it.downcast_ref().is_some_and(is_shortage))
+    causes.any(|cause| cause.downcast_ref().is_some_and(is_shortage))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ impl FileWatcher {
         let mut ticks = interval(LOOK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
-            paths: paths.iter().map(|it| it.as_ref().to_owned()).collect(),
+            paths: paths.iter().map(|path| path.as_ref().to_owned()).collect(),
             seen: None,
             ticks,
             reload_rx: None,
@@ -52,7 +52,7 @@ impl FileWatcher {
     pub async fn changed(&mut self) -> bool {
         let mut is_reload = false;
         loop {
-            let asked = async {
+            let reload = async {
                 if let Some(reload_rx) = &mut self.reload_rx
                     && reload_rx.changed().await.is_ok()
                 {
@@ -61,19 +61,19 @@ impl FileWatcher {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                () = asked => {
+                () = reload => {
                     self.seen = None;
                     is_reload = true;
                 }
                 _ = self.ticks.tick() => {}
             }
-            let mut found = Vec::with_capacity(self.paths.len());
+            let mut stamps = Vec::with_capacity(self.paths.len());
             for path in &self.paths {
                 let metadata = tokio::fs::metadata(path).await;
-                found.push(metadata.ok().as_ref().map(FileStamp::from));
+                stamps.push(metadata.ok().as_ref().map(FileStamp::from));
             }
-            if self.seen.as_ref() != Some(&found) {
-                self.seen = Some(found);
+            if self.seen.as_ref() != Some(&stamps) {
+                self.seen = Some(stamps);
                 return is_reload;
             }
         }

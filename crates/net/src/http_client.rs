@@ -269,11 +269,11 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<(u16, Bytes), HttpError> {
         let deadline = Deadline::after(limit);
-        let answer = self
+        let response = self
             .follow_redirects(url, RequestContent::default(), deadline)
             .await?;
-        let status = answer.status;
-        Ok((status, answer.document(bytes_max, deadline).await?))
+        let status = response.status;
+        Ok((status, response.document(bytes_max, deadline).await?))
     }
 
     /// Requests `url` with these headers, or with `command` sends a POST without a body. Returns once the
@@ -296,7 +296,7 @@ impl HttpClient {
             ..RequestContent::default()
         };
         match self.exchange(&target, &content, deadline).await? {
-            ExchangeOutcome::Done(answer) => Ok(answer),
+            ExchangeOutcome::Done(response) => Ok(response),
             ExchangeOutcome::Redirect { to, .. } => Err(HttpError::Answer {
                 url: target.to_string(),
                 reason: format!("it redirects to {:?}", without_credentials(&to)),
@@ -311,12 +311,12 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<Response, HttpError> {
         let deadline = Deadline::after(limit);
-        let answer = self.follow_redirects(url, content, deadline).await?;
+        let response = self.follow_redirects(url, content, deadline).await?;
         let body_deadline = deadline.at.min(Instant::now() + BODY_START_TIMEOUT);
         Ok(Response {
-            status: answer.status,
-            cookies: answer.cookies,
-            body_start: body_start(answer.body, body_deadline).await,
+            status: response.status,
+            cookies: response.cookies,
+            body_start: body_start(response.body, body_deadline).await,
         })
     }
 
@@ -329,8 +329,8 @@ impl HttpClient {
     ) -> Result<Answer, HttpError> {
         let has_headers = !content.headers.is_empty();
         let mut is_redirected = false;
-        let answer = self.send_until_answered(url, content, deadline, &mut is_redirected);
-        answer
+        let response = self.send_until_answered(url, content, deadline, &mut is_redirected);
+        response
             .await
             .map_err(|error| match is_redirected && has_headers {
                 true => HttpError::Redirected {
@@ -351,7 +351,7 @@ impl HttpClient {
         let mut target = HttpUrl::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
             match self.exchange(&target, &content, deadline).await? {
-                ExchangeOutcome::Done(answer) => return Ok(answer),
+                ExchangeOutcome::Done(response) => return Ok(response),
                 ExchangeOutcome::Redirect { to, keeps_body } => {
                     *is_redirected = true;
                     let next = target.join(&to)?;
@@ -433,7 +433,7 @@ where
     }
     let status = head.status.as_u16();
     let cookies = head.headers.get_all(SET_COOKIE).iter();
-    let cookies = cookies.filter_map(|it| it.to_str().ok().map(str::to_owned));
+    let cookies = cookies.filter_map(|cookie| cookie.to_str().ok().map(str::to_owned));
     let cookies = cookies.take(COOKIES_MAX).collect();
     Ok(ExchangeOutcome::Done(Answer {
         status,

@@ -52,12 +52,14 @@ const HOST_ONLY: [&str; 2] = ["vboxnet", "vmnet"];
 ///
 /// A bridge with a network card, a bond or a VLAN as port (`br0`, `vmbr0`) is the host's own interface.
 pub fn reach(interface: &Interface, all: &[Interface]) -> Reach {
-    let is_port = |it: &&Interface| it.master == Some(interface.index);
+    let is_port = |other: &&Interface| other.master == Some(interface.index);
     let has_uplink = || {
         let mut ports = all.iter().filter(is_port);
         ports.any(|port| UPLINKS.contains(&port.kind.as_str()))
     };
-    let is_host_only = HOST_ONLY.iter().any(|it| interface.name.starts_with(it));
+    let is_host_only = HOST_ONLY
+        .iter()
+        .any(|prefix| interface.name.starts_with(prefix));
     if is_host_only || (interface.kind == "bridge" && !has_uplink()) {
         Reach::Inside
     } else if interface.is_loopback || OVERLAYS.contains(&interface.kind.as_str()) {

@@ -55,11 +55,13 @@ pub fn find(text: &str) -> Option<Invisible> {
 /// Returns the first one with its line, from 1.
 pub fn check_lines(text: &str) -> Result<(), (usize, Invisible)> {
     for (number, line) in (1..).zip(text.lines()) {
-        let Some(found) = find(line) else { continue };
-        let before = line.chars().take(found.position - 1);
+        let Some(invisible) = find(line) else {
+            continue;
+        };
+        let before = line.chars().take(invisible.position - 1);
         let before: String = before.collect();
         if !before.starts_with('#') && !before.contains(" #") {
-            return Err((number, found));
+            return Err((number, invisible));
         }
     }
     Ok(())

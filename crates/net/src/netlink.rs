@@ -74,8 +74,8 @@ pub fn exchange_over(
     mut take: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
     let mut request = Vec::new();
-    write_message(&mut request, (kind, flags), 0, |it| {
-        it.extend_from_slice(content);
+    write_message(&mut request, (kind, flags), 0, |bytes| {
+        bytes.extend_from_slice(content);
     });
     socket.send(&request, 0)?;
     let mut received = Vec::with_capacity(RECEIVE_BYTES);

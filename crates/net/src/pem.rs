@@ -35,10 +35,10 @@ pub enum PemError {
 /// # Errors
 /// When there is none, or one is broken.
 pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let found: Vec<_> = objects(text).into_iter().collect::<Result<_, _>>()?;
-    match found.is_empty() {
+    let certificates: Vec<_> = objects(text).into_iter().collect::<Result<_, _>>()?;
+    match certificates.is_empty() {
         true => Err(PemError::NoCertificate),
-        false => Ok(found),
+        false => Ok(certificates),
     }
 }
 
@@ -47,10 +47,10 @@ pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemErro
 /// # Errors
 /// When there is no valid one.
 pub fn authorities(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let found: Vec<_> = objects(text).into_iter().filter_map(Result::ok).collect();
-    match found.is_empty() {
+    let valid: Vec<_> = objects(text).into_iter().filter_map(Result::ok).collect();
+    match valid.is_empty() {
         true => certificates(text),
-        false => Ok(found),
+        false => Ok(valid),
     }
 }
 

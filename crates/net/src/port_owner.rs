@@ -36,7 +36,7 @@ pub fn of(port: u16) -> Option<Owner> {
     if sockets.is_empty() {
         return None;
     }
-    let owns_one = |process: &u32| socket_inodes(*process).any(|it| sockets.contains(&it));
+    let owns_one = |process: &u32| socket_inodes(*process).any(|inode| sockets.contains(&inode));
     let pid = processes().take(PROCESSES_MAX).find(owns_one)?;
     let name = process_name(pid);
     Some(Owner { name, pid })
@@ -83,8 +83,8 @@ fn inodes(table: &str, port: u16, listening_only: bool) -> Vec<u64> {
         .filter_map(|line| {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let (local, state, inode) = (columns.get(1)?, columns.get(3)?, columns.get(9)?);
-            let is_it = local.ends_with(&suffix) && (!listening_only || *state == "0A");
-            is_it.then(|| inode.parse().ok())?
+            let has_port = local.ends_with(&suffix) && (!listening_only || *state == "0A");
+            has_port.then(|| inode.parse().ok())?
         })
         .collect()
 }

@@ -105,19 +105,19 @@ impl Resolver {
     pub async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, ResolveError> {
         let bare = name
             .strip_prefix('[')
-            .and_then(|it| it.strip_suffix(']'))
+            .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
             return Ok(vec![address]);
         }
         let system = self.inner.system();
         let mut addresses = match system.cached(name) {
-            Some(known) => known,
+            Some(addresses) => addresses,
             None => {
                 let (records, ttl) = search(&system.settings, name, LookupKind::Addresses).await?;
-                let found: Vec<IpAddr> = records.iter().filter_map(RData::ip_addr).collect();
-                system.cache_addresses(name, found.clone(), ttl);
-                found
+                let addresses: Vec<IpAddr> = records.iter().filter_map(RData::ip_addr).collect();
+                system.cache_addresses(name, addresses.clone(), ttl);
+                addresses
             }
         };
         order::sort(&mut addresses, source_towards);
@@ -168,7 +168,7 @@ impl Resolver {
 /// Whether this is the name of SRV records: a service and a protocol (RFC 2782) before the domain.
 fn is_service(name: &str) -> bool {
     let mut labels = name.split('.');
-    let is_service = labels.next().is_some_and(|it| it.starts_with('_'));
+    let is_service = labels.next().is_some_and(|label| label.starts_with('_'));
     is_service && matches!(labels.next(), Some("_tcp" | "_udp"))
 }
 

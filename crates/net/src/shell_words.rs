@@ -30,8 +30,8 @@ pub fn split(line: &str) -> Result<Vec<String>, WordsError> {
 /// The first word of `line` that has a meaning only to a shell, such as `||`, `2>&1` or `$HOME`.
 pub fn shell_syntax(line: &str) -> Option<String> {
     let words = words(line).ok()?;
-    let found = words.into_iter().find(|word| word.is_shell_syntax());
-    found.map(|word| word.text)
+    let syntax = words.into_iter().find(|word| word.is_shell_syntax());
+    syntax.map(|word| word.text)
 }
 
 /// The shell command line that yields these words.
@@ -62,17 +62,20 @@ impl ShellWord {
             return false;
         }
         let text = self.text.as_str();
-        let is_operator = ["||", "&&"].iter().any(|it| text.starts_with(it))
+        let is_operator = ["||", "&&"]
+            .iter()
+            .any(|operator| text.starts_with(operator))
             || ["|", "&"].contains(&text)
             || text.ends_with(';');
         let target = text
             .trim_start_matches(|char: char| char.is_ascii_digit() || char == '&')
             .strip_prefix(['<', '>'])
             .map(|rest| rest.trim_start_matches('>'));
-        let is_redirection = target.is_some_and(|it| it.is_empty() || it.starts_with(['/', '&']));
+        let is_redirection =
+            target.is_some_and(|path| path.is_empty() || path.starts_with(['/', '&']));
         let is_name = |char: char| char.is_ascii_uppercase() || "_({".contains(char);
         let mut expansions = text.split('$').skip(1);
-        let is_expansion = text.contains('`') || expansions.any(|it| it.starts_with(is_name));
+        let is_expansion = text.contains('`') || expansions.any(|rest| rest.starts_with(is_name));
         is_operator || is_redirection || is_expansion
     }
 }

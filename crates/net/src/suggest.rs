@@ -21,20 +21,20 @@ impl<'a> Vocabulary<'a> {
         let candidates = self.0.iter().filter(|(right, _)| is_typo(&word, right));
         candidates
             .min_by_key(|(right, _)| distance(&word, right))
-            .map(|(_, it)| *it)
+            .map(|(_, word)| *word)
     }
 }
 
 impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
     fn from_iter<T: IntoIterator<Item = &'a str>>(words: T) -> Self {
-        Self(words.into_iter().map(|it| (plain(it), it)).collect())
+        Self(words.into_iter().map(|word| (plain(word), word)).collect())
     }
 }
 
 /// Normalises a word: removes separators and converts it to lower case.
 pub fn plain(word: &str) -> String {
     let separators = ['_', '-', '.', ' '];
-    let kept = word.chars().filter(|it| !separators.contains(it));
+    let kept = word.chars().filter(|char| !separators.contains(char));
     kept.flat_map(char::to_lowercase).collect()
 }
 
@@ -49,10 +49,14 @@ pub fn is_typo(written: &str, right: &str) -> bool {
 /// of the time.
 fn distance_lower_bound(written: &str, right: &str) -> usize {
     let mut surplus = [0_i32; 256];
-    written.bytes().for_each(|it| surplus[usize::from(it)] += 1);
-    right.bytes().for_each(|it| surplus[usize::from(it)] -= 1);
-    let more: i32 = surplus.iter().filter(|it| **it > 0).sum();
-    let fewer: i32 = surplus.iter().filter(|it| **it < 0).sum();
+    written
+        .bytes()
+        .for_each(|byte| surplus[usize::from(byte)] += 1);
+    right
+        .bytes()
+        .for_each(|byte| surplus[usize::from(byte)] -= 1);
+    let more: i32 = surplus.iter().filter(|count| **count > 0).sum();
+    let fewer: i32 = surplus.iter().filter(|count| **count < 0).sum();
     more.max(-fewer).unsigned_abs() as usize
 }
 

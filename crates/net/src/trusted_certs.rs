@@ -75,13 +75,13 @@ impl CertPaths {
     }
 
     fn load(&self) -> CertificateResult {
-        let mut found = load_certs_from_paths(self.file.as_deref(), None);
+        let mut loaded = load_certs_from_paths(self.file.as_deref(), None);
         for directory in &self.directories {
             let more = load_certs_from_paths(None, Some(directory));
-            found.certs.extend(more.certs);
-            found.errors.extend(more.errors);
+            loaded.certs.extend(more.certs);
+            loaded.errors.extend(more.errors);
         }
-        found
+        loaded
     }
 }
 
@@ -97,8 +97,8 @@ pub fn system() -> io::Result<Vec<CertificateDer<'static>>> {
 
 fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<CertificateDer<'static>>> {
     let is_named = named.file.is_some() || !named.directories.is_empty();
-    let mut found = named.load();
-    if !is_named || !found.certs.is_empty() {
+    let mut loaded = named.load();
+    if !is_named || !loaded.certs.is_empty() {
         if named.file.is_some() {
             default.file = None;
         }
@@ -106,16 +106,16 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
             default.directories.clear();
         }
         let more = default.load();
-        found.certs.extend(more.certs);
-        found.errors.extend(more.errors);
+        loaded.certs.extend(more.certs);
+        loaded.errors.extend(more.errors);
     }
     // Without a free file descriptor some certificates would be missing until the end of this process.
     let is_short = |error: &rustls_native_certs::Error| is_caused_by_shortage(error);
-    if let Some(at) = found.errors.iter().position(is_short) {
-        return Err(io::Error::other(found.errors.swap_remove(at)));
+    if let Some(at) = loaded.errors.iter().position(is_short) {
+        return Err(io::Error::other(loaded.errors.swap_remove(at)));
     }
-    if found.certs.is_empty() {
-        let why = found.errors.first().map(|error| match &error.kind {
+    if loaded.certs.is_empty() {
+        let why = loaded.errors.first().map(|error| match &error.kind {
             // The parser quotes the file, which may be one with a key.
             ErrorKind::Pem(_) => format!(": {}", error.context),
             _ => format!(": {error}"),
@@ -128,9 +128,9 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
         }));
     }
     // Directories contain links and the file itself.
-    found.certs.sort_unstable_by(|a, b| a.cmp(b));
-    found.certs.dedup();
-    Ok(found.certs)
+    loaded.certs.sort_unstable_by(|a, b| a.cmp(b));
+    loaded.certs.dedup();
+    Ok(loaded.certs)
 }
 
 /// Settings for a client that trusts these certificates.
@@ -163,12 +163,12 @@ impl TrustedCertVerifier {
     fn new(certificates: Vec<CertificateDer<'static>>, names: ValidNames) -> Result<Self, String> {
         let parsed: Vec<_> = certificates
             .iter()
-            .map(|it| Certificate::parse(it))
+            .map(|der| Certificate::parse(der))
             .collect();
         // The owner of a server's key must not become trusted as any other server. rustls decides about unusual forms.
         let authorities = certificates.iter().zip(&parsed);
         let authorities =
-            authorities.filter(|(_, it)| it.as_ref().is_none_or(Certificate::is_authority));
+            authorities.filter(|(_, parsed)| parsed.as_ref().is_none_or(Certificate::is_authority));
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.map(|(der, _)| der.clone()));
         if roots.is_empty() && parsed.iter().all(Option::is_none) {
@@ -198,10 +198,10 @@ impl TrustedCertVerifier {
                 && issuer.check_period(now).is_ok()
                 && certificate.is_issued_by(issuer, self.algorithms.all)
         };
-        let mut known = self.certificates.iter();
+        let mut trusted = self.certificates.iter();
         self.certificates.contains(der)
             || certificate.is_v1()
-                && known.any(|it| Certificate::parse(it).is_some_and(|it| is_issuer(&it)))
+                && trusted.any(|der| Certificate::parse(der).as_ref().is_some_and(is_issuer))
     }
 
     /// Whether an authority above the server's certificate may issue for some names only. rustls does not apply this to
@@ -212,15 +212,16 @@ impl TrustedCertVerifier {
         intermediates: &[CertificateDer<'_>],
     ) -> bool {
         let sent = iter::once(end_entity).chain(intermediates);
-        let sent: Option<Vec<_>> = sent.map(|it| Certificate::parse(it)).collect();
+        let sent: Option<Vec<_>> = sent.map(|der| Certificate::parse(der)).collect();
         // One that cannot be parsed may be issued by such an authority.
         let Some(sent) = sent else { return true };
-        let is_above = |it: &Certificate| {
-            it.has_name_constraints() && sent.iter().any(|below| below.issuer() == it.subject())
+        let is_above = |issuer: &Certificate| {
+            issuer.has_name_constraints()
+                && sent.iter().any(|below| below.issuer() == issuer.subject())
         };
-        let mut known = self.certificates.iter();
+        let mut trusted = self.certificates.iter();
         sent[1..].iter().any(is_above)
-            || known.any(|it| Certificate::parse(it).is_some_and(|it| is_above(&it)))
+            || trusted.any(|der| Certificate::parse(der).as_ref().is_some_and(is_above))
     }
 }
 
@@ -242,7 +243,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         }
         let certificate = Certificate::parse(end_entity);
         let trusted = certificate.as_ref();
-        let trusted = trusted.filter(|it| self.is_trusted(end_entity, it, now));
+        let trusted = trusted.filter(|certificate| self.is_trusted(end_entity, certificate, now));
         let verified = if let Some(certificate) = trusted {
             certificate.check_period(now)?;
             if !certificate.is_for_servers() {
@@ -260,7 +261,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
             )) if self.names == ValidNames::AlternativeOrCommon
                 && certificate
                     .as_ref()
-                    .is_some_and(|it| it.has_common_name(server_name))
+                    .is_some_and(|certificate| certificate.has_common_name(server_name))
                 && !self.has_name_constraints(end_entity, intermediates) =>
             {
                 Ok(ServerCertVerified::assertion())
@@ -280,8 +281,11 @@ impl ServerCertVerifier for TrustedCertVerifier {
         };
         let mut schemes = self.algorithms.mapping.iter();
         let algorithms = schemes.find(|(scheme, _)| *scheme == dss.scheme);
-        let mut algorithms = algorithms.map_or(&[][..], |(_, them)| them).iter();
-        if algorithms.any(|it| certificate.has_signed(*it, message, dss.signature())) {
+        let mut algorithms = algorithms
+            .map_or(&[][..], |(_, algorithms)| algorithms)
+            .iter();
+        if algorithms.any(|algorithm| certificate.has_signed(*algorithm, message, dss.signature()))
+        {
             Ok(HandshakeSignatureValid::assertion())
         } else {
             Err(CertificateError::BadSignature.into())
@@ -295,7 +299,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let certificate = Certificate::parse(cert).filter(Certificate::is_v1);
-        match certificate.and_then(|it| it.key()) {
+        match certificate.and_then(|certificate| certificate.key()) {
             Some(key) => verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms),
             None => verify_tls13_signature(message, cert, dss, &self.algorithms),
         }

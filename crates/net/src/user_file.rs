@@ -69,11 +69,11 @@ pub enum TextError {
 /// Message of a serde format about a user's file, without the value that it quotes, which may be a secret. What was
 /// expected stands behind the value.
 pub fn without_value(message: &str) -> String {
-    let Some((found, expected)) = message.rsplit_once(", expected ") else {
+    let Some((unexpected, expected)) = message.rsplit_once(", expected ") else {
         return message.to_owned();
     };
-    let found = found.split(['"', '`']).next().unwrap_or_default();
-    format!("{}, expected {expected}", found.trim_end())
+    let unexpected = unexpected.split(['"', '`']).next().unwrap_or_default();
+    format!("{}, expected {expected}", unexpected.trim_end())
 }
 
 /// Decodes the content of a file, without its byte-order mark.

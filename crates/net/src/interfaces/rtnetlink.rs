@@ -69,7 +69,10 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
 /// # Errors
 /// When the kernel cannot be asked.
 pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
-    Ok(all_addresses()?.into_iter().map(|it| it.ip).collect())
+    Ok(all_addresses()?
+        .into_iter()
+        .map(|address| address.ip)
+        .collect())
 }
 
 struct InterfaceAddress {
@@ -118,7 +121,7 @@ fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
     let interface = Interface {
         index,
         name: text(attributes.value(LINK_NAME)),
-        kind: text(info.and_then(|it| it.value(LINK_INFO_KIND))),
+        kind: text(info.and_then(|info| info.value(LINK_INFO_KIND))),
         master: attributes.value(LINK_MASTER).and_then(read_number),
         is_up: flags & FLAG_UP != 0,
         is_loopback: flags & FLAG_LOOPBACK != 0,

@@ -17,7 +17,7 @@ impl<'a> AttributeWriter<'a> {
     }
 
     pub fn bytes(&mut self, kind: u16, value: &[u8]) {
-        self.attribute(kind, |it| it.0.extend_from_slice(value));
+        self.attribute(kind, |writer| writer.0.extend_from_slice(value));
     }
 
     pub fn number(&mut self, kind: u16, value: u32) {
@@ -26,9 +26,9 @@ impl<'a> AttributeWriter<'a> {
 
     /// Writes a NUL-terminated string.
     pub fn text(&mut self, kind: u16, value: &str) {
-        self.attribute(kind, |it| {
-            it.0.extend_from_slice(value.as_bytes());
-            it.0.push(0);
+        self.attribute(kind, |writer| {
+            writer.0.extend_from_slice(value.as_bytes());
+            writer.0.push(0);
         });
     }
 
@@ -64,7 +64,9 @@ impl<'a> AttributeReader<'a> {
 
     /// The value of the first attribute of this kind.
     pub fn value(&self, kind: u16) -> Option<&'a [u8]> {
-        self.clone().find(|(it, _)| *it == kind).map(|(_, v)| v)
+        self.clone()
+            .find(|(other, _)| *other == kind)
+            .map(|(_, value)| value)
     }
 
     pub fn within(&self, kind: u16) -> Option<Self> {

@@ -19,8 +19,8 @@ pub(super) fn sort(addresses: &mut [IpAddr], source: impl Fn(IpAddr) -> Option<I
         let scope = scope(address);
         (
             source.is_none(),
-            source.is_none_or(|it| self::scope(it) != scope),
-            source.is_none_or(|it| policy(it).0 != label),
+            source.is_none_or(|source| self::scope(source) != scope),
+            source.is_none_or(|source| policy(source).0 != label),
             Reverse(precedence),
             scope,
         )

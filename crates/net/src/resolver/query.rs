@@ -55,7 +55,7 @@ pub(super) async fn query(
     let mut servers: Vec<(SocketAddr, String)> = settings
         .servers
         .iter()
-        .map(|it| (*it, String::new()))
+        .map(|server| (*server, String::new()))
         .collect();
     if settings.rotates {
         let turn = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +75,7 @@ pub(super) async fn query(
         // A refusal is final; a server that did not respond may have been busy.
         for (server, failure) in servers
             .iter_mut()
-            .filter(|it| round == 0 || it.1.is_empty())
+            .filter(|server| round == 0 || server.1.is_empty())
         {
             match timeout(limit, exchange(*server, &message, settings.is_tcp_only)).await {
                 Ok(Ok(response)) => match response.metadata.response_code {

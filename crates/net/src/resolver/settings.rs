@@ -95,7 +95,11 @@ impl ResolvConf {
 fn server(ip: &ScopedIp, port: u16) -> SocketAddr {
     match ip {
         ScopedIp::V6(ip, Some(scope)) => {
-            let by_name = || interfaces().into_iter().find(|it| it.name == *scope);
+            let by_name = || {
+                interfaces()
+                    .into_iter()
+                    .find(|interface| interface.name == *scope)
+            };
             let index = scope.parse().ok().or_else(|| Some(by_name()?.index));
             SocketAddrV6::new(*ip, port, 0, index.unwrap_or_default()).into()
         }

@@ -98,10 +98,10 @@ impl EndpointPool {
         inner.entries = weights
             .iter()
             .map(|(&destination, &weight)| {
-                let known = old
+                let existing = old
                     .iter()
                     .position(|entry| entry.endpoint.destination == destination);
-                let entry = known.map(|at| old.swap_remove(at));
+                let entry = existing.map(|at| old.swap_remove(at));
                 let mut entry = entry.unwrap_or_else(|| Entry::new(destination, progress));
                 let was_reserve = std::mem::replace(&mut entry.is_reserve, weight == 0);
                 if entry.weight != weight.max(1) || was_reserve != entry.is_reserve {
@@ -242,7 +242,11 @@ impl EndpointPool {
 
     fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
-        inner.entries.iter().map(|it| it.endpoint.clone()).collect()
+        inner
+            .entries
+            .iter()
+            .map(|entry| entry.endpoint.clone())
+            .collect()
     }
 
     /// The reserve, if another endpoint is available.
@@ -313,7 +317,7 @@ impl Inner {
     fn exceeds_load_ratio(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
         let heaviest = f64::from(one.weight.max(other.weight));
-        let cost = |it: &Entry| it.endpoint.cost(f64::from(it.weight) / heaviest, now);
+        let cost = |entry: &Entry| entry.endpoint.cost(f64::from(entry.weight) / heaviest, now);
         cost(one) > LOAD_RATIO_MAX * cost(other)
     }
 

@@ -103,13 +103,13 @@ impl Capacity {
 
 /// Changes the number of permits, which is `size`.
 fn resize(permits: &Semaphore, size: &AtomicUsize, wanted: usize) {
-    let known = size.load(Relaxed);
-    if wanted > known {
+    let current = size.load(Relaxed);
+    if wanted > current {
         size.store(wanted, Relaxed);
-        permits.add_permits(wanted - known);
+        permits.add_permits(wanted - current);
     } else {
-        let withdrawn = permits.forget_permits(known - wanted);
-        size.store(known - withdrawn, Relaxed);
+        let withdrawn = permits.forget_permits(current - wanted);
+        size.store(current - withdrawn, Relaxed);
     }
 }
 

@@ -73,21 +73,21 @@ pub(super) fn start(
     };
 }
 
-/// Connects a client that has sent the bytes `said` to an endpoint, and relays bytes until both sides are done.
+/// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both sides are done.
 pub(super) async fn serve_tcp(
     client: TcpStream,
-    said: &[u8],
+    early: &[u8],
     port: &Port,
     meter: &Meter,
     shared: &Shared,
 ) {
     meter.count_call();
-    let found = tokio::select! {
+    let connected = tokio::select! {
         biased;
-        found = connect(port, shared) => found,
+        connected = connect(port, shared) => connected,
         () = shared.cut_off.cancelled() => None,
     };
-    let Some((endpoint, selected)) = found else {
+    let Some((endpoint, selected)) = connected else {
         port.counts.unserved.fetch_add(1, Relaxed);
         meter.count_error();
         reset(client);
@@ -95,7 +95,7 @@ pub(super) async fn serve_tcp(
     };
     set_socket_options(&client, None);
     // A failure appears in the relay.
-    let _ = endpoint.socket().write(said).await;
+    let _ = endpoint.socket().write(early).await;
     relay(client, endpoint, &selected, port, shared).await;
 }
 

@@ -256,8 +256,10 @@ impl Relay {
     }
 
     fn forward(&mut self, client: Client, datagram: &[u8]) {
-        let known = self.sessions.get(&client);
-        if let Some(session) = known.filter(|it| it.forward(datagram, self.batch, &self.port)) {
+        let existing = self.sessions.get(&client);
+        if let Some(session) =
+            existing.filter(|session| session.forward(datagram, self.batch, &self.port))
+        {
             session.is_single.store(false, Relaxed);
             return;
         }
@@ -328,7 +330,9 @@ struct Target {
 impl Session {
     /// The link, until the session ends.
     fn link(&self) -> Option<Arc<Link>> {
-        lock(&self.target).as_ref().map(|it| it.link.clone())
+        lock(&self.target)
+            .as_ref()
+            .map(|target| target.link.clone())
     }
 
     fn touch(&self) {
@@ -346,7 +350,8 @@ impl Session {
     fn forward(&self, datagram: &[u8], batch: u64, port: &Port) -> bool {
         let mut target = lock(&self.target);
         let target = target.as_mut();
-        let Some(target) = target.filter(|it| !it.link.endpoint.upstream().is_retired()) else {
+        let Some(target) = target.filter(|target| !target.link.endpoint.upstream().is_retired())
+        else {
             return false;
         };
         self.touch();

@@ -95,10 +95,10 @@ impl PortCounters {
         if status.is_success() {
             return;
         }
-        let known = GENERATED_STATUSES
+        let index = GENERATED_STATUSES
             .iter()
             .position(|code| *code == status.as_u16());
-        self.own_answers[known.unwrap_or(GENERATED_STATUSES.len() - 1)].fetch_add(1, Relaxed);
+        self.own_answers[index.unwrap_or(GENERATED_STATUSES.len() - 1)].fetch_add(1, Relaxed);
     }
 }
 
@@ -132,7 +132,7 @@ impl Port {
         if lock(&self.large_responses).begins(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
-                "an answer is not passed on: {limit}"
+                "a response is not forwarded: {limit}"
             );
         }
     }
@@ -142,14 +142,17 @@ impl Port {
     pub(super) fn follow(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // The weight 0 marks the reserve.
-        let reserve = route.reserve.iter().map(|it| (it, 0));
-        let endpoints = route.endpoints.iter().map(|it| (it, it.weight));
-        for (endpoint, weight_of_it) in endpoints.chain(reserve) {
+        let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
+        let endpoints = route
+            .endpoints
+            .iter()
+            .map(|endpoint| (endpoint, endpoint.weight));
+        for (endpoint, wanted) in endpoints.chain(reserve) {
             if endpoint.tunnel.is_none() && is_listener(self.address, endpoint.address) {
                 own.insert(endpoint.address);
             } else {
                 let weight = weights.entry(endpoint.destination()).or_default();
-                *weight = weight_of_it.max(*weight);
+                *weight = wanted.max(*weight);
             }
         }
         self.pool.replace(&weights);
@@ -219,15 +222,15 @@ impl Port {
         lock(&self.owner).service.clone()
     }
 
-    /// Returns whether the status may differ from `known`, the last one published, although the route is the same.
-    pub(super) fn has_changed(&self, known: &PortStatus) -> bool {
+    /// Returns whether the status may differ from `published`, the last one published, although the route is the same.
+    pub(super) fn has_changed(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;
-        known.connections_open > 0
-            || known.endpoints.iter().any(is_avoided)
-            || counts.total.load(Acquire) != known.connections_total
-            || counts.requests.load(Relaxed) != known.requests_total
-            || *lock(&self.listen) != known.listen
+        published.connections_open > 0
+            || published.endpoints.iter().any(is_avoided)
+            || counts.total.load(Acquire) != published.connections_total
+            || counts.requests.load(Relaxed) != published.requests_total
+            || *lock(&self.listen) != published.listen
     }
 
     pub(super) fn status(&self, now: Instant) -> PortStatus {

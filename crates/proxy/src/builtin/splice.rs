@@ -96,7 +96,7 @@ impl Pipe {
     }
 
     fn fill(&self, from: &TcpStream, most: u64) -> io::Result<usize> {
-        let most = usize::try_from(most).map_or(self.bytes, |it| it.min(self.bytes));
+        let most = usize::try_from(most).map_or(self.bytes, |most| most.min(self.bytes));
         from.try_io(Interest::READABLE, || {
             Ok(splice(from, None, &self.writer, None, most, flags())?)
         })

@@ -78,10 +78,10 @@ impl Upstream {
     /// Returns whether the host neither accepts nor refuses a connection within `limit`. Concurrent callers share the
     /// result.
     pub(super) async fn is_host_silent(&self, limit: Duration) -> bool {
-        let asked = Instant::now();
+        let requested = Instant::now();
         let mut host = self.host.lock().await;
         if let Some((tried, is_silent)) = *host
-            && tried >= asked
+            && tried >= requested
         {
             return is_silent;
         }
@@ -159,8 +159,8 @@ impl Latency {
     /// Adds a sample. Concurrent samples may overwrite each other, which does not matter to an average.
     fn learn(&self, sample: Duration, now: Instant) {
         let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX);
-        let known = self.micros.load(Relaxed);
-        let average = known - known / LATENCY_WEIGHT + sample / LATENCY_WEIGHT;
+        let average = self.micros.load(Relaxed);
+        let average = average - average / LATENCY_WEIGHT + sample / LATENCY_WEIGHT;
         self.micros.store(average, Relaxed);
         self.learned_millis.store(millis(self.start, now), Relaxed);
     }

@@ -28,17 +28,17 @@ impl Draining {
         let older = older.unwrap_or_else(|| Arc::new(Snapshot::empty("", "")));
         let mut touched = BTreeSet::new();
         for difference in snapshot.changes_since(&older) {
-            let [before, after] = [difference.before, difference.after].map(|it| {
-                let service = it.filter(|it| it.status == Status::Draining);
+            let [before, after] = [difference.before, difference.after].map(|service| {
+                let service = service.filter(|service| service.status == Status::Draining);
                 service.map(endpoints).unwrap_or_default()
             });
             if before == after {
                 continue;
             }
             for (key, endpoint) in before {
-                if let Some(known) = self.by_key.get_mut(&key) {
-                    known.remove(&endpoint);
-                    if known.is_empty() {
+                if let Some(endpoints) = self.by_key.get_mut(&key) {
+                    endpoints.remove(&endpoint);
+                    if endpoints.is_empty() {
                         self.by_key.remove(&key);
                     }
                 }

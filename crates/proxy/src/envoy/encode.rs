@@ -114,9 +114,9 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
         outlier_detection: outlier_detection(service_settings),
         typed_extension_protocol_options: options
             .into_iter()
-            .map(|it| {
+            .map(|options| {
                 let key = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
-                (key.to_owned(), pack_any(it))
+                (key.to_owned(), pack_any(options))
             })
             .collect(),
         ..Cluster::default()
@@ -206,7 +206,7 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
 
 pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointShare>) -> Vec<u8> {
     // Omit weights if all are equal, as Go Sidecar does.
-    let weights: BTreeSet<u32> = endpoints.values().map(|it| it.weight).collect();
+    let weights: BTreeSet<u32> = endpoints.values().map(|share| share.weight).collect();
     let weight = |share: &EndpointShare| number((weights.len() > 1).then_some(share.weight));
     let encode = |(at, share): (&SocketAddr, &EndpointShare)| {
         let health = if share.drains {
@@ -226,7 +226,9 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
     };
     // The reserve has the next priority.
     let priorities = [false, true].into_iter().filter_map(|is_reserve| {
-        let endpoints = endpoints.iter().filter(|it| it.1.is_reserve == is_reserve);
+        let endpoints = endpoints
+            .iter()
+            .filter(|entry| entry.1.is_reserve == is_reserve);
         let lb_endpoints: Vec<LbEndpoint> = endpoints.map(encode).collect();
         (!is_reserve || !lb_endpoints.is_empty()).then(|| LocalityLbEndpoints {
             lb_endpoints,
@@ -365,10 +367,10 @@ fn address(at: SocketAddr) -> Address {
     }
 }
 
-fn duration(it: Duration) -> protobuf::Duration {
+fn duration(time: Duration) -> protobuf::Duration {
     protobuf::Duration {
-        seconds: i64::try_from(it.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(it.subsec_nanos()).unwrap_or_default(),
+        seconds: i64::try_from(time.as_secs()).unwrap_or(i64::MAX),
+        nanos: i32::try_from(time.subsec_nanos()).unwrap_or_default(),
     }
 }
 

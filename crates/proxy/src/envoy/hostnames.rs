@@ -38,7 +38,7 @@ struct CachedHost {
     reporter: Reporter,
     is_answered: bool,
     /// Time of the last lookup.
-    asked: Option<Instant>,
+    looked_up: Option<Instant>,
 }
 
 impl HostResolver {
@@ -56,26 +56,26 @@ impl HostResolver {
         self.known.retain(|name, _| names.contains(name.as_str()));
         let now = Instant::now();
         for name in names {
-            let known = self.known.entry((*name).to_owned()).or_default();
-            if known
-                .asked
-                .is_some_and(|it| now.duration_since(it) < LOOKUP_TTL)
+            let host = self.known.entry((*name).to_owned()).or_default();
+            if host
+                .looked_up
+                .is_some_and(|time| now.duration_since(time) < LOOKUP_TTL)
             {
                 continue;
             }
-            known.asked = Some(now);
+            host.looked_up = Some(now);
             let (resolver, slots) = (self.resolver.clone(), self.slots.clone());
             let name = (*name).to_owned();
             self.lookups.spawn(async move {
                 // The semaphore is never closed.
                 let _slot = slots.acquire().await;
                 let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup(&name)).await;
-                let answer = match lookup {
+                let resolved = match lookup {
                     Ok(Ok(addresses)) => addresses.first().copied().ok_or_else(String::new),
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(_) => Err(format!("no answer within {LOOKUP_TIMEOUT:?}")),
                 };
-                (name, answer)
+                (name, resolved)
             });
         }
     }
@@ -83,7 +83,7 @@ impl HostResolver {
     /// Waits briefly until every name has been looked up once.
     pub(super) async fn settle(&mut self) {
         let first_answers = async {
-            while self.known.values().any(|it| !it.is_answered) {
+            while self.known.values().any(|host| !host.is_answered) {
                 self.next().await;
             }
         };
@@ -93,18 +93,18 @@ impl HostResolver {
 
     /// Processes the next lookup result. Stays pending while there is no lookup.
     pub(super) async fn next(&mut self) {
-        let Some(answer) = self.lookups.join_next().await else {
+        let Some(resolved) = self.lookups.join_next().await else {
             return std::future::pending().await;
         };
-        let Ok((name, answer)) = answer else {
+        let Ok((name, resolved)) = resolved else {
             return;
         };
-        let Some(known) = self.known.get_mut(&name) else {
+        let Some(host) = self.known.get_mut(&name) else {
             return;
         };
-        known.is_answered = true;
-        known.address = answer.as_ref().ok().copied().or(known.address);
-        known.reporter.set(answer.err().map(|error| {
+        host.is_answered = true;
+        host.address = resolved.as_ref().ok().copied().or(host.address);
+        host.reporter.set(resolved.err().map(|error| {
             Problem::warning("envoy", format!("cannot resolve the name of a host, {name}"))
                 .about(&name)
                 .because(error)
@@ -114,9 +114,9 @@ impl HostResolver {
 
     /// Returns the known addresses by host name.
     pub(super) fn addresses(&self) -> BTreeMap<String, IpAddr> {
-        let known = self.known.iter();
-        known
-            .filter_map(|(name, known)| Some((name.clone(), known.address?)))
+        let hosts = self.known.iter();
+        hosts
+            .filter_map(|(name, host)| Some((name.clone(), host.address?)))
             .collect()
     }
 }

@@ -161,11 +161,17 @@ impl Resources {
     ) -> bool {
         let mut step = Vec::new();
         for (kind, name, resource) in changes {
-            let held = &mut self.by_kind[kind.index()];
+            let resources = &mut self.by_kind[kind.index()];
             match resource {
-                Some(resource) if held.get(&name).is_some_and(|it| **it == resource) => continue,
-                Some(resource) => held.insert_mut(name.clone(), Arc::new(resource)),
-                None if !held.remove_mut(&name) => continue,
+                Some(resource)
+                    if resources
+                        .get(&name)
+                        .is_some_and(|existing| **existing == resource) =>
+                {
+                    continue;
+                }
+                Some(resource) => resources.insert_mut(name.clone(), Arc::new(resource)),
+                None if !resources.remove_mut(&name) => continue,
                 None => {}
             }
             step.push((kind, name));
@@ -240,7 +246,9 @@ impl Composer {
 
     /// Applies new addresses of hosts. Returns whether resources have changed.
     pub fn set_hosts(&mut self, hosts: Arc<BTreeMap<String, IpAddr>>) -> bool {
-        let differs = |it: &Endpoint| self.hosts.get(&it.hostname) != hosts.get(&it.hostname);
+        let differs = |endpoint: &Endpoint| {
+            self.hosts.get(&endpoint.hostname) != hosts.get(&endpoint.hostname)
+        };
         let routed = self.routes.by_port.iter();
         let routed = routed.filter(|(_, route)| route.instances().any(differs));
         let mut touched: BTreeSet<ServiceKey> = routed
@@ -256,7 +264,7 @@ impl Composer {
         let routed = self.routes.by_port.values();
         let routed = routed.flat_map(|route| route.instances());
         let all = routed.chain(self.draining.endpoints());
-        all.map(|it| it.hostname.as_str()).collect()
+        all.map(|endpoint| endpoint.hostname.as_str()).collect()
     }
 
     fn all_keys(&self) -> BTreeSet<ServiceKey> {
@@ -276,7 +284,7 @@ impl Composer {
         let name: Arc<str> = format!("{service}:{port}").into();
         let grpc_name = grpc_cluster_of(&name);
         let route = self.routes.by_port.get(port);
-        let route = route.filter(|it| it.service == *service);
+        let route = route.filter(|route| route.service == *service);
         let service_settings = self.service_settings.of(service);
         let endpoints = self.endpoints(*port, route, self.draining.of(key));
         let has_cluster = !endpoints.is_empty() || route.is_some_and(|route| route.is_vacant());
@@ -328,15 +336,19 @@ impl Composer {
         let listener = SocketAddr::new(self.bind, port);
         let mut shares = BTreeMap::<SocketAddr, EndpointShare>::new();
         let alive = route.into_iter().flat_map(|route| {
-            let endpoints = route.endpoints.iter().map(|it| (it, false));
-            endpoints.chain(route.reserve.iter().map(|it| (it, true)))
+            let endpoints = route.endpoints.iter().map(|endpoint| (endpoint, false));
+            endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
         });
-        let alive = alive.filter(|(it, _)| !draining.contains(it));
+        let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
         // Draining endpoints would count as failed ones among those that clients prefer.
-        let has_reserve = route.is_some_and(|it| !it.reserve.is_empty());
+        let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
         let all = alive
-            .map(|(it, is_reserve)| (it, false, is_reserve))
-            .chain(draining.iter().map(|it| (it, true, has_reserve)));
+            .map(|(endpoint, is_reserve)| (endpoint, false, is_reserve))
+            .chain(
+                draining
+                    .iter()
+                    .map(|endpoint| (endpoint, true, has_reserve)),
+            );
         for (endpoint, drains, is_reserve) in all {
             let mut address = endpoint.address;
             if is_listener(listener, address) {

@@ -272,7 +272,7 @@ fn any(kind: Kind, resource: &Resource) -> Any {
     }
 }
 
-fn words(error: Option<rpc::Status>) -> Option<String> {
+fn error_message(error: Option<rpc::Status>) -> Option<String> {
     error.map(|error| error.message)
 }
 
@@ -283,7 +283,7 @@ impl XdsRequest for DiscoveryRequest {
     fn into_parts(self) -> (Option<Node>, String, Request) {
         let request = Request {
             nonce: self.response_nonce,
-            error: words(self.error_detail),
+            error: error_message(self.error_detail),
             names: self.resource_names,
             ..Request::default()
         };
@@ -294,7 +294,9 @@ impl XdsRequest for DiscoveryRequest {
         let resources = response.resources.iter();
         DiscoveryResponse {
             version_info: response.version,
-            resources: resources.map(|it| any(response.kind, it)).collect(),
+            resources: resources
+                .map(|resource| any(response.kind, resource))
+                .collect(),
             type_url: response.kind.type_url(),
             nonce: response.nonce,
             control_plane: control_plane(node),
@@ -310,7 +312,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
     fn into_parts(self) -> (Option<Node>, String, Request) {
         let request = Request {
             nonce: self.response_nonce,
-            error: words(self.error_detail),
+            error: error_message(self.error_detail),
             names: self.resource_names_subscribe,
             unsubscribe: self.resource_names_unsubscribe,
             initial: self.initial_resource_versions.into_iter().collect(),
@@ -319,10 +321,10 @@ impl XdsRequest for DeltaDiscoveryRequest {
     }
 
     fn response(response: Response, node: &str) -> DeltaDiscoveryResponse {
-        let resources = response.resources.iter().map(|it| DeltaResource {
-            name: it.name.to_string(),
-            version: it.version.clone(),
-            resource: Some(any(response.kind, it)),
+        let resources = response.resources.iter().map(|resource| DeltaResource {
+            name: resource.name.to_string(),
+            version: resource.version.clone(),
+            resource: Some(any(response.kind, resource)),
             ..DeltaResource::default()
         });
         DeltaDiscoveryResponse {

@@ -71,7 +71,7 @@ pub struct OutlierSettings {
 
 fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let parsed = parse_duration(&text).filter(|it| it.as_secs() <= 86_400 * 365);
+    let parsed = parse_duration(&text).filter(|time| time.as_secs() <= 86_400 * 365);
     let expected = &"a duration such as 500ms, 20s or 1m30s";
     parsed
         .map(Some)
@@ -85,18 +85,19 @@ impl SettingsByService {
     /// # Errors
     /// The first problem, with line and column.
     pub fn parse(text: &str) -> Result<Self, String> {
-        invisible::check_lines(text).map_err(|(line, found)| format!("line {line}: {found}"))?;
+        invisible::check_lines(text)
+            .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
         let service_settings: Self = serde_json::from_str(text)
             .map_err(|error| user_file::without_value(&error.to_string()))?;
-        for (service, it) in &service_settings.0 {
-            let percent = it.outlier_detection.as_ref();
-            let percent = percent.and_then(|it| it.max_ejection_percent);
-            if percent.is_some_and(|it| it > 100) {
+        for (service, settings) in &service_settings.0 {
+            let percent = settings.outlier_detection.as_ref();
+            let percent = percent.and_then(|detection| detection.max_ejection_percent);
+            if percent.is_some_and(|percent| percent > 100) {
                 return Err(format!(
                     "service {service:?}: max_ejection_percent is more than 100"
                 ));
             }
-            if it.connect_timeout.is_some_and(|it| it.is_zero()) {
+            if settings.connect_timeout == Some(Duration::ZERO) {
                 return Err(format!("service {service:?}: connect_timeout is 0"));
             }
         }
@@ -105,8 +106,8 @@ impl SettingsByService {
 
     /// Returns the settings of a service.
     pub fn of(&self, service: &str) -> ServiceSettings {
-        let found = self.0.get(service).or_else(|| self.0.get(EVERY));
-        found.cloned().unwrap_or_default()
+        let settings = self.0.get(service).or_else(|| self.0.get(EVERY));
+        settings.cloned().unwrap_or_default()
     }
 }
 

@@ -149,13 +149,13 @@ impl Board {
         let content = self.lock();
         let mut rejected = BTreeMap::new();
         for stream in content.streams.values() {
-            for it in &stream.rejected {
+            for rejection in &stream.rejected {
                 let entry = rejected
-                    .entry((it.kind, it.name.clone()))
+                    .entry((rejection.kind, rejection.name.clone()))
                     .or_insert_with(|| RejectedStatus {
-                        kind: it.kind.word().to_owned(),
-                        name: it.name.to_string(),
-                        words: it.words.clone(),
+                        kind: rejection.kind.word().to_owned(),
+                        name: rejection.name.to_string(),
+                        words: rejection.message.clone(),
                         nodes: BTreeSet::new(),
                     });
                 entry.nodes.insert(stream.node.clone());
@@ -225,11 +225,11 @@ impl Board {
     pub(super) fn progressed(&self, number: u64, subscription: &Subscription) {
         let settled = subscription.is_settled();
         let settled_at = subscription.settled_at();
-        let held = by_kind(|kind| subscription.held(kind));
+        let counts = by_kind(|kind| subscription.count(kind));
         let rejected = subscription.rejections().take(REJECTED_MAX).collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
-            (stream.settled, stream.held, stream.rejected) = (settled, held, rejected);
+            (stream.settled, stream.held, stream.rejected) = (settled, counts, rejected);
             stream.settled_at = settled_at;
         }
         self.progress.notify_one();

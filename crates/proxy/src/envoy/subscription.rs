@@ -27,7 +27,7 @@ use self::kind_state::{ClientState, KindState, ResourceChange};
 use super::resources::{Kind, Resource, Resources, grpc_cluster_of, listener_of, port_of};
 
 /// Maximum length of an Envoy's error message, in bytes.
-const WORDS_MAX: usize = 1024;
+const MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum time that a change waits for its dependencies.
 pub const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -80,7 +80,7 @@ pub struct Rejection {
     /// Rejected version.
     pub version: String,
     /// Error message from the client.
-    pub words: String,
+    pub message: String,
 }
 
 /// State of one stream.
@@ -119,7 +119,7 @@ impl Subscription {
 
     /// Whether all responses are answered and no changes are left to send.
     pub fn is_settled(&self) -> bool {
-        let is_settled = |it: &KindState| it.pending.is_none() && it.dirty.is_empty();
+        let is_settled = |state: &KindState| state.pending.is_none() && state.dirty.is_empty();
         self.kinds.iter().all(is_settled)
     }
 
@@ -133,8 +133,8 @@ impl Subscription {
     }
 
     /// Returns the number of names of a type for which the client's state is known.
-    pub fn held(&self, kind: Kind) -> usize {
-        self.kinds[kind.index()].held.len()
+    pub fn count(&self, kind: Kind) -> usize {
+        self.kinds[kind.index()].client.len()
     }
 
     /// Returns the resources that the client rejects.
@@ -144,37 +144,37 @@ impl Subscription {
 
     /// Replaces the resources.
     pub fn update(&mut self, resources: &Arc<Resources>) {
-        let known = self.resources.replace(resources.clone());
-        let changed = known.and_then(|known| resources.changed_since(known.number));
+        let previous = self.resources.replace(resources.clone());
+        let changed = previous.and_then(|previous| resources.changed_since(previous.number));
         if let Some(changed) = changed {
             for (kind, name) in changed {
-                let it = &mut self.kinds[kind.index()];
-                if it.wants(name) || it.held.contains_key(name) {
-                    it.dirty.insert(name.clone());
+                let state = &mut self.kinds[kind.index()];
+                if state.wants(name) || state.client.contains_key(name) {
+                    state.dirty.insert(name.clone());
                 }
             }
             return;
         }
-        for it in &mut self.kinds {
-            it.mark_all_dirty(resources);
+        for state in &mut self.kinds {
+            state.mark_all_dirty(resources);
         }
     }
 
     /// Processes a request for a resource type. Returns whether it accepts the outstanding response, if it answers that.
     pub fn request(&mut self, kind: Kind, request: Request, now: Instant) -> Option<bool> {
-        let it = &mut self.kinds[kind.index()];
-        let answered = it
+        let state = &mut self.kinds[kind.index()];
+        let answered = state
             .pending
             .take_if(|(nonce, _)| *nonce == request.nonce && !nonce.is_empty());
         let is_accepted = answered.is_some().then_some(request.error.is_none());
         if let Some((_, changes)) = answered {
             match &request.error {
                 None => {
-                    let freed = it.accepted(changes);
+                    let freed = state.accepted(changes);
                     // Listeners that depend on a formerly rejected resource can be sent now.
                     self.kinds[Kind::Listener.index()].dirty.extend(freed);
                 }
-                Some(words) => it.refused(changes, words, now),
+                Some(message) => state.refused(changes, message, now),
             }
         }
         self.kinds[kind.index()].subscribe(self.protocol, request, self.resources.as_deref());
@@ -192,37 +192,41 @@ impl Subscription {
         let kinds = self.kinds.iter();
         // Names that were due at the last poll wait for another event.
         let deadlines = kinds.flat_map(KindState::deadlines);
-        deadlines.filter(|it| Some(*it) > self.polled).min()
+        deadlines
+            .filter(|deadline| Some(*deadline) > self.polled)
+            .min()
     }
 
     fn next(&mut self, kind: Kind, now: Instant) -> Option<Response> {
         let resources = self.resources.clone()?;
         self.kinds[kind.index()].retry_rejected(now);
         loop {
-            let it = &mut self.kinds[kind.index()];
-            if !it.is_subscribed || it.pending.is_some() {
+            let state = &mut self.kinds[kind.index()];
+            if !state.is_subscribed || state.pending.is_some() {
                 return None;
             }
-            let trial = it.trials.pop_front();
+            let trial = state.trials.pop_front();
             let is_trial = trial.is_some();
             let (changes, some_wait) = self.due(kind, &resources, trial.as_ref(), now);
-            let it = &mut self.kinds[kind.index()];
+            let state = &mut self.kinds[kind.index()];
             if changes.is_empty() && is_trial {
                 continue;
             }
-            if changes.is_empty() && !it.awaits_response {
+            if changes.is_empty() && !state.awaits_response {
                 return None;
             }
             // A starting Envoy treats the first response as complete. In state of the world, an Envoy
             // with resources from an earlier stream would lose those that still wait.
-            if !it.is_answered && it.held.is_empty() && some_wait {
-                it.dirty.extend(changes.into_iter().map(|(name, _)| name));
+            if !state.is_answered && state.client.is_empty() && some_wait {
+                state
+                    .dirty
+                    .extend(changes.into_iter().map(|(name, _)| name));
                 return None;
             }
-            (it.awaits_response, it.is_answered) = (false, true);
+            (state.awaits_response, state.is_answered) = (false, true);
             for (name, _) in &changes {
-                it.dirty.remove(name);
-                it.waiting.remove(name);
+                state.dirty.remove(name);
+                state.waiting.remove(name);
             }
             if kind == Kind::Cluster {
                 self.renew_endpoints(&changes);
@@ -240,18 +244,18 @@ impl Subscription {
             }
             // On a new stream, the request with the versions of the client's endpoints may still follow.
             if !endpoints.is_subscribed
-                && matches!(clusters.held.get(name), Some(ClientState::Version(_)))
+                && matches!(clusters.client.get(name), Some(ClientState::Version(_)))
             {
                 endpoints.uncertain.insert(name.clone());
             }
-            let was_held = endpoints.held.remove(name).is_some();
+            let was_sent = endpoints.client.remove(name).is_some();
             let pending = endpoints.pending.as_mut().map(|(_, changes)| changes);
             let was_pending = pending.is_some_and(|changes| {
                 let before = changes.len();
-                changes.retain(|(it, _)| it != name);
+                changes.retain(|(other, _)| other != name);
                 changes.len() < before
             });
-            if was_held || was_pending {
+            if was_sent || was_pending {
                 endpoints.dirty.insert(name.clone());
             }
         }
@@ -266,22 +270,23 @@ impl Subscription {
         trial: Option<&BTreeSet<Arc<str>>>,
         now: Instant,
     ) -> (Vec<ResourceChange>, bool) {
-        let it = &self.kinds[kind.index()];
+        let state = &self.kinds[kind.index()];
         let mut due = Vec::new();
         let mut settled = Vec::new();
         let mut later = Vec::new();
         let mut gone = Vec::new();
         let mut awaited_ports = BTreeSet::new();
-        let removals = trial.map(|_| &it.dirty);
-        let candidates = trial.unwrap_or(&it.dirty).iter();
+        let removals = trial.map(|_| &state.dirty);
+        let candidates = trial.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
         for name in candidates {
-            let target = resources.get(kind, name).filter(|_| it.wants(name));
-            let held = it.held.get(name);
+            let target = resources.get(kind, name).filter(|_| state.wants(name));
+            let client = state.client.get(name);
             match target {
                 Some(resource) => {
-                    let is_held = held.and_then(ClientState::version) == Some(&resource.version);
-                    if (is_held && !it.uncertain.contains(name)) || it.refuses(resource) {
+                    let is_current =
+                        client.and_then(ClientState::version) == Some(&resource.version);
+                    if (is_current && !state.uncertain.contains(name)) || state.refuses(resource) {
                         settled.push(name.clone());
                         continue;
                     }
@@ -290,7 +295,7 @@ impl Subscription {
                     }
                     match self.gate_for_new(kind, name, resources) {
                         SendDecision::Open => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Later if it.has_waited(name, now) => {
+                        SendDecision::Later if state.has_waited(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
                         SendDecision::Later => {
@@ -302,16 +307,16 @@ impl Subscription {
                 }
                 None => {
                     gone.push(name.clone());
-                    let is_unsaid = held.is_none() && it.names.contains(name);
-                    let is_gone = held.is_some_and(|it| it.version().is_some())
-                        || it.uncertain.contains(name)
-                        || (is_unsaid && self.protocol == Protocol::Delta);
+                    let is_unreported = client.is_none() && state.names.contains(name);
+                    let is_gone = client.is_some_and(|client| client.version().is_some())
+                        || state.uncertain.contains(name)
+                        || (is_unreported && self.protocol == Protocol::Delta);
                     if !is_gone {
                         settled.push(name.clone());
                         continue;
                     }
                     match self.gate_for_gone(kind, name) {
-                        SendDecision::Later if !it.has_waited(name, now) => {
+                        SendDecision::Later if !state.has_waited(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -332,18 +337,18 @@ impl Subscription {
         }
         due.sort_by(|a, b| a.0.cmp(&b.0));
         due.dedup_by(|a, b| a.0 == b.0);
-        let it = &mut self.kinds[kind.index()];
+        let state = &mut self.kinds[kind.index()];
         for name in settled {
-            it.dirty.remove(&name);
-            it.waiting.remove(&name);
+            state.dirty.remove(&name);
+            state.waiting.remove(&name);
         }
         for name in gone {
-            it.refused.remove(&name);
+            state.refused.remove(&name);
         }
         let some_wait = !later.is_empty();
         for name in later {
-            it.waiting.entry(name.clone()).or_insert(now);
-            it.dirty.insert(name);
+            state.waiting.entry(name.clone()).or_insert(now);
+            state.dirty.insert(name);
         }
         (due, some_wait)
     }
@@ -387,20 +392,23 @@ impl Subscription {
     fn response(&mut self, kind: Kind, changes: Vec<ResourceChange>) -> Response {
         self.nonces += 1;
         let nonce = self.nonces.to_string();
-        let it = &mut self.kinds[kind.index()];
-        let sets = changes.iter().filter_map(|(_, it)| it.clone());
+        let state = &mut self.kinds[kind.index()];
+        let sets = changes.iter().filter_map(|(_, resource)| resource.clone());
         let (resources, removed, version) = match self.protocol {
             Protocol::Delta => {
-                let removed = changes.iter().filter(|(_, it)| it.is_none());
+                let removed = changes.iter().filter(|(_, resource)| resource.is_none());
                 let removed = removed.map(|(name, _)| name.clone()).collect();
                 (sets.collect(), removed, String::new())
             }
             Protocol::Sotw => {
-                let held = it.held.iter().filter_map(|(name, held)| match held {
-                    ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
-                    ClientState::Version(_) | ClientState::Nothing => None,
-                });
-                let mut all: BTreeMap<Arc<str>, Arc<Resource>> = held.collect();
+                let applied = state
+                    .client
+                    .iter()
+                    .filter_map(|(name, client)| match client {
+                        ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
+                        ClientState::Version(_) | ClientState::Nothing => None,
+                    });
+                let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect();
                 for (name, resource) in &changes {
                     match resource {
                         Some(resource) => all.insert(name.clone(), resource.clone()),
@@ -422,7 +430,7 @@ impl Subscription {
                 (resources, Vec::new(), version)
             }
         };
-        it.pending = Some((nonce.clone(), changes));
+        state.pending = Some((nonce.clone(), changes));
         Response {
             kind,
             nonce,
@@ -434,8 +442,8 @@ impl Subscription {
 }
 
 /// Truncates an Envoy's error message.
-pub(super) fn shortened(words: &str) -> &str {
-    &words[..words.floor_char_boundary(WORDS_MAX)]
+pub(super) fn shortened(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
 #[cfg(test)]

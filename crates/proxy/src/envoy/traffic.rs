@@ -92,8 +92,8 @@ struct Health {
 
 impl Host {
     fn stat(&self, name: &str) -> u64 {
-        let stat = self.stats.iter().find(|it| it.name == name);
-        stat.and_then(|it| it.value.parse().ok()).unwrap_or(0)
+        let stat = self.stats.iter().find(|stat| stat.name == name);
+        stat.and_then(|stat| stat.value.parse().ok()).unwrap_or(0)
     }
 }
 

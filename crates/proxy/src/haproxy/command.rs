@@ -120,17 +120,17 @@ fn with_other_path(command: &str, path: &str, other: &str) -> Option<String> {
     let is_part = |c: char| c.is_alphanumeric() || "/._-".contains(c);
     let mut text = String::with_capacity(command.len());
     let mut rest = command;
-    let mut found = false;
+    let mut is_replaced = false;
     while let Some(at) = rest.find(path) {
         let (before, after) = (&rest[..at], &rest[at + path.len()..]);
         let is_whole = !before.ends_with(is_part) && !after.starts_with(is_part);
         text.push_str(before);
         text.push_str(if is_whole { other } else { path });
-        found |= is_whole;
+        is_replaced |= is_whole;
         rest = after;
     }
     text.push_str(rest);
-    found.then_some(text)
+    is_replaced.then_some(text)
 }
 
 #[cfg(test)]

@@ -138,10 +138,10 @@ pub fn missing_program(problem: Problem, name: &str) -> Problem {
 }
 
 fn named(ports: &[u16]) -> String {
-    let mut words: Vec<_> = ports.iter().map(u16::to_string).collect();
+    let mut items: Vec<_> = ports.iter().map(u16::to_string).collect();
     if ports.len() > PORTS_NAMED_MAX {
-        words.truncate(PORTS_NAMED_MAX);
-        words.push(format!("and {} more", ports.len() - PORTS_NAMED_MAX));
+        items.truncate(PORTS_NAMED_MAX);
+        items.push(format!("and {} more", ports.len() - PORTS_NAMED_MAX));
     }
-    words.join(", ")
+    items.join(", ")
 }

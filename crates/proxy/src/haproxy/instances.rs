@@ -116,8 +116,8 @@ impl TemplateCatalog {
     /// Combines a snapshot with the routes of the same snapshot.
     pub(super) fn of(snapshot: &Snapshot, routes: &Routes) -> Self {
         let routed = routed(routes);
-        let vacant = routes.by_port.iter().filter(|(_, it)| it.is_vacant());
-        let mut shown = Self {
+        let vacant = routes.by_port.iter().filter(|(_, route)| route.is_vacant());
+        let mut catalog = Self {
             vacant: vacant
                 .map(|(port, route)| (*port, harmless(&route.service)))
                 .collect(),
@@ -131,16 +131,16 @@ impl TemplateCatalog {
         }
         for (name, records) in names {
             let harmless = harmless(name);
-            if shown.services.contains_key(&harmless) {
+            if catalog.services.contains_key(&harmless) {
                 for record in records {
-                    shown.omit(record, OmissionReason::SameService(harmless.clone()));
+                    catalog.omit(record, OmissionReason::SameService(harmless.clone()));
                 }
-            } else if let Some(service) = shown.service(&records, &routed) {
-                shown.services.insert(harmless, service);
+            } else if let Some(service) = catalog.service(&records, &routed) {
+                catalog.services.insert(harmless, service);
             }
         }
-        shown.omitted.sort();
-        shown
+        catalog.omitted.sort();
+        catalog
     }
 
     fn service(

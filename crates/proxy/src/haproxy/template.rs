@@ -49,76 +49,78 @@ pub(super) struct TemplateSettings<'a> {
 pub(super) fn render(
     name: &str,
     source: &str,
-    shown: &TemplateCatalog,
-    surroundings: &TemplateSettings<'_>,
+    catalog: &TemplateCatalog,
+    settings: &TemplateSettings<'_>,
     now: Timestamp,
 ) -> Result<String, String> {
-    let functions = functions(shown, surroundings, now);
+    let functions = functions(catalog, settings, now);
     let template = Template::parse(name, source, &functions.names());
     let template = template.map_err(|error| format!("parse: {error}"))?;
-    let rendered = template.execute(&data(shown, surroundings), &functions);
+    let rendered = template.execute(&data(catalog, settings), &functions);
     rendered.map_err(|error| format!("execute: {error}"))
 }
 
-fn data(shown: &TemplateCatalog, surroundings: &TemplateSettings<'_>) -> Value {
-    let services = shown.services.iter().map(|(name, service)| {
-        let records = service.instances.iter().map(|it| &it.record);
-        let records = records.map(|it| Value::object(Instance::new(it)));
+fn data(catalog: &TemplateCatalog, settings: &TemplateSettings<'_>) -> Value {
+    let services = catalog.services.iter().map(|(name, service)| {
+        let records = service.instances.iter().map(|instance| &instance.record);
+        let records = records.map(|record| Value::object(Instance::new(record)));
         (name.as_str(), Value::list(records))
     });
     Value::object(Record::new(
         "struct { Services map[string][]*service.Service; User string; Group string }",
         [
             ("Services", Value::map(services, Value::list([]))),
-            ("User", surroundings.user.into()),
-            ("Group", surroundings.group.into()),
+            ("User", settings.user.into()),
+            ("Group", settings.group.into()),
         ],
     ))
 }
 
 fn functions<'a>(
-    shown: &'a TemplateCatalog,
-    surroundings: &'a TemplateSettings<'a>,
+    catalog: &'a TemplateCatalog,
+    settings: &'a TemplateSettings<'a>,
     now: Timestamp,
 ) -> Functions<'a> {
     let service = |arguments: &[Value]| {
         let name = arguments[0].as_str().unwrap_or_default();
-        shown.services.get(name)
+        catalog.services.get(name)
     };
-    let places = Rc::new(InstanceAddresses::of(shown));
+    let places = Rc::new(InstanceAddresses::of(catalog));
     let of_instance = [Parameter::String, Parameter::Object(TYPE_NAME)];
     // HAProxy reads single quotes as a shell does.
-    let socket = shell_word(&surroundings.stats_socket.to_string_lossy());
+    let socket = shell_word(&settings.stats_socket.to_string_lossy());
     Functions::new()
         .with("now", &[], move |_| Ok(time(now)))
-        .with("bindIP", &[], |_| Ok(surroundings.bind.to_string().into()))
+        .with("bindIP", &[], |_| Ok(settings.bind.to_string().into()))
         .with("statsSocket", &[], move |_| Ok(socket.as_str().into()))
         .with("maxConnections", &[], |_| {
-            let connections = surroundings.capacity.connections;
+            let connections = settings.capacity.connections;
             Ok(connections.to_string().into())
         })
         .with("maxThreads", &[], |_| {
-            let threads = surroundings.capacity.threads;
-            Ok(threads.map_or_else(|| "".into(), |it| it.to_string().into()))
+            let threads = settings.capacity.threads;
+            Ok(threads.map_or_else(|| "".into(), |threads| threads.to_string().into()))
         })
         .with("hasKeepAliveTimes", &[], |_| {
-            Ok(surroundings.has_keepalive_times.into())
+            Ok(settings.has_keepalive_times.into())
         })
-        .with("hasSyslog", &[], |_| Ok(surroundings.has_syslog.into()))
+        .with("hasSyslog", &[], |_| Ok(settings.has_syslog.into()))
         .with("getMode", &[Parameter::String], move |arguments| {
-            let mode = service(arguments).map_or("http", |it| match it.mode {
+            let mode = service(arguments).map_or("http", |service| match service.mode {
                 catalog::ProxyMode::Tcp => "tcp",
                 catalog::ProxyMode::Http | catalog::ProxyMode::Ws => "http",
             });
             Ok(mode.into())
         })
         .with("getPorts", &[Parameter::String], move |arguments| {
-            let ports = service(arguments).into_iter().flat_map(|it| &it.ports);
+            let ports = service(arguments)
+                .into_iter()
+                .flat_map(|service| &service.ports);
             let ports = ports.map(|(port, real)| (port.to_string(), real.to_string().into()));
             Ok(Value::map(ports, "".into()))
         })
         .with("vacantPorts", &[], move |_| {
-            let ports = shown.vacant.iter();
+            let ports = catalog.vacant.iter();
             let ports = ports.map(|(port, name)| (port.to_string(), name.as_str().into()));
             Ok(Value::map(ports, "".into()))
         })
@@ -126,7 +128,7 @@ fn functions<'a>(
             let places = places.clone();
             move |arguments| {
                 let (_, port) = places.find(arguments);
-                Ok(port.map_or_else(|| "-1".into(), |it| it.to_string().into()))
+                Ok(port.map_or_else(|| "-1".into(), |port| port.to_string().into()))
             }
         })
         .with("ipFor", &of_instance, move |arguments| {
@@ -139,15 +141,15 @@ fn functions<'a>(
             let hostname = instance.service().hostname.as_str();
             let (ip, _) = places.find(arguments);
             Ok(match ip {
-                Some(ip) if !(surroundings.use_hostnames && is_host(hostname)) => {
-                    ip.to_string().into()
-                }
+                Some(ip) if !(settings.use_hostnames && is_host(hostname)) => ip.to_string().into(),
                 _ => hostname.into(),
             })
         })
         .with("weightOf", &[Parameter::Object(TYPE_NAME)], |arguments| {
             let instance = arguments[0].downcast::<Instance>();
-            let weight = instance.map_or(catalog::DEFAULT_WEIGHT, |it| it.service().weight());
+            let weight = instance.map_or(catalog::DEFAULT_WEIGHT, |instance| {
+                instance.service().weight()
+            });
             Ok(weight.to_string().into())
         })
         .with("sanitizeName", &[Parameter::String], |arguments| {
@@ -164,12 +166,15 @@ fn service_port(arguments: &[Value]) -> Option<i64> {
 struct InstanceAddresses<'a>(BTreeMap<(&'a str, &'a str, &'a str), &'a BTreeMap<u16, SocketAddr>>);
 
 impl<'a> InstanceAddresses<'a> {
-    fn of(shown: &'a TemplateCatalog) -> Self {
-        let instances = shown.services.values().flat_map(|it| &it.instances);
-        let places = instances.map(|it| {
-            let record = &it.record;
+    fn of(catalog: &'a TemplateCatalog) -> Self {
+        let instances = catalog
+            .services
+            .values()
+            .flat_map(|service| &service.instances);
+        let places = instances.map(|instance| {
+            let record = &instance.record;
             let key = (&*record.name, &*record.hostname, &*record.id);
-            (key, &it.routed)
+            (key, &instance.routed)
         });
         Self(places.collect())
     }
@@ -177,7 +182,7 @@ impl<'a> InstanceAddresses<'a> {
     /// Returns the address of an instance for a ServicePort: the routed one, or the first matching port
     /// of an unrouted instance.
     fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
-        let wanted = service_port(arguments).and_then(|it| u16::try_from(it).ok());
+        let wanted = service_port(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<Instance>()) else {
             return (None, None);
         };

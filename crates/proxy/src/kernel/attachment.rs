@@ -244,7 +244,7 @@ fn check_write_access() -> Result<(), KernelError> {
 
 fn has_type(path: &Path, wanted: u32) -> bool {
     // The type has another width on some architectures.
-    statfs(path).is_ok_and(|it| it.f_type as u32 == wanted)
+    statfs(path).is_ok_and(|status| status.f_type as u32 == wanted)
 }
 
 /// Control group of the clients, if the settings allow the programs.

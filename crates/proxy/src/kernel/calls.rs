@@ -86,8 +86,8 @@ impl Reader {
                     continue;
                 }
                 self.totals.insert(key, total);
-                let mut known = [&self.routes, &earlier_routes].into_iter();
-                let route = known.find_map(|routes| routes.of_protocol(protocol).get(&port));
+                let mut both = [&self.routes, &earlier_routes].into_iter();
+                let route = both.find_map(|routes| routes.of_protocol(protocol).get(&port));
                 calls.extend(
                     route
                         .filter(|_| increase > 0 || open > 0)

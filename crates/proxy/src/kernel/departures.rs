@@ -140,7 +140,7 @@ fn holds(snapshot: &Snapshot, (hostname, id): &InstanceKey, address: SocketAddr)
     let service = snapshot.service(hostname, id);
     !has_agent(snapshot, hostname)
         || service.is_some_and(|service| {
-            is_there(service) && addresses(service).any(|known| known == address)
+            is_there(service) && addresses(service).any(|own| own == address)
         })
 }
 
@@ -154,7 +154,10 @@ fn holders(snapshot: &Snapshot) -> BTreeMap<SocketAddr, InstanceKey> {
     let there =
         services.filter(|service| is_there(service) || !has_agent(snapshot, &service.hostname));
     there
-        .flat_map(|it| addresses(it).map(|address| (address, (it.hostname.clone(), it.id.clone()))))
+        .flat_map(|service| {
+            addresses(service)
+                .map(|address| (address, (service.hostname.clone(), service.id.clone())))
+        })
         .collect()
 }
 

@@ -141,30 +141,30 @@ impl KernelError {
 
     /// Classifies an error of the loader by the system's error among its causes.
     fn of_loader(error: &(dyn Error + 'static)) -> Self {
-        let mut words = Vec::new();
+        let mut messages = Vec::new();
         let mut is_denied = false;
         let mut next = Some(error);
         while let Some(cause) = next {
             next = cause.source();
             // The output of the verifier has hundreds of lines, and differs with each attempt.
-            let mut cause_words = cause.to_string();
-            if let Some(start) = cause_words.find(". Verifier output") {
+            let mut message = cause.to_string();
+            if let Some(start) = message.find(". Verifier output") {
                 tracing::debug!(%cause, "the verifier rejects a program");
-                cause_words.truncate(start);
+                message.truncate(start);
             }
             // Some errors repeat the words of their cause.
-            if !words.contains(&cause_words) {
-                words.push(cause_words);
+            if !messages.contains(&message) {
+                messages.push(message);
             }
             let system = cause.downcast_ref::<io::Error>();
             // Not `EACCES`, with which the verifier rejects a program.
             is_denied |= system.and_then(Errno::from_io_error) == Some(Errno::PERM);
         }
-        let words = words.join(": ");
+        let messages = messages.join(": ");
         if is_denied {
-            locked_memory_kib().map_or(Self::NotPermitted(words), Self::LockedMemory)
+            locked_memory_kib().map_or(Self::NotPermitted(messages), Self::LockedMemory)
         } else {
-            Self::Rejected(words)
+            Self::Rejected(messages)
         }
     }
 }

@@ -94,5 +94,5 @@ fn forwards(bind: IpAddr) -> bool {
         IpAddr::V4(_) => "/proc/sys/net/ipv4/ip_forward",
         IpAddr::V6(_) => "/proc/sys/net/ipv6/conf/all/forwarding",
     };
-    fs::read_to_string(setting).is_ok_and(|it| it.trim() != "0")
+    fs::read_to_string(setting).is_ok_and(|value| value.trim() != "0")
 }

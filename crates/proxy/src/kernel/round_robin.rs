@@ -53,7 +53,10 @@ fn lowest(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
         .values()
         .fold(0, |a, b| gcd(a, u64::from(*b)))
         .max(1);
-    let total: u64 = weights.values().map(|it| u64::from(*it) / divisor).sum();
+    let total: u64 = weights
+        .values()
+        .map(|weight| u64::from(*weight) / divisor)
+        .sum();
     let weights = weights.iter();
     weights
         .map(|(address, weight)| {

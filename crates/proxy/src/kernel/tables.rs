@@ -181,10 +181,11 @@ impl Tables {
         order: &[SocketAddr],
         is_host_only: bool,
     ) -> Result<bool, MapError> {
-        let known = self.written.get(&port);
-        let is_same =
-            |known: &WrittenService| known.order == order && known.is_host_only == is_host_only;
-        if known.map_or(order.is_empty(), is_same) {
+        let written = self.written.get(&port);
+        let is_same = |written: &WrittenService| {
+            written.order == order && written.is_host_only == is_host_only
+        };
+        if written.map_or(order.is_empty(), is_same) {
             return Ok(false);
         }
         if order.is_empty() {
@@ -220,9 +221,9 @@ impl Tables {
         order: &[SocketAddr],
         is_host_only: bool,
     ) -> Result<(), MapError> {
-        let known = self.written.get(&port);
-        let known = known.map_or(&[][..], |it| &it.order);
-        for address in order.iter().filter(|it| !known.contains(it)) {
+        let written = self.written.get(&port);
+        let written = written.map_or(&[][..], |service| &service.order);
+        for address in order.iter().filter(|address| !written.contains(address)) {
             // An existing endpoint keeps its count.
             let endpoint = endpoint_key(port, *address);
             match self.endpoints.insert(endpoint, 0, NO_EXIST) {
@@ -255,8 +256,11 @@ impl Tables {
         self.former
             .push_back((Instant::now(), before.generation, before.order.len()));
         let current = self.written.get(&port);
-        let current = current.map_or(&[][..], |it| &it.order);
-        let left = before.order.iter().filter(|it| !current.contains(it));
+        let current = current.map_or(&[][..], |service| &service.order);
+        let left = before
+            .order
+            .iter()
+            .filter(|address| !current.contains(address));
         let left: BTreeSet<SocketAddr> = left.copied().collect();
         self.remove_endpoints(port, &left)
     }

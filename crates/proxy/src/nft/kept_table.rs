@@ -74,7 +74,7 @@ impl KeptTable {
     /// Whether the table has its rules and elements. After a change of nf_tables, which is usually one of another
     /// table, the kernel is asked.
     fn is_unchanged(&mut self) -> Result<bool, NftError> {
-        let Some(known) = self.generation else {
+        let Some(expected) = self.generation else {
             return Ok(false);
         };
         if self.elements.is_empty() {
@@ -83,15 +83,15 @@ impl KeptTable {
         let (table, set) = (self.ruleset.table.clone(), self.set);
         let nft = self.nft()?;
         let generation = nft.generation()?;
-        if known == generation {
+        if expected == generation {
             return Ok(true);
         }
         if rules(nft, &table)? != self.rules {
             return Ok(false);
         }
-        let found = elements(self.nft()?, &table, set)?;
+        let current = elements(self.nft()?, &table, set)?;
         self.generation = Some(generation);
-        Ok(found == self.elements)
+        Ok(current == self.elements)
     }
 
     fn nft(&mut self) -> Result<&mut Nft, NftError> {

@@ -23,7 +23,7 @@ const DUMP_ATTEMPTS_MAX: usize = 16;
 
 /// `NLM_F_DUMP_INTR`, `_CAPPED` and `_ACK_TLVS`.
 const INTERRUPTED: u16 = 0x10;
-const HAS_WORDS: u16 = 0x200;
+const HAS_ATTRIBUTES: u16 = 0x200;
 
 /// Error of an nf_tables request.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +32,12 @@ pub(crate) enum NftError {
     #[error("no netlink socket to netfilter: {0}")]
     Socket(io::Error),
     /// The kernel rejected the request. Nothing of the batch was applied.
-    #[error("the kernel refuses: {error}{words}")]
+    #[error("the kernel refuses: {error}{reason}")]
     Refused {
         /// The first error.
         error: io::Error,
         /// Extended error message from the kernel, if any.
-        words: String,
+        reason: String,
     },
     /// The response is invalid. It is unknown whether the request was applied.
     #[error("no usable answer from the kernel: {0}")]
@@ -128,7 +128,7 @@ impl Nft {
             kind::GET_GENERATION,
             0,
             |_| {},
-            |answer| generation = answer.number(1),
+            |response| generation = response.number(1),
         )?;
         generation.ok_or_else(|| NftError::Answer(io::ErrorKind::InvalidData.into()))
     }
@@ -142,10 +142,10 @@ impl Nft {
         mut take: impl FnMut(&mut T, AttributeReader<'_>),
     ) -> Result<T, NftError> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
-            let mut found = T::default();
-            let steady = self.ask(kind, DUMP, &fill, |object| take(&mut found, object))?;
+            let mut objects = T::default();
+            let steady = self.ask(kind, DUMP, &fill, |object| take(&mut objects, object))?;
             if steady {
-                return Ok(found);
+                return Ok(objects);
             }
         }
         Err(NftError::Unsteady)
@@ -191,7 +191,7 @@ impl Nft {
             Ok(_) => Ok(()),
             Err(error) => Err(NftError::Refused {
                 error,
-                words: String::new(),
+                reason: String::new(),
             }),
         }
     }
@@ -209,12 +209,12 @@ impl Nft {
 fn kernel_error(message: &Message<'_>) -> Option<NftError> {
     let error = message.result().err()?;
     // The header of the failed message follows the error code.
-    let words = (message.flags & HAS_WORDS != 0)
+    let reason = (message.flags & HAS_ATTRIBUTES != 0)
         .then(|| message.content.get(4 + HEAD_BYTES..))
         .flatten()
-        .and_then(|it| AttributeReader::new(it).text(1));
+        .and_then(|attributes| AttributeReader::new(attributes).text(1));
     Some(NftError::Refused {
         error,
-        words: words.map_or_else(String::new, |it| format!(" ({it})")),
+        reason: reason.map_or_else(String::new, |reason| format!(" ({reason})")),
     })
 }

@@ -260,7 +260,9 @@ impl<F: LogFile> LineWriter<F> {
                 Err(error) => outcome = Err(error),
             }
         }
-        let line_end = self.buffer[..written].iter().rposition(|it| *it == b'\n');
+        let line_end = self.buffer[..written]
+            .iter()
+            .rposition(|byte| *byte == b'\n');
         let whole = line_end.map_or(0, |at| at + 1);
         if whole < written && self.file.cut_off(written - whole).is_ok() {
             written = whole;

@@ -15,9 +15,9 @@ pub(super) fn now() -> [u8; DATE_BYTES] {
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let second = since.map_or(0, |since| since.as_secs().cast_signed());
-    let (last, known) = LAST.get();
+    let (last, cached) = LAST.get();
     if last == second {
-        return known;
+        return cached;
     }
     let date = format(second);
     LAST.set((second, date));

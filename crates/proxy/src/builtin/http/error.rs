@@ -134,17 +134,17 @@ impl ProxyError {
 
     /// Head of the response over HTTP/2.
     pub(super) fn response(self) -> Response<()> {
-        let mut answer = Response::new(());
-        *answer.status_mut() = self.status();
+        let mut response = Response::new(());
+        *response.status_mut() = self.status();
         for (name, value) in self.fields() {
             let name = HeaderName::from_static(name);
             let value = HeaderValue::from_static(value);
-            answer.headers_mut().insert(name, value);
+            response.headers_mut().insert(name, value);
         }
-        answer
+        response
             .headers_mut()
             .insert(header::DATE, headers::date_value());
-        answer
+        response
     }
 }
 

@@ -100,13 +100,13 @@ impl Field {
 
 /// Items of a comma-separated list, as in Connection.
 pub(super) fn words(list: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let words = list.split(|it| *it == b',').map(<[u8]>::trim_ascii);
-    words.filter(|it| !it.is_empty())
+    let words = list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    words.filter(|item| !item.is_empty())
 }
 
 /// Returns whether a list contains this item.
 pub(super) fn list_contains(list: &[u8], word: &[u8]) -> bool {
-    words(list).any(|it| it.eq_ignore_ascii_case(word))
+    words(list).any(|item| item.eq_ignore_ascii_case(word))
 }
 
 /// Returns whether credentials authenticate the connection and not the request: a server then takes all requests on it
@@ -126,7 +126,7 @@ pub(super) fn counts_hops(method: &str) -> bool {
 /// Parses a number that consists of digits only.
 pub(super) fn number(text: &[u8]) -> Option<u64> {
     // The standard parser also accepts a plus sign.
-    text.first().filter(|it| it.is_ascii_digit())?;
+    text.first().filter(|byte| byte.is_ascii_digit())?;
     str::from_utf8(text).ok()?.parse().ok()
 }
 

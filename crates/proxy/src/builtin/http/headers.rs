@@ -82,7 +82,7 @@ pub(super) fn prepare_request(
     }
     join_cookies(fields);
     let mut te = fields.get_all(header::TE).iter();
-    let wants_trailers = te.any(|it| list_contains(it.as_bytes(), b"trailers"));
+    let wants_trailers = te.any(|value| list_contains(value.as_bytes(), b"trailers"));
     remove_hop_by_hop(fields);
     if wants_trailers {
         fields.insert(header::TE, TRAILERS);
@@ -148,7 +148,7 @@ impl<'a> RequestTarget<'a> {
     /// When the target is not valid for a server behind a proxy.
     pub(super) fn of(uri: &'a Uri, is_options: bool) -> Result<Self, Refusal> {
         let authority = uri.authority().map(Authority::as_str);
-        if authority.is_some_and(|it| it.contains('@')) {
+        if authority.is_some_and(|authority| authority.contains('@')) {
             return Err(Refusal::BadTarget);
         }
         // Only `OPTIONS *` and paths remain; a target such as `host:80` has no path.
@@ -199,7 +199,7 @@ fn join_cookies(fields: &mut HeaderMap) {
 /// Removes the fields that apply to one connection only.
 fn remove_hop_by_hop(fields: &mut HeaderMap) {
     // Most messages have none, and a check is cheaper than a removal.
-    if !fields.keys().any(|it| field(it).is_hop_by_hop()) {
+    if !fields.keys().any(|name| field(name).is_hop_by_hop()) {
         return;
     }
     let named: Vec<HeaderName> = fields
@@ -209,7 +209,7 @@ fn remove_hop_by_hop(fields: &mut HeaderMap) {
         .filter_map(|word| HeaderName::from_bytes(word).ok())
         .filter(|name| !field(name).is_kept())
         .collect();
-    let hop_by_hop = fields.keys().filter(|it| field(it).is_hop_by_hop());
+    let hop_by_hop = fields.keys().filter(|name| field(name).is_hop_by_hop());
     let gone: Vec<HeaderName> = hop_by_hop.cloned().chain(named).collect();
     for name in gone {
         fields.remove(name);
@@ -222,17 +222,17 @@ fn field(name: &HeaderName) -> Field {
 
 /// Appends an item to a list field, on one line.
 fn append(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
-    let known: Vec<&[u8]> = fields
+    let values: Vec<&[u8]> = fields
         .get_all(&name)
         .iter()
         .map(HeaderValue::as_bytes)
-        .filter(|it| !it.is_empty())
+        .filter(|value| !value.is_empty())
         .collect();
-    if known.is_empty() {
+    if values.is_empty() {
         fields.insert(name, value);
         return;
     }
-    let mut list = known.join(&b", "[..]);
+    let mut list = values.join(&b", "[..]);
     list.extend_from_slice(b", ");
     list.extend_from_slice(value.as_bytes());
     // Valid values joined by commas are a valid value.

@@ -97,11 +97,11 @@ async fn serve_connection(
             End::Closed => {}
             End::Linger => boxed_cold(linger(client)).await,
             End::Reset => connection::reset(client),
-            End::Foreign(said) => {
-                boxed_cold(connection::serve_tcp(client, &said, port, meter, shared)).await;
+            End::Foreign(early) => {
+                boxed_cold(connection::serve_tcp(client, &early, port, meter, shared)).await;
             }
-            End::Http2(said) => {
-                boxed_cold(h2::serve(client, said, address, port, meter, shared)).await;
+            End::Http2(early) => {
+                boxed_cold(h2::serve(client, early, address, port, meter, shared)).await;
             }
         }
         return;

@@ -117,7 +117,7 @@ impl AsyncWrite for CountedStream {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         // A plain write with a small copy costs less than a vectored write in the kernel.
-        let length: usize = bytes.iter().map(|it| it.len()).sum();
+        let length: usize = bytes.iter().map(|slice| slice.len()).sum();
         let polled = match (bytes, &mut self.stream) {
             ([only], link) => link.socket().poll_write(cx, only),
             (_, link) if length <= GATHERED_BYTES_MAX => {

@@ -247,8 +247,8 @@ impl Pool {
 
     fn take(&self) -> Option<Arc<Channel>> {
         let mut idle = std::iter::from_fn(|| lock(&self.idle).pop());
-        let found = idle.find(|idle| idle.channel.is_quiet())?;
-        Some(found.channel.clone())
+        let quiet = idle.find(|idle| idle.channel.is_quiet())?;
+        Some(quiet.channel.clone())
     }
 
     fn put(&self, channel: Arc<Channel>) {

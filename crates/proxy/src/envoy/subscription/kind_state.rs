@@ -34,8 +34,8 @@ pub(super) enum ClientState {
 impl ClientState {
     pub(super) fn version(&self) -> Option<&str> {
         match self {
-            Self::Resource(it) => Some(&it.version),
-            Self::Version(it) => Some(it),
+            Self::Resource(resource) => Some(&resource.version),
+            Self::Version(version) => Some(version),
             Self::Nothing => None,
         }
     }
@@ -59,7 +59,7 @@ pub(super) struct KindState {
     had_names: bool,
     /// Names that the client subscribes to explicitly, so that it must learn if there is no such resource.
     pub(super) names: BTreeSet<Arc<str>>,
-    pub(super) held: BTreeMap<Arc<str>, ClientState>,
+    pub(super) client: BTreeMap<Arc<str>, ClientState>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.
     pub(super) uncertain: BTreeSet<Arc<str>>,
     /// Names for which the client's state may be outdated.
@@ -91,8 +91,8 @@ impl KindState {
     }
 
     pub(super) fn holds(&self, name: &str) -> bool {
-        let held = self.held.get(name);
-        held.is_some_and(|it| it.version().is_some())
+        let client = self.client.get(name);
+        client.is_some_and(|state| state.version().is_some())
     }
 
     /// Whether the client has the resource, or may have it after reading all sent responses.
@@ -107,17 +107,18 @@ impl KindState {
 
     fn is_pending(&self, name: &str, is_there: bool) -> bool {
         let mut changes = self.pending.iter().flat_map(|(_, changes)| changes);
-        changes.any(|(it, resource)| &**it == name && resource.is_some() == is_there)
+        changes.any(|(changed, resource)| &**changed == name && resource.is_some() == is_there)
     }
 
     /// Whether the client rejects this version of the resource, and no retry is due.
     pub(super) fn refuses(&self, resource: &Resource) -> bool {
         let refused = self.refused.get(&resource.name);
-        refused.is_some_and(|it| it.what.version == resource.version && !it.is_offered)
+        refused
+            .is_some_and(|refused| refused.what.version == resource.version && !refused.is_offered)
     }
 
     pub(super) fn rejections(&self) -> impl Iterator<Item = Rejection> {
-        self.refused.values().map(|it| it.what.clone())
+        self.refused.values().map(|refused| refused.what.clone())
     }
 
     /// Whether a name has waited for another resource type for the maximum time.
@@ -129,12 +130,12 @@ impl KindState {
     /// Times at which a response may become due without another event.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Instant> {
         let waits = self.waiting.values().map(|since| *since + WAIT_MAX);
-        waits.chain(self.refused.values().map(|it| it.retry_at))
+        waits.chain(self.refused.values().map(|refused| refused.retry_at))
     }
 
     /// Marks all names as possibly outdated.
     pub(super) fn mark_all_dirty(&mut self, resources: &Resources) {
-        let mut dirty: BTreeSet<_> = self.held.keys().chain(&self.names).cloned().collect();
+        let mut dirty: BTreeSet<_> = self.client.keys().chain(&self.names).cloned().collect();
         if self.wildcard {
             let all = resources.all(self.kind);
             dirty.extend(all.map(|resource| resource.name.clone()));
@@ -180,7 +181,7 @@ impl KindState {
         self.awaits_response |= !added.is_empty();
         self.names = names;
         for name in added {
-            self.held.remove(&name);
+            self.client.remove(&name);
             self.dirty.insert(name);
         }
         self.forget_unwanted();
@@ -200,7 +201,7 @@ impl KindState {
             }
             let name: Arc<str> = name.into();
             // A client that subscribes again no longer has the resource.
-            self.held.remove(&name);
+            self.client.remove(&name);
             self.dirty.insert(name.clone());
             self.names.insert(name);
         }
@@ -212,7 +213,7 @@ impl KindState {
         }
         for (name, version) in request.initial {
             let name: Arc<str> = name.into();
-            self.held
+            self.client
                 .insert(name.clone(), ClientState::Version(version));
             self.dirty.insert(name);
         }
@@ -228,7 +229,7 @@ impl KindState {
             return;
         }
         let names = &self.names;
-        self.held.retain(|name, _| names.contains(name));
+        self.client.retain(|name, _| names.contains(name));
         self.dirty.retain(|name| names.contains(name));
         self.uncertain.retain(|name| names.contains(name));
         self.waiting.retain(|name, _| names.contains(name));
@@ -247,13 +248,13 @@ impl KindState {
             }
             match resource {
                 Some(resource) => {
-                    self.held.insert(name, ClientState::Resource(resource));
+                    self.client.insert(name, ClientState::Resource(resource));
                 }
                 None if self.names.contains(&name) => {
-                    self.held.insert(name, ClientState::Nothing);
+                    self.client.insert(name, ClientState::Nothing);
                 }
                 None => {
-                    self.held.remove(&name);
+                    self.client.remove(&name);
                 }
             }
         }
@@ -262,15 +263,16 @@ impl KindState {
 
     /// Records rejected changes. A resource that was sent alone is the rejected one. Otherwise the
     /// response is split and its parts are sent separately.
-    pub(super) fn refused(&mut self, changes: Vec<ResourceChange>, words: &str, now: Instant) {
-        let (sets, removals): (Vec<_>, Vec<_>) =
-            changes.into_iter().partition(|(_, it)| it.is_some());
+    pub(super) fn refused(&mut self, changes: Vec<ResourceChange>, message: &str, now: Instant) {
+        let (sets, removals): (Vec<_>, Vec<_>) = changes
+            .into_iter()
+            .partition(|(_, resource)| resource.is_some());
         // It is unknown whether the client applied the removals. Repeat them, which does no harm,
         // unless the response had no other changes: the client would reject it forever.
         for (name, _) in removals {
             if sets.is_empty() {
                 self.uncertain.remove(&name);
-                self.held.remove(&name);
+                self.client.remove(&name);
             } else {
                 self.uncertain.insert(name.clone());
                 self.dirty.insert(name);
@@ -284,7 +286,7 @@ impl KindState {
                 kind: self.kind,
                 name: name.clone(),
                 version: resource.version.clone(),
-                words: shortened(words).to_owned(),
+                message: shortened(message).to_owned(),
             };
             let refused = RejectedResource {
                 what,
@@ -298,12 +300,14 @@ impl KindState {
         }
         let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
         self.uncertain.extend(names.iter().cloned());
-        self.retry_in_parts(&names, words);
+        self.retry_in_parts(&names, message);
     }
 
-    fn retry_in_parts(&mut self, names: &[Arc<str>], words: &str) {
-        let (named, rest): (Vec<_>, Vec<_>) =
-            names.iter().cloned().partition(|it| names_it(words, it));
+    fn retry_in_parts(&mut self, names: &[Arc<str>], message: &str) {
+        let (named, rest): (Vec<_>, Vec<_>) = names
+            .iter()
+            .cloned()
+            .partition(|name| mentions(message, name));
         if !named.is_empty() && !rest.is_empty() {
             if named.len() <= HINTS_MAX {
                 let singly = named.into_iter().map(|name| BTreeSet::from([name]));
@@ -336,10 +340,10 @@ impl KindState {
 }
 
 /// Whether an error message names a resource. This only affects the order of the retries.
-fn names_it(words: &str, name: &str) -> bool {
-    words.match_indices(name).any(|(at, _)| {
-        let before = words[..at].chars().next_back();
-        before.is_none_or(|it| it.is_whitespace() || "'\"(,;".contains(it))
+fn mentions(message: &str, name: &str) -> bool {
+    message.match_indices(name).any(|(at, _)| {
+        let before = message[..at].chars().next_back();
+        before.is_none_or(|char| char.is_whitespace() || "'\"(,;".contains(char))
     })
 }
 

@@ -107,7 +107,7 @@ impl Layout {
     /// # Errors
     /// When the address itself is not available.
     pub(super) fn decide(
-        asked: LayoutSettings,
+        settings: LayoutSettings,
         old: Option<&Self>,
         needed: &BTreeSet<u16>,
         reserved: &BTreeSet<u16>,
@@ -116,10 +116,10 @@ impl Layout {
     ) -> Result<Self, HaproxyError> {
         // Use at most half of the descriptors for listeners, so that some remain for connections.
         let budget = usize::try_from(limits.descriptors / 2).unwrap_or(usize::MAX);
-        let bind = asked.bind;
-        let old = old.filter(|it| it.asked.bind == bind);
+        let bind = settings.bind;
+        let old = old.filter(|old| old.asked.bind == bind);
         let mut open = BTreeSet::new();
-        let configured = asked.ports.iter().cloned().flatten();
+        let configured = settings.ports.iter().cloned().flatten();
         let configured = configured.filter(|port| {
             // The statistics page listens on all addresses, so no service can have its port.
             !reserved.contains(port) && *port != STATISTICS_PORT
@@ -132,7 +132,7 @@ impl Layout {
             if open.len() >= budget {
                 break;
             }
-            if open.contains(&port) || old.is_some_and(|it| it.covers(port)) {
+            if open.contains(&port) || old.is_some_and(|old| old.covers(port)) {
                 open.insert(port);
                 continue;
             }
@@ -146,10 +146,10 @@ impl Layout {
             }
         }
         let statistics = SocketAddr::from(([0, 0, 0, 0], STATISTICS_PORT));
-        let has_statistics = old.is_some_and(|it| it.has_statistics) || probe(statistics).is_ok();
-        let pools = |kind, asked: u16, had: Option<u16>| {
+        let has_statistics = old.is_some_and(|old| old.has_statistics) || probe(statistics).is_ok();
+        let pools = |kind, configured: u16, had: Option<u16>| {
             let needed = needs.get(&kind).copied().unwrap_or_default();
-            let mut count = asked.max(had.unwrap_or_default());
+            let mut count = configured.max(had.unwrap_or_default());
             while usize::from(count) < needed && count < HaproxyPools::MAX {
                 count = count.max(8).saturating_mul(2).min(HaproxyPools::MAX);
             }
@@ -160,29 +160,29 @@ impl Layout {
             threads,
         } = limits.capacity(open.len() as u64);
         Ok(Self {
-            http: pools(PoolKind::Http, asked.http, old.map(|it| it.http)),
-            tcp: pools(PoolKind::Tcp, asked.tcp, old.map(|it| it.tcp)),
+            http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
+            tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
             open: ranges(&open),
             has_statistics,
             connections,
             threads,
             is_silent: false,
-            asked,
+            asked: settings,
         })
     }
 
     /// Returns the assumed layout of a HAProxy that an agent started with unknown settings: all
     /// configured ports and pools, so that none counts as taken by another program.
-    pub(super) fn assumed(asked: &LayoutSettings) -> Self {
+    pub(super) fn assumed(settings: &LayoutSettings) -> Self {
         Self {
-            open: asked.ports.clone(),
-            http: asked.http,
-            tcp: asked.tcp,
+            open: settings.ports.clone(),
+            http: settings.http,
+            tcp: settings.tcp,
             has_statistics: true,
             connections: CONNECTIONS_MAX,
             threads: None,
             is_silent: false,
-            asked: asked.clone(),
+            asked: settings.clone(),
         }
     }
 
@@ -256,15 +256,17 @@ impl ProcessLimits {
 fn allowed_processors(status: &str) -> Option<u64> {
     let mask = status
         .lines()
-        .find_map(|it| it.strip_prefix("Cpus_allowed:"))?;
-    let digits = mask.chars().filter_map(|it| it.to_digit(16));
-    Some(digits.map(|it| u64::from(it.count_ones())).sum())
+        .find_map(|line| line.strip_prefix("Cpus_allowed:"))?;
+    let digits = mask.chars().filter_map(|digit| digit.to_digit(16));
+    Some(digits.map(|digit| u64::from(digit.count_ones())).sum())
 }
 
 /// Maximum number of descriptors of a running process, from Linux's `/proc`.
 fn descriptors_of(pid: Pid) -> Option<u64> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    let line = limits.lines().find(|it| it.starts_with("Max open files"))?;
+    let line = limits
+        .lines()
+        .find(|line| line.starts_with("Max open files"))?;
     // `Max open files  SOFT  HARD  files`
     line.split_whitespace().nth(4)?.parse().ok()
 }

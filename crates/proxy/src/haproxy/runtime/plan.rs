@@ -145,7 +145,7 @@ fn targets(route: &Route) -> BTreeSet<DesiredServer> {
     for endpoint in &route.endpoints {
         by_address
             .entry(endpoint.address)
-            .and_modify(|it| it.weight = it.weight.max(endpoint.weight))
+            .and_modify(|server| server.weight = server.weight.max(endpoint.weight))
             .or_insert_with(|| target(endpoint));
     }
     by_address.into_values().collect()
@@ -285,7 +285,11 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
             Some(_) => {}
         }
     }
-    for port in observed.ports.keys().filter(|it| !placed.contains_key(it)) {
+    for port in observed
+        .ports
+        .keys()
+        .filter(|port| !placed.contains_key(port))
+    {
         mapping.push(Command::DeletePort(*port));
     }
     mapping.extend(observed.strays.iter().cloned().map(Command::DeleteStray));
@@ -296,7 +300,9 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
         .collect();
     let nothing = BTreeSet::new();
     for (pool, servers) in &observed.pools {
-        let targets = owners.get(pool).map_or(&nothing, |it| &wanted[it].targets);
+        let targets = owners
+            .get(pool)
+            .map_or(&nothing, |port| &wanted[port].targets);
         let mut kept = BTreeSet::new();
         for target in targets {
             match find(servers, target) {
@@ -312,7 +318,10 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
                 None => add(*pool, servers, target, &mut adding),
             }
         }
-        for (name, server) in servers.iter().filter(|(it, _)| !kept.contains(it.as_str())) {
+        for (name, server) in servers
+            .iter()
+            .filter(|(name, _)| !kept.contains(name.as_str()))
+        {
             if server.state != ServerState::Maintenance {
                 removing.push(Command::Disable(*pool, name.clone()));
             }
@@ -335,11 +344,11 @@ fn assign_pools(
     let mut placed = BTreeMap::new();
     for (port, desired_backend) in wanted {
         let values = observed.ports.get(port).into_iter().flatten();
-        let mut own = values.filter_map(|it| it.parse::<Pool>().ok());
-        let fits = |it: &Pool| {
-            it.kind == desired_backend.kind
-                && observed.pools.contains_key(it)
-                && !taken.contains(it)
+        let mut own = values.filter_map(|value| value.parse::<Pool>().ok());
+        let fits = |pool: &Pool| {
+            pool.kind == desired_backend.kind
+                && observed.pools.contains_key(pool)
+                && !taken.contains(pool)
         };
         if let Some(pool) = own.find(fits) {
             taken.insert(pool);
@@ -347,7 +356,7 @@ fn assign_pools(
         }
     }
     let values = observed.ports.values().flatten();
-    let led_to: BTreeSet<Pool> = values.filter_map(|it| it.parse().ok()).collect();
+    let led_to: BTreeSet<Pool> = values.filter_map(|value| value.parse().ok()).collect();
     let is_free = |pool: &Pool| !led_to.contains(pool) && !taken.contains(pool);
     let free = observed.pools.iter().filter(|(pool, _)| is_free(pool));
     let (mut empty, mut used): (Vec<_>, Vec<_>) = free.partition(|(_, servers)| servers.is_empty());
@@ -385,15 +394,18 @@ fn choose_pool<'a>(
     let of_kind = |(pool, _): &FreePool<'_>| pool.kind == desired_backend.kind;
     let suits = |free: &FreePool<'_>, has_any: bool| {
         of_kind(free)
-            && (!has_any || free.1.iter().any(|it| !rests(it.1)))
-            && free.1.iter().all(|it| rests(it.1) || is_wanted(it))
+            && (!has_any || free.1.iter().any(|server| !rests(server.1)))
+            && free
+                .1
+                .iter()
+                .all(|server| rests(server.1) || is_wanted(server))
     };
-    let (list, index) = if let Some(index) = used.iter().position(|it| suits(it, true)) {
+    let (list, index) = if let Some(index) = used.iter().position(|free| suits(free, true)) {
         (used, index)
     } else if let Some(index) = empty.iter().rposition(of_kind) {
         (empty, index)
     } else {
-        let index = used.iter().position(|it| suits(it, false))?;
+        let index = used.iter().position(|free| suits(free, false))?;
         (used, index)
     };
     Some(*list.remove(index).0)
@@ -427,7 +439,7 @@ fn add(
     commands: &mut Vec<Command>,
 ) {
     let is_free = |name: &String, commands: &[Command]| {
-        let given = |it: &Command| matches!(it, Command::AddServer(at, other, ..) if *at == pool && other == name);
+        let given = |command: &Command| matches!(command, Command::AddServer(at, other, ..) if *at == pool && other == name);
         !servers.contains_key(name) && !commands.iter().rev().any(given)
     };
     let numbered = (2u32..).map(|number| format!("{}.{number}", target.name));
@@ -456,15 +468,19 @@ pub(super) fn expected_state(
     };
     // Keep the pools of ports and the names of servers where the new HAProxy has them as well.
     for (port, values) in &observed.ports {
-        let has = |it: &&String| it.parse().is_ok_and(|pool| start.pools.contains_key(&pool));
+        let has = |value: &&String| {
+            value
+                .parse()
+                .is_ok_and(|pool| start.pools.contains_key(&pool))
+        };
         let values: BTreeSet<_> = values.iter().filter(has).cloned().collect();
         if !values.is_empty() {
             start.ports.insert(*port, values);
         }
     }
     for (pool, servers) in &mut start.pools {
-        if let Some(known) = observed.pools.get(pool) {
-            servers.clone_from(known);
+        if let Some(existing) = observed.pools.get(pool) {
+            servers.clone_from(existing);
         }
     }
     // The first plan may free pools for the second, and the third only deletes servers.
@@ -482,7 +498,7 @@ impl ObservedState {
     pub(super) fn apply(&mut self, command: &Command) {
         let mut server = |pool: &Pool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
             let servers = self.pools.get_mut(pool);
-            if let Some(server) = servers.and_then(|it| it.get_mut(name)) {
+            if let Some(server) = servers.and_then(|servers| servers.get_mut(name)) {
                 change(server);
             }
         };
@@ -498,12 +514,16 @@ impl ObservedState {
                         });
                 }
             }
-            Command::Enable(pool, name) => server(pool, name, &|it| it.state = ServerState::Ready),
+            Command::Enable(pool, name) => {
+                server(pool, name, &|server| server.state = ServerState::Ready)
+            }
             Command::SetWeight(pool, name, weight) => {
-                server(pool, name, &|it| it.weight = u16::from(*weight));
+                server(pool, name, &|server| server.weight = u16::from(*weight));
             }
             Command::Disable(pool, name) => {
-                server(pool, name, &|it| it.state = ServerState::Maintenance);
+                server(pool, name, &|server| {
+                    server.state = ServerState::Maintenance
+                });
             }
             Command::AddPort(port, pool) => {
                 self.ports
@@ -517,10 +537,11 @@ impl ObservedState {
                 }
             }
             Command::DeletePort(port) => drop(self.ports.remove(port)),
-            Command::DeleteStray(reference) => self.strays.retain(|it| it != reference),
+            Command::DeleteStray(reference) => self.strays.retain(|stray| stray != reference),
             Command::DeleteServer(pool, name) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
-                    let is_idle = |it: &ObservedServer| it.state == ServerState::Maintenance;
+                    let is_idle =
+                        |server: &ObservedServer| server.state == ServerState::Maintenance;
                     if servers.get(name).is_some_and(is_idle) {
                         servers.remove(name);
                     }

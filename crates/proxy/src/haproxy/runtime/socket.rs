@@ -109,25 +109,25 @@ async fn exchange(
         let line = format!("{command}\n");
         let written = stream.write_all(line.as_bytes()).await;
         written.map_err(SocketError::Broken)?;
-        let mut answer = Vec::with_capacity(4096);
+        let mut response = Vec::with_capacity(4096);
         loop {
-            let read = stream.read_buf(&mut answer).await;
+            let read = stream.read_buf(&mut response).await;
             match read.map_err(SocketError::Broken)? {
                 0 if is_interactive => {
-                    return Err(SocketError::Partial(command.to_owned(), answer.len()));
+                    return Err(SocketError::Partial(command.to_owned(), response.len()));
                 }
                 0 => break,
-                _ if is_interactive && answer.ends_with(PROMPT) => {
-                    answer.truncate(answer.len() - PROMPT.len());
+                _ if is_interactive && response.ends_with(PROMPT) => {
+                    response.truncate(response.len() - PROMPT.len());
                     break;
                 }
-                _ if answer.len() > RESPONSE_BYTES_MAX => {
+                _ if response.len() > RESPONSE_BYTES_MAX => {
                     return Err(SocketError::TooLong(command.to_owned()));
                 }
                 _ => {}
             }
         }
-        Ok(String::from_utf8_lossy(&answer).trim().to_owned())
+        Ok(String::from_utf8_lossy(&response).trim().to_owned())
     };
     match timeout(limit, conversation).await {
         Ok(answered) => answered,

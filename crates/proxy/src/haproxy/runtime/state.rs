@@ -43,15 +43,16 @@ pub(super) enum CommandOutcome {
 pub(in crate::haproxy) async fn identity(
     session: &mut AdminSession,
 ) -> Result<WorkerIdentity, SocketError> {
-    let answer = session.send("show info").await?;
+    let response = session.send("show info").await?;
     let field = |name: &str| {
-        answer.lines().find_map(|line| {
+        response.lines().find_map(|line| {
             let (key, value) = line.split_once(':')?;
             (key == name).then(|| value.trim())
         })
     };
     let pid = field("Pid").and_then(|pid| pid.parse().ok());
-    let pid = pid.ok_or_else(|| unknown("show info", answer.lines().next().unwrap_or_default()))?;
+    let pid =
+        pid.ok_or_else(|| unknown("show info", response.lines().next().unwrap_or_default()))?;
     let description = field("description").or_else(|| field("Description"));
     let uptime = field("Uptime_sec").and_then(|seconds| seconds.parse().ok());
     Ok(WorkerIdentity {
@@ -88,8 +89,8 @@ pub(super) async fn read_part(
         if let Some(servers) = observed.pools.get_mut(pool) {
             servers.clear();
         }
-        let answer = session.send(&format!("show servers state {pool}")).await?;
-        parse_servers(&answer, observed)?;
+        let response = session.send(&format!("show servers state {pool}")).await?;
+        parse_servers(&response, observed)?;
     }
     Ok(())
 }
@@ -113,17 +114,17 @@ async fn read_map(
     session: &mut AdminSession,
     observed: &mut ObservedState,
 ) -> Result<(), SocketError> {
-    let answer = session.send(&format!("show map {MAP}")).await?;
-    parse_map(&answer, observed)
+    let response = session.send(&format!("show map {MAP}")).await?;
+    parse_map(&response, observed)
 }
 
-fn parse_map(answer: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
+fn parse_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
     observed.ports.clear();
     observed.strays.clear();
-    for line in answer.lines().filter(|it| !it.trim().is_empty()) {
+    for line in response.lines().filter(|line| !line.trim().is_empty()) {
         let (reference, entry) = line.split_once(' ').unwrap_or((line, ""));
         let is_reference = reference.strip_prefix("0x").is_some_and(|digits| {
-            !digits.is_empty() && digits.bytes().all(|it| it.is_ascii_hexdigit())
+            !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
         });
         if !is_reference {
             return Err(unknown("show map", line));
@@ -140,18 +141,18 @@ fn parse_map(answer: &str, observed: &mut ObservedState) -> Result<(), SocketErr
     Ok(())
 }
 
-fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
-    let ask = "show servers state";
-    let mut lines = answer.lines();
+fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
+    let command = "show servers state";
+    let mut lines = response.lines();
     let version = lines.next().unwrap_or_default();
     if version != "1" {
-        return Err(unknown(ask, version));
+        return Err(unknown(command, version));
     }
     let header = lines.next().unwrap_or_default();
     let names: Vec<_> = header.trim_start_matches('#').split_whitespace().collect();
     let column = |name: &str| {
-        let found = names.iter().position(|it| *it == name);
-        found.ok_or_else(|| unknown(ask, header))
+        let index = names.iter().position(|column| *column == name);
+        index.ok_or_else(|| unknown(command, header))
     };
     let columns = [
         column("be_name")?,
@@ -161,8 +162,8 @@ fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), Socke
         column("srv_admin_state")?,
         column("srv_uweight")?,
     ];
-    for line in lines.filter(|it| !it.trim().is_empty()) {
-        let words: Vec<_> = line.split_whitespace().collect();
+    for line in lines.filter(|line| !line.trim().is_empty()) {
+        let fields: Vec<_> = line.split_whitespace().collect();
         let [
             Some(backend),
             Some(name),
@@ -170,19 +171,19 @@ fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), Socke
             Some(port),
             Some(admin),
             Some(weight),
-        ] = columns.map(|column| words.get(column).copied())
+        ] = columns.map(|column| fields.get(column).copied())
         else {
-            return Err(unknown(ask, line));
+            return Err(unknown(command, line));
         };
         let Some(servers) = backend
             .parse()
             .ok()
-            .and_then(|it| observed.pools.get_mut(&it))
+            .and_then(|pool| observed.pools.get_mut(&pool))
         else {
             continue;
         };
         let (Ok(admin), Ok(weight)) = (admin.parse::<u8>(), weight.parse()) else {
-            return Err(unknown(ask, line));
+            return Err(unknown(command, line));
         };
         let ip = ip.parse().ok();
         let address = ip
@@ -207,36 +208,36 @@ fn parse_servers(answer: &str, observed: &mut ObservedState) -> Result<(), Socke
 
 /// Interprets HAProxy's response to a command. An empty response means success, except for commands
 /// with a success message.
-pub(super) fn outcome(command: &Command, answer: &str) -> CommandOutcome {
+pub(super) fn outcome(command: &Command, response: &str) -> CommandOutcome {
     let is_done = match command {
-        Command::AddServer(..) => answer == "New server registered.",
+        Command::AddServer(..) => response == "New server registered.",
         // Another program may have deleted the server already.
-        Command::DeleteServer(..) => ["Server deleted.", "No such server."].contains(&answer),
+        Command::DeleteServer(..) => ["Server deleted.", "No such server."].contains(&response),
         Command::DeletePort(_) | Command::DeleteStray(_) => {
-            ["", "Key not found."].contains(&answer)
+            ["", "Key not found."].contains(&response)
         }
         Command::Enable(..)
         | Command::SetWeight(..)
         | Command::AddPort(..)
         | Command::SetPort(..)
-        | Command::Disable(..) => answer.is_empty(),
+        | Command::Disable(..) => response.is_empty(),
     };
     match command {
         _ if is_done => CommandOutcome::Done,
-        Command::DeleteServer(..) if answer.contains("still has connections") => {
+        Command::DeleteServer(..) if response.contains("still has connections") => {
             CommandOutcome::Busy
         }
-        _ => CommandOutcome::Refused(excerpt(answer)),
+        _ => CommandOutcome::Refused(excerpt(response)),
     }
 }
 
-fn unknown(command: &str, answer: &str) -> SocketError {
-    SocketError::Unknown(command.to_owned(), excerpt(answer))
+fn unknown(command: &str, response: &str) -> SocketError {
+    SocketError::Unknown(command.to_owned(), excerpt(response))
 }
 
 /// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown one.
-fn excerpt(answer: &str) -> String {
-    let line = answer.lines().next().unwrap_or_default();
+fn excerpt(response: &str) -> String {
+    let line = response.lines().next().unwrap_or_default();
     line.chars().take(120).collect()
 }
 

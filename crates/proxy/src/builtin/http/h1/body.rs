@@ -67,7 +67,8 @@ impl BodyRelay {
         match &mut self.left {
             Remaining::Nothing => {}
             Remaining::Length(left) => {
-                let count = usize::try_from(*left).map_or(bytes.len(), |it| it.min(bytes.len()));
+                let count =
+                    usize::try_from(*left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 out.extend_from_slice(&bytes[..count]);
                 read_buffer.consume(count);
                 self.moved(count as u64);

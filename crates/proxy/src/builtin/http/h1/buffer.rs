@@ -100,7 +100,7 @@ impl ReadBuffer {
 
     fn make_room(&mut self) {
         if self.buffer.is_empty() {
-            let spare = SPARE.with_borrow_mut(|it| it.inputs.pop());
+            let spare = SPARE.with_borrow_mut(|spare| spare.inputs.pop());
             self.buffer = spare.unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice());
             note_lent(1);
         } else if self.end == self.buffer.len() {
@@ -147,7 +147,7 @@ pub(super) struct WriteBuffer(Vec<u8>);
 impl WriteBuffer {
     /// Takes an empty buffer.
     pub(super) fn new() -> Self {
-        let spare = SPARE.with_borrow_mut(|it| it.outputs.pop());
+        let spare = SPARE.with_borrow_mut(|spare| spare.outputs.pop());
         note_lent(1);
         Self(spare.unwrap_or_default())
     }

@@ -103,8 +103,8 @@ impl ChunkedDecoder {
         let mut at = 0;
         while let Some(&byte) = input.get(at) {
             if let ChunkState::Data(left) = self.state {
-                let count =
-                    usize::try_from(left).map_or(input.len() - at, |it| it.min(input.len() - at));
+                let count = usize::try_from(left)
+                    .map_or(input.len() - at, |left| left.min(input.len() - at));
                 out.extend_from_slice(&input[at..at + count]);
                 self.data_bytes += count as u64;
                 at += count;
@@ -215,7 +215,7 @@ impl ChunkedDecoder {
         out.extend_from_slice(b"0\r\n");
         for field in fields
             .iter()
-            .filter(|it| with_trailers && is_allowed_trailer(it.name))
+            .filter(|field| with_trailers && is_allowed_trailer(field.name))
         {
             super::head::write_field(out, field.name, field.value);
         }
@@ -239,7 +239,7 @@ pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
     match httparse::parse_headers(trailers, &mut room) {
         Ok(httparse::Status::Complete((_, fields))) => {
-            let fields = fields.iter().filter(|it| is_allowed_trailer(it.name));
+            let fields = fields.iter().filter(|field| is_allowed_trailer(field.name));
             fields.copied().collect()
         }
         _ => Vec::new(),
@@ -259,5 +259,8 @@ fn is_allowed_trailer(name: &str) -> bool {
     ];
     let field = Field::of(name.as_bytes());
     let is_known = field.is_hop_by_hop() || field.is_kept() || field == Field::Expect;
-    !is_known && !ALSO_NOT.iter().any(|it| it.eq_ignore_ascii_case(name))
+    !is_known
+        && !ALSO_NOT
+            .iter()
+            .any(|forbidden| forbidden.eq_ignore_ascii_case(name))
 }

@@ -91,10 +91,10 @@ pub(super) fn check_length(bytes: &[u8]) -> Result<(), HeadError> {
     })
 }
 
-/// Returns whether a head may end after the first `known` bytes. Otherwise parsing it again is useless, and expensive
+/// Returns whether a head may end after the first `searched` bytes. Otherwise parsing it again is useless, and expensive
 /// if the client sends one byte at a time.
-pub(super) fn may_contain_end(bytes: &[u8], known: usize) -> bool {
-    let lines = bytes[known.saturating_sub(3)..].split(|it| *it == b'\n');
+pub(super) fn may_contain_end(bytes: &[u8], searched: usize) -> bool {
+    let lines = bytes[searched.saturating_sub(3)..].split(|byte| *byte == b'\n');
     // The first line may have begun earlier, and the last one is incomplete.
     let mut lines = lines.skip(1).peekable();
     while let Some(line) = lines.next() {
@@ -181,7 +181,7 @@ impl<'a> HeadInfo<'a> {
             match *kind {
                 Field::ContentLength => {
                     let length = number(value).ok_or(HeadError::Length)?;
-                    if facts.length.is_some_and(|it| it != length) {
+                    if facts.length.is_some_and(|earlier| earlier != length) {
                         return Err(HeadError::Length);
                     }
                     facts.length = Some(length);
@@ -226,7 +226,7 @@ impl<'a> HeadInfo<'a> {
                 }
                 Field::MaxForwards => facts.max_forwards = number(value),
                 Field::KeepAlive => {
-                    let mut limits = words(value).filter_map(|it| it.strip_prefix(b"timeout="));
+                    let mut limits = words(value).filter_map(|item| item.strip_prefix(b"timeout="));
                     facts.keep_alive_secs = limits.next().and_then(number);
                 }
                 _ => {}
@@ -265,8 +265,8 @@ impl<'a> HeadInfo<'a> {
     ) {
         out.extend_from_slice(name.as_bytes());
         out.extend_from_slice(b": ");
-        for (field, known) in fields.iter().zip(self.kinds) {
-            if *known == kind && !field.value.is_empty() {
+        for (field, field_kind) in fields.iter().zip(self.kinds) {
+            if *field_kind == kind && !field.value.is_empty() {
                 out.extend_from_slice(field.value);
                 out.extend_from_slice(b", ");
             }

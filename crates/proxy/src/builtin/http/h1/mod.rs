@@ -155,8 +155,9 @@ pub(super) async fn serve_connection(
     let mut since = Instant::now();
     let mut is_first = true;
     loop {
-        let mut known = 0;
-        let reading = poll_fn(|cx| connection.poll_request(cx, &mut since, is_first, &mut known));
+        let mut searched = 0;
+        let reading =
+            poll_fn(|cx| connection.poll_request(cx, &mut since, is_first, &mut searched));
         // Boxed, so that a client that waits for its next request takes no memory for answering one.
         let next = match reading.await {
             Ok(pending) => boxed_cold(connection.handle_request(pending)),
@@ -204,19 +205,19 @@ impl ClientConnection<'_> {
         )
     }
 
-    /// Waits for a request. Its first `known` bytes were examined before. `since` is the time at which the client
+    /// Waits for a request. Its first `searched` bytes were examined before. `since` is the time at which the client
     /// became idle or began the request.
     fn poll_request(
         &mut self,
         cx: &mut Context<'_>,
         since: &mut Instant,
         is_first: bool,
-        known: &mut usize,
+        searched: &mut usize,
     ) -> Poll<Result<PendingRequest, ReadError>> {
         let mut is_begun = false;
         loop {
             let bytes = self.read_buffer.bytes();
-            if bytes.len() > *known {
+            if bytes.len() > *searched {
                 if is_first && bytes.starts_with(PREFACE) {
                     let end = End::Http2(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(ReadError::End(end)));
@@ -225,7 +226,7 @@ impl ClientConnection<'_> {
                     let end = End::Foreign(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(ReadError::End(end)));
                 }
-                match self.read_request(known) {
+                match self.read_request(searched) {
                     Ok(Some(pending)) => return Poll::Ready(Ok(pending)),
                     Ok(None) => {}
                     Err(error) => {
@@ -297,8 +298,8 @@ impl ClientConnection<'_> {
     }
 
     /// Returns the request in the read buffer once its head is complete.
-    fn read_request(&mut self, known: &mut usize) -> Result<Option<PendingRequest>, HeadError> {
-        let read = self.read_buffer.parse_head(known, |bytes| {
+    fn read_request(&mut self, searched: &mut usize) -> Result<Option<PendingRequest>, HeadError> {
+        let read = self.read_buffer.parse_head(searched, |bytes| {
             let started = Instant::now();
             let mut out = WriteBuffer::new();
             let mut record = None;

@@ -65,10 +65,10 @@ fn stream_window(streams: usize) -> u32 {
     (STREAM_WINDOW_BYTES / share).max(STREAM_WINDOW_BYTES_MIN)
 }
 
-/// Serves an HTTP/2 client until either side ends the connection. `said` is the beginning of its preface.
+/// Serves an HTTP/2 client until either side ends the connection. `early` is the beginning of its preface.
 pub(super) async fn serve(
     client: TcpStream,
-    said: Bytes,
+    early: Bytes,
     address: SocketAddr,
     port: &Arc<Port>,
     meter: &Arc<Meter>,
@@ -77,7 +77,7 @@ pub(super) async fn serve(
     let io = CountedStream {
         stream: Link::Tcp(client),
         byte_counter: ByteCounter::Client(port.clone()),
-        early: said,
+        early,
         beginning: None,
     };
     let handshake = h2::server::Builder::new()

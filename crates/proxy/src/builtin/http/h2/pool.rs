@@ -138,12 +138,12 @@ impl H2Pool {
         upstream: &Arc<Upstream>,
         dial: impl Future<Output = io::Result<Link>>,
     ) -> io::Result<Option<ReservedStream>> {
-        if let Some(known) = self.known(client) {
-            return Ok(known);
+        if let Some(reserved) = self.known(client) {
+            return Ok(reserved);
         }
         let _turn = client.turn.lock().await;
-        if let Some(known) = self.known(client) {
-            return Ok(known);
+        if let Some(reserved) = self.known(client) {
+            return Ok(reserved);
         }
         let requests = Arc::<AtomicUsize>::default();
         let sender = handshake(dial.await?, upstream.clone(), requests.clone()).await;
@@ -237,7 +237,7 @@ async fn handshake(
         .await
         .map_err(|_| SILENT_ENDPOINT_TTL)?;
     // Drives the connection until its first frame is read, so that the endpoint's limits are known.
-    let heard = poll_fn(|cx| {
+    let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
         let beginning = lock(&beginning);
         let is_complete = beginning.len() == BEGINNING_BYTES;
@@ -248,8 +248,8 @@ async fn handshake(
             None => Poll::Pending,
         }
     });
-    let heard = timeout(SETTINGS_TIMEOUT, heard).await;
-    heard.unwrap_or(Err(HTTP1_ONLY_TTL))?;
+    let settings = timeout(SETTINGS_TIMEOUT, settings).await;
+    settings.unwrap_or(Err(HTTP1_ONLY_TTL))?;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // Every new request wakes this task.
