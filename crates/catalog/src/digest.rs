@@ -145,18 +145,18 @@ pub fn content_hash(record: &Service) -> u64 {
         locality,
     } = record;
     let mut hash = Xxh3Default::new();
-    let mut text = |text: &str| {
+    let mut add = |field: &str| {
         // NUL is a safe separator: no field may contain control characters.
-        hash.update(text.as_bytes());
+        hash.update(field.as_bytes());
         hash.update(&[0]);
     };
     for part in [hostname, id, name, image, proxy_mode] {
-        text(part);
+        add(part);
     }
     for port in ports.iter().flatten().filter_map(Port::gossiped) {
-        text(&port.kind);
-        text(&port.ip);
-        text(&format!("{} {}", port.port, port.service_port));
+        add(&port.kind);
+        add(&port.ip);
+        add(&format!("{} {}", port.port, port.service_port));
     }
     hash.update(&[u8::from(ports.is_some())]);
     hash.update(&created.as_unix_nanos().to_le_bytes());
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
     use crate::service::tests::service;
 
-    fn said(digest: &mut Digest, id: &str, updated: i128) -> (IdentityHash, u64) {
+    fn insert(digest: &mut Digest, id: &str, updated: i128) -> (IdentityHash, u64) {
         let identity = IdentityHash::of("h", id);
         let hash = identity.state_hash(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
         digest.replace(identity, 0, hash);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_hash_excludes_status_and_stamp() {
+    fn content_hash_excludes_status_and_stamp() {
         use crate::service::tests::service;
         let one = service("a", "1", 1, Status::Alive);
         let later = service("a", "1", 2, Status::Unhealthy);
@@ -241,19 +241,19 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_depends_only_on_the_records_in_it() {
+    fn digest_depends_only_on_its_records() {
         let (mut one, mut other) = (Digest::default(), Digest::default());
         for id in ["a", "b", "c"] {
-            said(&mut one, id, 5);
+            insert(&mut one, id, 5);
         }
         for id in ["c", "a", "x", "b"] {
-            said(&mut other, id, 5);
+            insert(&mut other, id, 5);
         }
         assert_ne!(one.root(), other.root());
         let differing = one.differences(&other);
         assert_eq!(differing.len(), 1);
         assert!(differing.contains(&bucket_of(&service("h", "x", 5, Status::Alive))));
-        let (identity, hash) = said(&mut Digest::default(), "x", 5);
+        let (identity, hash) = insert(&mut Digest::default(), "x", 5);
         other.replace(identity, hash, 0);
         assert_eq!(one, other);
         assert!(one.differences(&other).is_empty());
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn encoding_round_trips() {
         let mut digest = Digest::default();
-        said(&mut digest, "a", 5);
+        insert(&mut digest, "a", 5);
         let bytes = digest.to_bytes();
         assert_eq!(bytes.len(), DIGEST_BYTES);
         assert_eq!(Digest::from_bytes(&bytes), Some(digest.clone()));

@@ -96,13 +96,13 @@ pub(crate) fn lifespan(status: Status) -> Duration {
 }
 
 /// Returns the record as a tombstone. Reuses the one shown before if both are equal.
-pub(crate) fn as_tombstone(record: &Arc<Service>, shown: Option<&Arc<Service>>) -> Arc<Service> {
+pub(crate) fn as_tombstone(record: &Arc<Service>, previous: Option<&Arc<Service>>) -> Arc<Service> {
     let tombstone = Service {
         status: Status::Tombstone,
         ..Service::clone(record)
     };
-    match shown {
-        Some(shown) if **shown == tombstone => shown.clone(),
+    match previous {
+        Some(previous) if **previous == tombstone => previous.clone(),
         _ => Arc::new(tombstone),
     }
 }

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_records_need_no_exchange_regardless_of_dead_hosts() {
+    fn equal_records_need_no_exchange_despite_dead_hosts() {
         let (mut one, mut other) = (state("a"), state("c"));
         for (state, down) in [(&mut one, "c"), (&mut other, "a")] {
             state.member_down(down, now());
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_offered_and_wanted_by_host() {
+    fn differing_hosts_are_offered_and_requested() {
         let (mut one, mut other) = (state("a"), state("c"));
         let newer = service("a", "1", 600, Status::Unhealthy);
         one.apply(newer, Author::Own, now()).unwrap();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_host_requests_all_records_except_those_of_dead_hosts() {
+    fn new_host_requests_no_records_of_dead_hosts() {
         let mut old = state("a");
         old.member_down("c", now());
         let mut new = State::new("d", "");

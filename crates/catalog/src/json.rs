@@ -32,35 +32,35 @@ mod tests {
     }
 
     #[test]
-    fn tunneled_port_is_gossiped_with_a_type_that_no_version_routes() {
+    fn tunneled_port_is_gossiped_with_an_unroutable_type() {
         let record = with_private_port(Access::Tunnel);
-        let text = encode_service(&record);
+        let encoded = encode_service(&record);
         let entry = r#"{"Type":"tunnel-udp-9053","Port":53,"ServicePort":0,"IP":"172.17.0.2"}]"#;
         assert!(
-            text.contains(entry) && !text.contains("PrivatePorts"),
-            "{text}"
+            encoded.contains(entry) && !encoded.contains("PrivatePorts"),
+            "{encoded}"
         );
-        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
 
         for kind in ["tunnel-udp-09053", "tunnel-udp", "tunnel-udp-70000"] {
-            let text = text.replace("tunnel-udp-9053", kind);
-            let decoded = decode_service(text.as_bytes()).unwrap();
+            let encoded = encoded.replace("tunnel-udp-9053", kind);
+            let decoded = decode_service(encoded.as_bytes()).unwrap();
             assert_eq!(decoded.port_list()[1].protocol(), None);
-            assert_eq!(encode_service(&decoded), text);
+            assert_eq!(encode_service(&decoded), encoded);
         }
     }
 
     #[test]
-    fn clients_and_peers_without_keys_get_private_ports_under_another_key() {
+    fn private_ports_are_encoded_under_their_own_key() {
         let local = with_private_port(Access::Local);
-        let text = encode_service(&local);
+        let encoded = encode_service(&local);
         let public = encode_service(&service("a", "1", 1, Status::Alive));
         let private =
             r#","PrivatePorts":[{"Type":"udp","Port":53,"ServicePort":9053,"IP":"172.17.0.2"}]"#;
-        assert_eq!(text.replace(private, ""), public);
-        assert_eq!(decode_service(text.as_bytes()).unwrap(), local);
+        assert_eq!(encoded.replace(private, ""), public);
+        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), local);
         let document = serde_json::to_string(&with_private_port(Access::Tunnel));
-        assert_eq!(document.unwrap(), text);
+        assert_eq!(document.unwrap(), encoded);
     }
 
     #[test]
@@ -75,16 +75,16 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_is_encoded_only_if_it_is_set() {
+    fn weight_is_encoded_only_if_set() {
         let mut record = service("a", "1", 1, Status::Alive);
         assert!(!encode_service(&record).contains("Weight"));
         record.weight = Some(30);
-        let text = encode_service(&record);
-        assert!(text.ends_with(r#""Status":0,"Weight":30}"#), "{text}");
-        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+        let encoded = encode_service(&record);
+        assert!(encoded.ends_with(r#""Status":0,"Weight":30}"#), "{encoded}");
+        assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
         for odd in ["0", "256", "-1", "\"x\"", "null", "1.5"] {
-            let text = text.replace(":30}", &format!(":{odd}}}"));
-            let read = decode_service(text.as_bytes()).unwrap();
+            let encoded = encoded.replace(":30}", &format!(":{odd}}}"));
+            let read = decode_service(encoded.as_bytes()).unwrap();
             assert_eq!(read.weight, None, "{odd}");
         }
     }

@@ -247,8 +247,8 @@ impl Service {
 
     /// Returns whether this record replaces `entry`. The newer stamp wins; on equal stamps a tombstone wins and
     /// otherwise the greater content, so that every merge order has the same result.
-    pub fn supersedes(&self, held: &Self) -> bool {
-        (self.updated, self.is_tombstone(), self) > (held.updated, held.is_tombstone(), held)
+    pub fn supersedes(&self, stored: &Self) -> bool {
+        (self.updated, self.is_tombstone(), self) > (stored.updated, stored.is_tombstone(), stored)
     }
 
     /// Validates an untrusted record. Must run before any other use of the record.
@@ -334,8 +334,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn version_is_the_tag_even_behind_a_registry_port() {
-        let mut it = service("a", "1", 1, Status::Alive);
+    fn version_is_the_image_tag_even_with_a_registry_port() {
+        let mut record = service("a", "1", 1, Status::Alive);
         for (image, version) in [
             ("nginx:1.25", "1.25"),
             ("nginx", "nginx"),
@@ -343,8 +343,8 @@ pub(crate) mod tests {
             ("registry:5000/x", "registry:5000/x"),
             ("a/b@sha256:0123456789abcdef", "0123456789ab"),
         ] {
-            it.image = image.into();
-            assert_eq!(it.version(), version, "{image}");
+            record.image = image.into();
+            assert_eq!(record.version(), version, "{image}");
         }
     }
 
@@ -359,14 +359,17 @@ pub(crate) mod tests {
 
     #[test]
     fn control_characters_and_empty_identities_are_rejected() {
-        let mut it = service("a", "1", 5, Status::Alive);
-        it.name = "web\n\tbind *:80".into();
+        let mut record = service("a", "1", 5, Status::Alive);
+        record.name = "web\n\tbind *:80".into();
         assert!(matches!(
-            it.validate(),
+            record.validate(),
             Err(InvalidService::ControlCharacter { field: "Name" })
         ));
-        it.name = "web".into();
-        it.id.clear();
-        assert_eq!(it.validate(), Err(InvalidService::Empty { field: "ID" }));
+        record.name = "web".into();
+        record.id.clear();
+        assert_eq!(
+            record.validate(),
+            Err(InvalidService::Empty { field: "ID" })
+        );
     }
 }

@@ -60,8 +60,8 @@ impl HostRecords {
     /// Instances by ID as their origin wrote them, without those that appear as tombstones only because the host is
     /// dead or the record expired.
     pub fn written(&self) -> impl Iterator<Item = &Arc<Service>> {
-        let written = self.entries.values().filter(|held| !held.is_derived());
-        written.map(|held| &held.record)
+        let written = self.entries.values().filter(|entry| !entry.is_derived());
+        written.map(|entry| &entry.record)
     }
 
     /// Records of [`HostRecords::written`] that are not tombstones.
@@ -189,7 +189,7 @@ impl Snapshot {
             before: older.service(host, id),
             after: self.service(host, id),
         });
-        let differs = |it: &Difference<'_>| match (it.before, it.after) {
+        let differs = |difference: &Difference<'_>| match (difference.before, difference.after) {
             (Some(before), Some(after)) => !Arc::ptr_eq(before, after),
             (before, after) => before.is_some() || after.is_some(),
         };

@@ -175,13 +175,13 @@ impl State {
             self.admit(&record, now)?;
         }
         let host = self.view.hosts.get(&*record.hostname);
-        if let Some(held) = host.and_then(|host| host.entries.get(&*record.id)) {
-            let held = &held.record;
-            if !record.supersedes(held) {
+        if let Some(entry) = host.and_then(|host| host.entries.get(&*record.id)) {
+            let stored = &entry.record;
+            if !record.supersedes(stored) {
                 return Ok(Applied::Known);
             }
             if author != Author::Own
-                && held.status == Status::Draining
+                && stored.status == Status::Draining
                 && record.status == Status::Alive
                 && self.presence(&record.hostname) != Presence::Up(Upkeep::Membership)
             {
@@ -237,8 +237,8 @@ impl State {
 
     /// Sets the place of a member; `None` if it is unknown.
     pub fn set_locality(&mut self, name: &str, locality: Option<Locality>) {
-        let known = self.view.localities.get(name).map(|it| &**it);
-        if known == locality.as_ref() {
+        let current = self.view.localities.get(name).map(|locality| &**locality);
+        if current == locality.as_ref() {
             return;
         }
         let name = self.shared_name(name);
@@ -293,10 +293,10 @@ impl State {
                 self.view.recent = None;
                 continue;
             };
-            let Some(held) = self.entry(&host, &id) else {
+            let Some(entry) = self.entry(&host, &id) else {
                 continue;
             };
-            let (gone, record) = (held.shown().is_tombstone(), held.record.clone());
+            let (gone, record) = (entry.shown().is_tombstone(), entry.record.clone());
             let presence = self.presence(&host);
             let news = self.update_host(&host, (presence, presence), now.wall, |update| {
                 if gone {
@@ -333,7 +333,7 @@ impl State {
         for (name, host) in &self.view.hosts.clone() {
             let ids = host.entries.iter();
             let ids: Vec<&Arc<str>> = ids
-                .filter(|(_, held)| should_remove(name, held.record.updated))
+                .filter(|(_, entry)| should_remove(name, entry.record.updated))
                 .map(|(id, _)| id)
                 .collect();
             let dropped_until = host.dropped_until.filter(|at| !should_remove(name, *at));
@@ -359,14 +359,14 @@ impl State {
 
     /// The record as its origin wrote it, not as snapshots show it.
     pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
-        self.entry(hostname, id).map(|held| &held.record)
+        self.entry(hostname, id).map(|entry| &entry.record)
     }
 
     /// All records held for a host, as their origin wrote them.
     pub fn records_of(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
         let host = self.view.hosts.get(hostname);
         host.into_iter()
-            .flat_map(|host| host.entries.values().map(|held| &held.record))
+            .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
     fn entry(&self, hostname: &str, id: &str) -> Option<&RecordEntry> {

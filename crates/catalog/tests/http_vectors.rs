@@ -84,7 +84,7 @@ fn stamped(mut snapshot: Snapshot, document: &Value) -> Snapshot {
 }
 
 #[test]
-fn state_documents_come_out_as_recorded() {
+fn state_documents_match_recordings() {
     for file in [
         "api-state.json",
         "legacy-state.json",
@@ -92,15 +92,15 @@ fn state_documents_come_out_as_recorded() {
         "api-watch-by_service-false.1.json",
         "api-watch-by_service-false.2.json",
     ] {
-        let text = vector(&format!("http/{file}"));
+        let recorded = vector(&format!("http/{file}"));
         let snapshot = stamped(
-            merged(records_of_state(&text)),
-            &serde_json::from_str(&text).unwrap(),
+            merged(records_of_state(&recorded)),
+            &serde_json::from_str(&recorded).unwrap(),
         );
-        assert_eq!(json::encode_state(&snapshot), text, "{file}");
+        assert_eq!(json::encode_state(&snapshot), recorded, "{file}");
         assert_eq!(
             json::encode_replica(&snapshot),
-            text,
+            recorded,
             "{file}: nothing in it is derived"
         );
     }
@@ -108,9 +108,9 @@ fn state_documents_come_out_as_recorded() {
 
 #[test]
 fn last_updated_is_the_newest_record_of_the_host() {
-    let text = vector("http/api-state.json");
-    let snapshot = merged(records_of_state(&text));
-    let document: Value = serde_json::from_str(&text).unwrap();
+    let recorded = vector("http/api-state.json");
+    let snapshot = merged(records_of_state(&recorded));
+    let document: Value = serde_json::from_str(&recorded).unwrap();
     for (name, server) in document["Servers"].as_object().unwrap() {
         let host = snapshot.hosts.get(name.as_str()).unwrap();
         assert_eq!(host.last_updated, time(&server["LastUpdated"]), "{name}");
@@ -118,33 +118,33 @@ fn last_updated_is_the_newest_record_of_the_host() {
 }
 
 #[test]
-fn watch_documents_come_out_as_recorded() {
+fn watch_documents_match_recordings() {
     for file in [
         "api-watch.1.json",
         "api-watch.2.json",
         "legacy-watch.1.json",
         "legacy-watch.2.json",
     ] {
-        let text = vector(&format!("http/{file}"));
-        let snapshot = merged(records_by_name(&serde_json::from_str(&text).unwrap()));
-        assert_eq!(json::encode_by_name(&snapshot), text, "{file}");
+        let recorded = vector(&format!("http/{file}"));
+        let snapshot = merged(records_by_name(&serde_json::from_str(&recorded).unwrap()));
+        assert_eq!(json::encode_by_name(&snapshot), recorded, "{file}");
     }
 }
 
 #[test]
-fn services_documents_come_out_as_recorded() {
+fn services_documents_match_recordings() {
     for file in ["api-services.json", "legacy-services.json"] {
-        let text = vector(&format!("http/{file}"));
-        let document: Value = serde_json::from_str(&text).unwrap();
+        let recorded = vector(&format!("http/{file}"));
+        let document: Value = serde_json::from_str(&recorded).unwrap();
         let snapshot = merged(records_by_name(&document["Services"]));
-        assert_eq!(json::encode_services(&snapshot), text, "{file}");
+        assert_eq!(json::encode_services(&snapshot), recorded, "{file}");
     }
 }
 
 #[test]
-fn services_after_a_host_died_come_out_as_recorded() {
-    let text = vector("http/after-kill-services.json");
-    let document: Value = serde_json::from_str(&text).unwrap();
+fn services_after_host_death_match_recording() {
+    let recorded = vector("http/after-kill-services.json");
+    let document: Value = serde_json::from_str(&recorded).unwrap();
     let mut snapshot = merged(records_by_name(&document["Services"]));
     let members = document["ClusterMembers"]
         .as_object()
@@ -154,11 +154,11 @@ fn services_after_a_host_died_come_out_as_recorded() {
         .collect();
     snapshot.members = members;
     assert_eq!(snapshot.members.size(), 2);
-    assert_eq!(json::encode_services(&snapshot), text);
+    assert_eq!(json::encode_services(&snapshot), recorded);
 }
 
 #[test]
-fn a_dead_host_reads_as_the_original_writes_it() {
+fn state_with_dead_host_matches_recording() {
     // Go Sidecar rewrites the records of a dead host. Here the same document must result from the
     // original records and the host's death alone.
     let recorded = vector("http/after-kill-state.json");
@@ -184,25 +184,25 @@ fn a_dead_host_reads_as_the_original_writes_it() {
 }
 
 #[test]
-fn one_service_comes_out_as_recorded() {
+fn single_service_documents_match_recordings() {
     for (file, name) in [
         ("api-services-frontend.json", "frontend"),
         ("api-services-sick.json", "sick"),
         ("after-drain-frontend.json", "frontend"),
     ] {
-        let text = vector(&format!("http/{file}"));
-        let mut document: Value = serde_json::from_str(&text).unwrap();
+        let recorded = vector(&format!("http/{file}"));
+        let mut document: Value = serde_json::from_str(&recorded).unwrap();
         let snapshot = merged(records_by_name(&document["Services"]));
         let ours = json::encode_service_list(&snapshot, name).unwrap();
         // Go Sidecar lists instances in arbitrary order: sort the recorded ones as this
         // implementation does, then write them with the same indentation.
-        let recorded = document["Services"][name].as_array_mut().unwrap();
-        let by_id: BTreeMap<String, usize> = recorded
+        let instances = document["Services"][name].as_array_mut().unwrap();
+        let by_id: BTreeMap<String, usize> = instances
             .iter()
             .enumerate()
             .map(|(place, record)| (record["ID"].as_str().unwrap().to_owned(), place))
             .collect();
-        let blocks: Vec<&str> = text
+        let blocks: Vec<&str> = recorded
             .split("      {\n        \"ID\"")
             .skip(1)
             .map(|block| block.split("\n      }").next().unwrap())
@@ -211,22 +211,22 @@ fn one_service_comes_out_as_recorded() {
         let list: Vec<String> = order
             .map(|place| format!("      {{\n        \"ID\"{}\n      }}", blocks[place]))
             .collect();
-        let (head, _) = text.split_once("      {\n        \"ID\"").unwrap();
-        let (_, tail) = text.rsplit_once("      }\n    ]").unwrap();
+        let (head, _) = recorded.split_once("      {\n        \"ID\"").unwrap();
+        let (_, tail) = recorded.rsplit_once("      }\n    ]").unwrap();
         assert_eq!(
             ours,
             format!("{head}{}\n    ]{tail}", list.join(",\n")),
             "{file}"
         );
     }
-    let nobody = merged(records_of_state(&vector("http/api-state.json")));
-    assert_eq!(json::encode_service_list(&nobody, "nope"), None);
+    let snapshot = merged(records_of_state(&vector("http/api-state.json")));
+    assert_eq!(json::encode_service_list(&snapshot, "nope"), None);
 }
 
 #[test]
-fn what_a_listener_is_sent_comes_out_as_recorded() {
-    let text = vector("http/listener-post.json");
-    let document: Value = serde_json::from_str(&text).unwrap();
+fn listener_event_matches_recording() {
+    let recorded = vector("http/listener-post.json");
+    let document: Value = serde_json::from_str(&recorded).unwrap();
     let event = &document["ChangeEvent"];
     let change = Change {
         service: Arc::new(json::decode_service(event["Service"].to_string().as_bytes()).unwrap()),
@@ -236,11 +236,11 @@ fn what_a_listener_is_sent_comes_out_as_recorded() {
     };
     let records = records_of_state(&document["State"].to_string());
     let snapshot = stamped(merged(records), &document["State"]);
-    assert_eq!(json::encode_change_event(&snapshot, &change), text);
+    assert_eq!(json::encode_change_event(&snapshot, &change), recorded);
 }
 
 /// Collects the plain text of every user message in a file of captured packets.
-fn user_messages(value: &Value, found: &mut Vec<Vec<u8>>) {
+fn user_messages(value: &Value, messages: &mut Vec<Vec<u8>>) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(hex)) = map.get("plaintext_hex") {
@@ -251,17 +251,18 @@ fn user_messages(value: &Value, found: &mut Vec<Vec<u8>>) {
                 // Type 8 is memberlist's user message; the record follows.
                 let (kind, record) = bytes.split_first().unwrap();
                 assert_eq!(*kind, 8);
-                found.push(record.to_vec());
+                messages.push(record.to_vec());
             }
-            map.values().for_each(|inner| user_messages(inner, found));
+            map.values()
+                .for_each(|inner| user_messages(inner, messages));
         }
-        Value::Array(list) => list.iter().for_each(|inner| user_messages(inner, found)),
+        Value::Array(list) => list.iter().for_each(|inner| user_messages(inner, messages)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
 #[test]
-fn gossiped_records_come_out_as_captured() {
+fn gossiped_records_match_captures() {
     for (file, status, count) in [
         ("user.json", None, 6),
         ("user_tombstone.json", Some(Status::Tombstone), 3),
@@ -282,7 +283,7 @@ fn gossiped_records_come_out_as_captured() {
 }
 
 #[test]
-fn reading_is_as_tolerant_as_go() {
+fn decoding_is_as_tolerant_as_go() {
     let odd = br#"{"iD":"a","NAME":"web","Hostname":"h","Updated":"2026-02-03T10:15:27.5+01:00",
         "Created":null,"Ports":[{"type":"TCP","Port":1}],"Status":9,"Extra":{"deep":[1,2.5]}}"#;
     let record = json::decode_service(odd).unwrap();
@@ -314,7 +315,7 @@ fn reading_is_as_tolerant_as_go() {
 }
 
 #[test]
-fn bytes_that_are_no_utf8_read_as_the_replacement_character() {
+fn invalid_utf8_decodes_as_replacement_character() {
     let record =
         json::decode_service(b"{\"ID\":\"a\",\"Name\":\"w\xff\",\"Hostname\":\"h\"}").unwrap();
     assert_eq!(record.name, "w\u{fffd}");
@@ -325,10 +326,10 @@ fn bytes_that_are_no_utf8_read_as_the_replacement_character() {
 }
 
 #[test]
-fn a_bad_record_does_not_hide_the_others() {
-    let text = br#"{"Servers":{"h":{"Services":{"a":{"ID":"a","Hostname":"h"},"b":{"ID":7}}},
+fn malformed_record_does_not_hide_the_others() {
+    let recorded = br#"{"Servers":{"h":{"Services":{"a":{"ID":"a","Hostname":"h"},"b":{"ID":7}}},
         "g":{"Services":null},"f":null}}"#;
-    let records = json::decode_state(text).unwrap();
+    let records = json::decode_state(recorded).unwrap();
     assert_eq!(records.len(), 2);
     assert_eq!(records.iter().filter(|record| record.is_ok()).count(), 1);
     assert!(json::decode_state(b"{}").unwrap().is_empty());
@@ -336,7 +337,7 @@ fn a_bad_record_does_not_hide_the_others() {
 }
 
 #[test]
-fn texts_are_escaped_as_go_escapes_them() {
+fn strings_are_escaped_like_go() {
     let mut out = String::new();
     json::write_text(&mut out, "<a href=\"x\">&\u{2028}\u{1}\u{7f}\t\\é</a>");
     assert_eq!(
@@ -346,7 +347,7 @@ fn texts_are_escaped_as_go_escapes_them() {
 }
 
 #[test]
-fn an_empty_snapshot_is_a_valid_document() {
+fn empty_snapshot_is_a_valid_document() {
     let empty = Snapshot::empty("web-01", "lab");
     assert_eq!(json::encode_by_name(&empty), "{}");
     assert_eq!(
@@ -369,7 +370,7 @@ fn an_empty_snapshot_is_a_valid_document() {
 }
 
 #[test]
-fn a_record_past_its_life_is_left_out_of_the_replica() {
+fn expired_record_is_left_out_of_the_replica() {
     let records = records_of_state(&vector("http/api-state.json"));
     let wall = records.iter().map(|record| record.updated).max().unwrap();
     let start = Instant::now();

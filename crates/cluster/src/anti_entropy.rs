@@ -207,7 +207,10 @@ impl Message {
             }
             Self::Answer { records } => (ANSWER, records.to_vec()),
             Self::Outline(outline) => (OUTLINE, outline.to_bytes()),
-            Self::Want(hosts) => (WANT, hosts.iter().flat_map(|it| it.to_le_bytes()).collect()),
+            Self::Want(hosts) => (
+                WANT,
+                hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
+            ),
             Self::Confirm {
                 number,
                 is_routed,
@@ -475,8 +478,10 @@ pub fn respond_to_want(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Ve
 
 /// Offers of this host's records in the differing buckets.
 fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> {
-    let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> =
-        differing.iter().map(|it| (*it, Vec::new())).collect();
+    let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
+        .iter()
+        .map(|bucket| (*bucket, Vec::new()))
+        .collect();
     let records = ours.records_in(differing);
     for record in records.filter(|record| !record.is_tombstone()) {
         by_bucket.entry(bucket_of(record)).or_default().push(record);

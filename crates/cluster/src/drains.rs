@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_has_timed_out_ends_at_once() {
+    fn expired_stored_drain_ends_at_once() {
         let kept = Drain {
             hostname: "me".into(),
             id: "1".into(),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_ends_if_its_instance_is_not_found_for_an_hour() {
+    fn unclaimed_drain_ends_after_an_hour() {
         let kept = |id: &str| Drain {
             hostname: "me".into(),
             id: id.into(),
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_drain_keeps_its_end_if_the_clock_is_wrong_at_boot() {
+    fn stored_drain_keeps_its_end_despite_a_wrong_boot_clock() {
         let kept = Drain {
             hostname: "me".into(),
             id: "1".into(),

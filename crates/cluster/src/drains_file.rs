@@ -77,27 +77,27 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         assert_eq!(load(&directory), None);
-        let text = r#"{"drains":[{"hostname":"h","id":"1","until":null},{"hostname":"h","id":"2","until":"2026-02-03T09:15:27.5Z"}]}"#;
-        fs::write(path.path().join(FILE.name), text).unwrap();
+        let content = r#"{"drains":[{"hostname":"h","id":"1","until":null},{"hostname":"h","id":"2","until":"2026-02-03T09:15:27.5Z"}]}"#;
+        fs::write(path.path().join(FILE.name), content).unwrap();
         let (revision, drains) = (7, load(&directory).unwrap());
         assert_eq!(
             serde_json::to_string(&Kept { revision, drains }).unwrap(),
-            text
+            content
         );
     }
 
     #[test]
-    fn a_malformed_file_counts_as_missing() {
+    fn malformed_file_counts_as_missing() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        for text in [
+        for content in [
             "",
             "{}",
             "[]",
             r#"{"drains":[{"hostname":"h","id":"1","until":"noon"}]}"#,
         ] {
-            fs::write(path.path().join(FILE.name), text).unwrap();
-            assert_eq!(load(&directory), None, "{text}");
+            fs::write(path.path().join(FILE.name), content).unwrap();
+            assert_eq!(load(&directory), None, "{content}");
         }
     }
 

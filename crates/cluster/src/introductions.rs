@@ -131,14 +131,14 @@ mod tests {
         )
     }
 
-    struct Bench {
+    struct Fixture {
         new_member_sync: NewMemberSync,
         members: BTreeSet<String>,
         rng: StdRng,
         now: Instant,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             Self {
                 new_member_sync: NewMemberSync::new("us"),
@@ -168,51 +168,51 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_causes_one_exchange_within_a_second() {
-        let mut bench = Bench::new();
-        bench.joined(&agent(1));
-        assert_eq!(bench.take(), None, "not at once");
-        let (waited, with) = bench.next().expect("something is due");
+    fn new_member_causes_one_exchange_within_a_second() {
+        let mut fixture = Fixture::new();
+        fixture.joined(&agent(1));
+        assert_eq!(fixture.take(), None, "not at once");
+        let (waited, with) = fixture.next().expect("something is due");
         assert!(waited >= DELAY_MIN && waited < SECOND, "{waited:?}");
         assert_eq!(with, Some(address(1)));
-        assert_eq!(bench.next(), None);
+        assert_eq!(fixture.next(), None);
     }
 
     #[test]
     fn many_new_members_cause_one_exchange() {
-        let mut bench = Bench::new();
-        (1..=200).for_each(|number| bench.joined(&agent(number)));
-        let (_, with) = bench.next().expect("something is due");
+        let mut fixture = Fixture::new();
+        (1..=200).for_each(|number| fixture.joined(&agent(number)));
+        let (_, with) = fixture.next().expect("something is due");
         assert!(with.is_some());
-        assert_eq!(bench.next(), None, "one exchange for all of them");
+        assert_eq!(fixture.next(), None, "one exchange for all of them");
     }
 
     #[test]
     fn few_members_of_a_large_cluster_contact_a_new_one() {
-        let mut bench = Bench::new();
-        (1..=199).for_each(|number| bench.joined(&agent(number)));
-        bench.next();
-        let mut asked = 0;
+        let mut fixture = Fixture::new();
+        (1..=199).for_each(|number| fixture.joined(&agent(number)));
+        fixture.next();
+        let mut exchanges = 0;
         for _ in 0..200 {
-            bench.now += 10 * SECOND;
-            bench.joined(&agent(200));
-            let (_, with) = bench.next().expect("something is due");
-            asked += usize::from(with.is_some());
+            fixture.now += 10 * SECOND;
+            fixture.joined(&agent(200));
+            let (_, with) = fixture.next().expect("something is due");
+            exchanges += usize::from(with.is_some());
         }
         assert!(
-            (1..=3 * SYNCS_PER_NEW_MEMBER).contains(&asked),
-            "{asked} of 200 turn to it"
+            (1..=3 * SYNCS_PER_NEW_MEMBER).contains(&exchanges),
+            "{exchanges} of 200 turn to it"
         );
     }
 
     #[test]
     fn exchanges_have_a_minimum_interval() {
-        let mut bench = Bench::new();
-        bench.joined(&agent(1));
-        assert!(bench.next().is_some_and(|(_, with)| with.is_some()));
+        let mut fixture = Fixture::new();
+        fixture.joined(&agent(1));
+        assert!(fixture.next().is_some_and(|(_, with)| with.is_some()));
         for round in 0..20 {
-            bench.joined(&agent(1));
-            let (waited, with) = bench.next().expect("something is due");
+            fixture.joined(&agent(1));
+            let (waited, with) = fixture.next().expect("something is due");
             assert!(
                 with.is_some() && waited >= SYNC_INTERVAL_MIN,
                 "{round}: {waited:?}"
@@ -221,24 +221,24 @@ mod tests {
     }
 
     #[test]
-    fn members_without_records_and_this_host_cause_no_exchange() {
-        let mut bench = Bench::new();
-        bench.joined(&member("serf", 1, "\u{7f}role"));
-        bench.joined(&member("us", 3, "{}"));
-        assert_eq!(bench.new_member_sync.next_deadline(), None);
+    fn foreign_members_and_this_host_cause_no_exchange() {
+        let mut fixture = Fixture::new();
+        fixture.joined(&member("serf", 1, "\u{7f}role"));
+        fixture.joined(&member("us", 3, "{}"));
+        assert_eq!(fixture.new_member_sync.next_deadline(), None);
     }
 
     #[test]
-    fn a_received_state_or_a_leave_cancels_the_exchange() {
-        let mut bench = Bench::new();
-        bench.joined(&agent(1));
-        bench.new_member_sync.exchanged();
-        assert_eq!(bench.new_member_sync.next_deadline(), None);
-        bench.joined(&agent(1));
-        bench.new_member_sync.left("agent-1");
-        assert_eq!(bench.new_member_sync.next_deadline(), None);
+    fn received_state_or_leave_cancels_the_exchange() {
+        let mut fixture = Fixture::new();
+        fixture.joined(&agent(1));
+        fixture.new_member_sync.exchanged();
+        assert_eq!(fixture.new_member_sync.next_deadline(), None);
+        fixture.joined(&agent(1));
+        fixture.new_member_sync.left("agent-1");
+        assert_eq!(fixture.new_member_sync.next_deadline(), None);
         // A member that returns counts as new again.
-        bench.joined(&agent(1));
-        assert!(bench.next().is_some_and(|(_, with)| with.is_some()));
+        fixture.joined(&agent(1));
+        assert!(fixture.next().is_some_and(|(_, with)| with.is_some()));
     }
 }

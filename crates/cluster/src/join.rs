@@ -84,19 +84,19 @@ struct AddressAliases(BTreeMap<SocketAddr, BTreeSet<String>>);
 
 impl AddressAliases {
     fn note(&mut self, address: SocketAddr, members: &[Member]) {
-        let names = members.iter().map(|it| it.name.clone());
+        let names = members.iter().map(|member| member.name.clone());
         self.0.insert(address, names.collect());
     }
 
     /// Whether the agent behind an address is a member. `false` also if that is uncertain.
     fn is_member(&self, address: SocketAddr, members: &[Member]) -> bool {
-        let is_alive = |name: &String| members.iter().any(|it| it.name == *name);
-        members.iter().any(|it| it.addr == address)
+        let is_alive = |name: &String| members.iter().any(|member| member.name == *name);
+        members.iter().any(|member| member.addr == address)
             || (members.len() > 1
                 && self
                     .0
                     .get(&address)
-                    .is_some_and(|it| it.iter().all(is_alive)))
+                    .is_some_and(|names| names.iter().all(is_alive)))
     }
 }
 
@@ -222,11 +222,11 @@ impl Joiner {
         let mut reached = BTreeSet::new();
         if self.has_attempted {
             let members = self.gossip.members();
-            let (known, missing) = addresses
+            let (joined, missing) = addresses
                 .into_iter()
                 .partition(|(address, _)| self.aliases.is_member(*address, &members));
             addresses = missing;
-            reached.extend(BTreeMap::into_values(known));
+            reached.extend(BTreeMap::into_values(joined));
         }
         self.has_attempted = true;
         if !addresses.is_empty() {
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_address_of_a_seed_is_joined_again_only_after_a_death() {
+    fn seed_alias_is_rejoined_only_after_a_member_dies() {
         let second: SocketAddr = "[fd00::1]:7946".parse().unwrap();
         let mut aliases = AddressAliases::default();
         let three = members(&["a", "bb", "ccc"]);

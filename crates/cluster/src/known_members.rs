@@ -178,8 +178,8 @@ impl KnownMembers {
     /// Members of the earlier run.
     pub fn lost(&self) -> Vec<Lost> {
         let now = unix_time();
-        let members = self.written.members.iter().map(|it| (it, false));
-        let left = self.written.left.iter().map(|it| (it, true));
+        let members = self.written.members.iter().map(|entry| (entry, false));
+        let left = self.written.left.iter().map(|entry| (entry, true));
         let lost = members.chain(left).map(|((name, entry), has_left)| Lost {
             name: name.clone(),
             addr: entry.address,
@@ -231,11 +231,11 @@ impl KnownMembers {
         }
         let before = self.written.clone();
         let now = unix_time();
-        let (left, failed): (Vec<Lost>, _) = lost.into_iter().partition(|it| it.has_left);
+        let (left, failed): (Vec<Lost>, _) = lost.into_iter().partition(|member| member.has_left);
         let entries = |lost: Vec<Lost>, before: &BTreeMap<String, MemberEntry>| {
             let entries = lost.into_iter().take(MEMBERS_MAX).map(|lost| {
                 // Keep the stored time: a recomputed one could differ by a second each time.
-                let before = before.get(&lost.name).and_then(|it| it.failed);
+                let before = before.get(&lost.name).and_then(|member| member.failed);
                 let time = |since| before.unwrap_or_else(|| now.saturating_sub(since).as_secs());
                 let entry = MemberEntry {
                     address: lost.addr,
@@ -285,13 +285,13 @@ mod tests {
             host: seed.to_owned(),
             port: 7946,
         };
-        let mut known = KnownMembers::new("default", &[seed], name, [10, 0, 0, host].into());
-        known.load(&StateDirectory::open(directory.path(), true));
-        known
+        let mut stored = KnownMembers::new("default", &[seed], name, [10, 0, 0, host].into());
+        stored.load(&StateDirectory::open(directory.path(), true));
+        stored
     }
 
-    fn write(directory: &std::path::Path, known: &KnownMembers) {
-        let content = serde_json::to_vec(&known.written).unwrap();
+    fn write(directory: &std::path::Path, stored: &KnownMembers) {
+        let content = serde_json::to_vec(&stored.written).unwrap();
         FILE.write(directory, &content, None).unwrap();
     }
 
@@ -305,16 +305,16 @@ mod tests {
     }
 
     #[test]
-    fn members_are_found_again_by_an_agent_of_the_same_cluster() {
+    fn members_are_restored_only_with_the_same_seeds() {
         let directory = tempfile::tempdir().unwrap();
-        let mut known = load(&directory, "one");
-        assert_eq!(known.lost(), []);
-        assert!(known.update(&[], vec![lost("a", None), lost("b", Some(100))]));
-        assert!(!known.update(&[], vec![lost("a", None), lost("b", Some(170))]));
-        write(directory.path(), &known);
-        let found = load(&directory, "one").lost();
-        assert_eq!(found[0], lost("a", None));
-        let failed = found[1].failed.unwrap().as_secs();
+        let mut stored = load(&directory, "one");
+        assert_eq!(stored.lost(), []);
+        assert!(stored.update(&[], vec![lost("a", None), lost("b", Some(100))]));
+        assert!(!stored.update(&[], vec![lost("a", None), lost("b", Some(170))]));
+        write(directory.path(), &stored);
+        let restored = load(&directory, "one").lost();
+        assert_eq!(restored[0], lost("a", None));
+        let failed = restored[1].failed.unwrap().as_secs();
         assert!((100..110).contains(&failed), "{failed}");
         assert_eq!(
             load(&directory, "two").lost(),
@@ -326,35 +326,35 @@ mod tests {
     #[test]
     fn members_that_left_are_kept_apart() {
         let directory = tempfile::tempdir().unwrap();
-        let mut known = load(&directory, "one");
+        let mut stored = load(&directory, "one");
         let left = Lost {
             has_left: true,
             ..lost("b", Some(100))
         };
-        assert!(known.update(&[], vec![lost("a", None), left]));
-        write(directory.path(), &known);
-        let found = load(&directory, "one").lost();
-        assert_eq!(found[0], lost("a", None));
-        assert!(found[1].has_left && found[1].name == "b");
-        assert!(!known.written.members.contains_key("b"));
+        assert!(stored.update(&[], vec![lost("a", None), left]));
+        write(directory.path(), &stored);
+        let restored = load(&directory, "one").lost();
+        assert_eq!(restored[0], lost("a", None));
+        assert!(restored[1].has_left && restored[1].name == "b");
+        assert!(!stored.written.members.contains_key("b"));
     }
 
     #[test]
-    fn a_damaged_or_future_file_counts_as_empty() {
+    fn damaged_or_future_file_counts_as_empty() {
         let directory = tempfile::tempdir().unwrap();
-        for text in ["", "{}", "[]", r#"{"version":2,"members":[]}"#] {
-            fs::write(directory.path().join(FILE.name), text).unwrap();
-            let known = load(&directory, "one");
-            assert_eq!(known.lost(), [], "{text}");
+        for content in ["", "{}", "[]", r#"{"version":2,"members":[]}"#] {
+            fs::write(directory.path().join(FILE.name), content).unwrap();
+            let stored = load(&directory, "one");
+            assert_eq!(stored.lost(), [], "{content}");
         }
     }
 
     /// Stores the state of the host `me` as a member of this cluster.
     fn store(directory: &tempfile::TempDir, seed: &str, cluster: &str) {
-        let mut known = load(directory, seed);
+        let mut stored = load(directory, seed);
         let membership = Membership {
             cluster: ClusterId::parse(cluster),
-            ..known.membership()
+            ..stored.membership()
         };
         let meta = metadata::write("default", &catalog::Locality::default()).unwrap();
         let own = Member {
@@ -365,8 +365,8 @@ mod tests {
             state: memberlist::NodeState::Alive,
             versions: memberlist::Versions::OURS,
         };
-        known.update(&[own], vec![lost("a", None)]);
-        write(directory.path(), &known);
+        stored.update(&[own], vec![lost("a", None)]);
+        write(directory.path(), &stored);
     }
 
     #[test]
@@ -386,9 +386,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         store(&directory, "one", "a1");
         for (name, host, members) in [("clone", 9, 0), ("me", 9, 2), ("renamed", 1, 2)] {
-            let known = load_at(&directory, "one", name, host);
+            let stored = load_at(&directory, "one", name, host);
             assert_eq!(
-                (known.membership().cluster, known.lost().len()),
+                (stored.membership().cluster, stored.lost().len()),
                 (None, members),
                 "{name}"
             );
@@ -396,14 +396,14 @@ mod tests {
     }
 
     #[test]
-    fn file_of_a_released_version_opens_whole() {
+    fn file_of_a_released_version_is_read() {
         let directory = tempfile::tempdir().unwrap();
-        let text = r#"{"version":1,"cluster":"default","seeds":["one:7946"],
+        let content = r#"{"version":1,"cluster":"default","seeds":["one:7946"],
         "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
-        fs::write(directory.path().join(FILE.name), text).unwrap();
-        let known = load(&directory, "one");
-        assert!(known.is_same_host && known.had_peers());
-        assert_eq!(known.lost()[0], lost("a", None));
+        fs::write(directory.path().join(FILE.name), content).unwrap();
+        let stored = load(&directory, "one");
+        assert!(stored.is_same_host && stored.had_peers());
+        assert_eq!(stored.lost()[0], lost("a", None));
         assert!(!load_at(&directory, "one", "clone", 9).is_same_host);
     }
 }

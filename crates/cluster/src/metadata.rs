@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_read_back_and_keeps_the_other_fields() {
+    fn locality_round_trips_and_keeps_other_fields() {
         let place = Locality {
             zone: "eu-west-1a".into(),
             region: "eu-west-1".into(),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_name_that_is_too_long_is_rejected() {
+    fn overlong_cluster_name_is_rejected() {
         let write = |length| write(&"x".repeat(length), &Locality::default());
         let longest = write(450).unwrap();
         assert!(is_ours(longest.as_bytes()));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_is_replaced_in_place_and_older_agents_read_the_other_fields() {
+    fn membership_is_replaced_in_place() {
         let mut meta = Bytes::from(write(",\"Cluster\":\"1-1\"", &Locality::default()).unwrap());
         assert_eq!(membership(&meta), None);
         let length = meta.len() + 38;

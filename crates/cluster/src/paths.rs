@@ -38,8 +38,8 @@ pub async fn watch(
         let before = std::mem::replace(&mut failed, names(&peers));
         peers.retain(|path| before.contains(&path.peer));
         host_tx.send_if_modified(|host| {
-            let known = std::mem::replace(&mut host.unreachable, names(&peers));
-            known != host.unreachable
+            let previous = std::mem::replace(&mut host.unreachable, names(&peers));
+            previous != host.unreachable
         });
         status_tx.send_modify(|cluster| {
             cluster.unreachable_peers = peers;

@@ -33,8 +33,8 @@ fn problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
 /// Returns the problem of a gossip address to which no peer can connect.
 pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem {
     let (ip, port) = (address.ip(), address.port());
-    let what = format!("other hosts cannot connect to {address}");
-    let problem = Problem::failed("address", what).because(reason);
+    let summary = format!("other hosts cannot connect to {address}");
+    let problem = Problem::failed("address", summary).because(reason);
     let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
     if bind_address::is_present(ip) {
         return problem.fix(format!(
@@ -70,7 +70,7 @@ fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     if let Some(more) = closed.count().checked_sub(PEERS_MAX + 1) {
         peers.push_str(&format!(" and {} more", more + 1));
     }
-    let (what, host) = match direction {
+    let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",
             "these hosts",
@@ -78,7 +78,7 @@ fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
         _ => ("UDP from some peers does not reach this host", "this host"),
     };
     let cause = format!("gossip with {peers} uses TCP instead, which is slower");
-    Some(Problem::warning("gossip", what).because(cause).fix(format!(
+    Some(Problem::warning("gossip", summary).because(cause).fix(format!(
         "allow UDP port {port} in the firewall of {host} and in all firewalls between the hosts"
     )))
 }
@@ -87,8 +87,8 @@ fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
 fn instance(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
     let (ip, port) = (shell_word(&endpoint.ip().to_string()), endpoint.port());
-    let what = format!("{service} {id}: other hosts cannot connect to {endpoint}");
-    Problem::failed("services", what)
+    let summary = format!("{service} {id}: other hosts cannot connect to {endpoint}");
+    Problem::failed("services", summary)
         .about(id)
         .because(format!("{}: {}", instance.peer, instance.reason))
         .fix(format!(
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_address_of_no_interface_is_given_up() {
+    fn remedy_unsets_only_a_non_local_advertise_address() {
         let command = |address: &str| unreachable_address(address.parse().unwrap(), "").command;
         assert_eq!(command("192.0.2.1:7946"), "SIDECAR_ADVERTISE_IP=");
         assert_eq!(command("127.0.0.1:7946"), "");

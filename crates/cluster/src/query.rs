@@ -68,14 +68,14 @@ pub async fn ask<T: DeserializeOwned>(
             Topic::Traffic => metadata::counts_traffic(&member.meta),
             Topic::History | Topic::Keys => metadata::supports_queries(&member.meta),
         };
-        let answer = match is_supported {
+        let result = match is_supported {
             true => ask_at(gossip, member.addr, question, within).await,
             false => Err(failure(UNSUPPORTED, "it does not support the question")),
         };
-        if let Err(error) = &answer {
+        if let Err(error) = &result {
             debug!(peer = member.name, ?question, %error, "no answer");
         }
-        (member, answer)
+        (member, result)
     });
     answers.buffer_unordered(CONCURRENT_MAX).collect().await
 }

@@ -98,8 +98,9 @@ fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
 
 fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
     let ports = service.public_ports();
-    let routed = ports
-        .filter(|it| it.service_port != 0 && it.port != 0 && it.protocol() == Some(Protocol::Tcp));
+    let routed = ports.filter(|port| {
+        port.service_port != 0 && port.port != 0 && port.protocol() == Some(Protocol::Tcp)
+    });
     routed.filter_map(|port| {
         let ip = Service::address_of(port).filter(|ip| !is_loopback(ip) && !ip.is_unspecified())?;
         Some(AnnouncedEndpoint {
@@ -151,7 +152,7 @@ async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachRe
     let gossip = failure(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
-    instances.sort_by_key(|it| it.endpoint);
+    instances.sort_by_key(|instance| instance.endpoint);
     ReachReport {
         address: Some(address),
         gossip,
@@ -177,7 +178,7 @@ impl ReachProber {
     pub async fn run(self) {
         let mut round = 0;
         let mut due = Instant::now();
-        let mut asked: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
+        let mut last_tested: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let snapshot = self.view_rx.borrow().catalog.clone();
@@ -190,7 +191,7 @@ impl ReachProber {
                 *self.advertise_rx.borrow(),
                 endpoints(&snapshot, &snapshot.hostname),
             );
-            if Instant::now() < due && asked.as_ref() == Some(&facts) {
+            if Instant::now() < due && last_tested.as_ref() == Some(&facts) {
                 continue;
             }
             let mut peers = self.peers(&snapshot.hostname, round);
@@ -199,7 +200,8 @@ impl ReachProber {
             }
             let others = peers.split_off(1);
             let mut reports = self.request_reports(&snapshot.hostname, peers).await;
-            let is_confirmed = asked.as_ref() == Some(&facts) && self.confirms_result(&reports);
+            let is_confirmed =
+                last_tested.as_ref() == Some(&facts) && self.confirms_result(&reports);
             if !is_confirmed {
                 reports.extend(self.request_reports(&snapshot.hostname, others).await);
             }
@@ -211,7 +213,7 @@ impl ReachProber {
                 } else {
                     RETRY_INTERVAL
                 };
-            asked = Some(facts);
+            last_tested = Some(facts);
             round += 1;
         }
     }
@@ -295,11 +297,14 @@ fn evaluate_reports(reports: &[(String, ReachReport)], address: SocketAddr) -> R
 
 /// Returns the endpoints that a peer could not connect to, each once.
 fn unreachable_instances(reports: &[(String, ReachReport)]) -> Vec<UnreachableInstance> {
-    let mut found: Vec<UnreachableInstance> = Vec::new();
+    let mut instances: Vec<UnreachableInstance> = Vec::new();
     for (peer, report) in reports {
         for refusal in &report.instances {
-            if found.iter().all(|it| it.endpoint != refusal.endpoint) {
-                found.push(UnreachableInstance {
+            if instances
+                .iter()
+                .all(|instance| instance.endpoint != refusal.endpoint)
+            {
+                instances.push(UnreachableInstance {
                     id: refusal.id.clone(),
                     service: refusal.service.clone(),
                     endpoint: refusal.endpoint,
@@ -309,7 +314,7 @@ fn unreachable_instances(reports: &[(String, ReachReport)]) -> Vec<UnreachableIn
             }
         }
     }
-    found
+    instances
 }
 
 #[cfg(test)]
@@ -326,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_unreachable_only_when_no_peer_can_connect() {
+    fn host_is_unreachable_only_if_no_peer_can_connect() {
         let address = "10.0.0.1:7946".parse().unwrap();
         let state = |reports: &[(String, ReachReport)]| evaluate_reports(reports, address).state;
         assert_eq!(state(&[]), ReachabilityState::Unknown);
@@ -335,11 +340,11 @@ mod tests {
             state(&[report("a", None), refused()]),
             ReachabilityState::Reachable
         );
-        let found = evaluate_reports(&[refused()], address);
-        assert_eq!(found.state, ReachabilityState::Unreachable);
-        assert_eq!(found.peers, ["b"]);
-        assert_eq!(found.reason.as_deref(), Some("Connection refused"));
-        let remedy = found.remedy.unwrap();
+        let verdict = evaluate_reports(&[refused()], address);
+        assert_eq!(verdict.state, ReachabilityState::Unreachable);
+        assert_eq!(verdict.peers, ["b"]);
+        assert_eq!(verdict.reason.as_deref(), Some("Connection refused"));
+        let remedy = verdict.remedy.unwrap();
         assert!(remedy.contains("port 7946 to 10.0.0.1"), "{remedy}");
     }
 
@@ -370,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_test_reports_endpoints_that_refuse_the_connection() {
+    async fn reports_endpoints_that_refuse_connections() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();
         let closed = {
@@ -389,7 +394,10 @@ mod tests {
         };
         assert_eq!(refusal.endpoint, closed);
         assert!(refusal.reason.contains("refused"), "{refusal:?}");
-        let found = unreachable_instances(&[("b".to_owned(), report)]);
-        assert_eq!((found[0].peer.as_str(), found[0].endpoint), ("b", closed));
+        let unreachable = unreachable_instances(&[("b".to_owned(), report)]);
+        assert_eq!(
+            (unreachable[0].peer.as_str(), unreachable[0].endpoint),
+            ("b", closed)
+        );
     }
 }

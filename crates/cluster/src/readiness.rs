@@ -136,7 +136,7 @@ pub async fn publish(
         if view.is_routing && !is_following {
             awaited.push("proxy");
         }
-        ready_tx.send_if_modified(|shown| std::mem::replace(shown, awaited.clone()) != awaited);
+        ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
         tokio::select! {
             changed = view_rx.changed() => if changed.is_err() { return },
             changed = following_rx.changed() => if changed.is_err() { return },
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_opens_when_the_view_is_complete() {
+    fn gate_opens_when_the_view_is_complete() {
         let steps = [
             (1, progress(&["static file", "join"], false)),
             (20, progress(&["join"], true)),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_opens_after_the_timeout() {
+    fn gate_opens_after_the_timeout() {
         let no_engine = [(100, progress(&["docker listing"], false))];
         assert_eq!(opens(&no_engine), (3_100, vec!["docker listing"]));
         let starting = [(100, progress(&[], true))];
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_proxy_is_awaited_last_and_again_while_it_ignores_new_routes() {
+    async fn proxy_is_awaited_last_and_whenever_it_lags() {
         let view = View::empty("a", "lab");
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());

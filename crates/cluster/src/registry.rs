@@ -417,13 +417,13 @@ impl Inputs {
 /// Returns the timing counter for this input.
 fn timing(input: &Input) -> Option<fn(&Timings) -> &Timing> {
     match input {
-        Input::Gossip(memberlist::Event::Message(_)) => Some(|it| &it.message),
-        Input::Gossip(memberlist::Event::RemoteState { .. }) => Some(|it| &it.merge),
-        Input::Local(LocalUpdate::Present { .. }) => Some(|it| &it.announce),
+        Input::Gossip(memberlist::Event::Message(_)) => Some(|timings| &timings.message),
+        Input::Gossip(memberlist::Event::RemoteState { .. }) => Some(|timings| &timings.merge),
+        Input::Local(LocalUpdate::Present { .. }) => Some(|timings| &timings.announce),
         Input::Local(LocalUpdate::Crashed { .. } | LocalUpdate::Gone { .. }) => {
-            Some(|it| &it.withdraw)
+            Some(|timings| &timings.withdraw)
         }
-        Input::Tick => Some(|it| &it.expire),
+        Input::Tick => Some(|timings| &timings.expire),
         _ => None,
     }
 }

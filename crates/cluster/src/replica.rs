@@ -294,8 +294,8 @@ impl Replica {
                 _ => Author::Peer,
             };
             self.remote_by(author, record.clone(), now);
-            let held = self.state.record(&key.0, &key.1);
-            better.extend(held.filter(|held| held.supersedes(&record)).cloned());
+            let stored = self.state.record(&key.0, &key.1);
+            better.extend(stored.filter(|stored| stored.supersedes(&record)).cloned());
         }
         let broadcasts = &mut self.effects.broadcasts;
         if broadcasts.len() > RELAYED_CHANGES_MAX {
@@ -317,7 +317,8 @@ impl Replica {
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
         let mut better = self.exchanged(Some(from), records, now);
         let ours = self.state.snapshot().records_in(buckets);
-        let lacking = ours.filter(|held| !held.is_tombstone() && !offered.contains(&key_of(held)));
+        let lacking =
+            ours.filter(|stored| !stored.is_tombstone() && !offered.contains(&key_of(stored)));
         better.extend(lacking.cloned());
         better
     }
@@ -399,14 +400,14 @@ impl Replica {
     /// for tombstones in any case, it announces only the records that would be lost.
     pub fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
         let limit = self.judged(now).wall.plus(FUTURE_STAMP_MAX);
-        let lost = |held: &&Arc<Service>| held.updated > limit;
+        let lost = |stored: &&Arc<Service>| stored.updated > limit;
         let own = self
             .instances
             .keys()
             .filter_map(|key| self.live_record(key));
-        let own = own.filter(|held| moved.is_some() || lost(held));
+        let own = own.filter(|stored| moved.is_some() || lost(stored));
         let buried = self.state.records_of(&self.hostname);
-        let buried = buried.filter(|held| held.is_tombstone() && lost(held));
+        let buried = buried.filter(|stored| stored.is_tombstone() && lost(stored));
         let republished: Vec<Arc<Service>> = own.chain(buried).cloned().collect();
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
         let mut changes = self.state.forget_newer_than(limit, now);
@@ -454,17 +455,17 @@ impl Replica {
 
     /// Whether a status update is enough to broadcast this record.
     fn is_brief(&self, news: &Service) -> bool {
-        let held = self.state.record(&news.hostname, &news.id);
-        self.go_members.is_empty() && held.is_some_and(|held| held.has_same_content(news))
+        let stored = self.state.record(&news.hostname, &news.id);
+        self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(news))
     }
 
     fn merge(&mut self, author: Author, record: Arc<Service>, now: Now) {
         let brief = self.is_brief(&record);
         if self.apply(record.clone(), author, self.judged(now)) {
             // The held record may differ from the received one: `Draining` persists. A tombstone may be dropped already.
-            let held = self.state.record(&record.hostname, &record.id).cloned();
+            let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
-                record: held.unwrap_or(record),
+                record: stored.unwrap_or(record),
                 brief,
                 received: None,
             });
@@ -486,8 +487,8 @@ impl Replica {
 
     /// The record held for an instance, unless it is a tombstone.
     fn live_record(&self, key: &InstanceKey) -> Option<&Arc<Service>> {
-        let held = self.state.record(&key.0, &key.1);
-        held.filter(|held| !held.is_tombstone())
+        let stored = self.state.record(&key.0, &key.1);
+        stored.filter(|stored| !stored.is_tombstone())
     }
 }
 

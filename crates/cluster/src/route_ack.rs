@@ -55,7 +55,7 @@ pub struct Applied {
 impl Applied {
     /// Names of the hosts that have confirmed.
     pub fn confirmed_hosts(&self) -> impl Iterator<Item = &String> {
-        self.confirmed.iter().map(|it| &it.host)
+        self.confirmed.iter().map(|confirmation| &confirmation.host)
     }
 }
 
@@ -126,7 +126,9 @@ impl RoutedState {
     pub(super) fn serves_ports(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         ports.all(|port| {
-            let key = port.protocol().map(|it| (it, port.service_port));
+            let key = port
+                .protocol()
+                .map(|protocol| (protocol, port.service_port));
             key.is_none_or(|key| !self.unserved.contains(&key))
         })
     }
@@ -153,16 +155,16 @@ impl Expected {
         }
     }
 
-    fn is_met(&self, held: Option<Held>) -> bool {
-        let Some(held) = held else {
+    fn is_met(&self, record: Option<Held>) -> bool {
+        let Some(record) = record else {
             return self.is_routed == Some(false);
         };
         let has_outcome = match self.is_routed {
             None => true,
-            Some(true) => held.is_alive && !held.is_left_out,
-            Some(false) => !held.is_alive,
+            Some(true) => record.is_alive && !record.is_left_out,
+            Some(false) => !record.is_alive,
         };
-        held.stamp >= self.stamp && held.has_ports && has_outcome
+        record.stamp >= self.stamp && record.has_ports && has_outcome
     }
 }
 
@@ -283,8 +285,10 @@ impl RouteAcks {
     ) {
         let until = now + PENDING_ACK_LIFESPAN;
         let mut pending_acks = self.pending_acks.iter_mut();
-        if let Some(known) = pending_acks.find(|it| it.number == number && it.to == to) {
-            known.until = until;
+        if let Some(pending) =
+            pending_acks.find(|pending| pending.number == number && pending.to == to)
+        {
+            pending.until = until;
             return;
         }
         if self.pending_acks.len() >= PENDING_ACKS_MAX {
@@ -327,7 +331,7 @@ impl RouteAcks {
         &mut self,
         snapshot: &Snapshot,
         settled: impl Fn(&str) -> Option<Expected>,
-        held: impl Fn(&InstanceKey) -> Option<Held>,
+        lookup: impl Fn(&InstanceKey) -> Option<Held>,
         now: Instant,
     ) -> Vec<AckOutput> {
         if self.inquiries.is_empty() && self.pending_acks.is_empty() {
@@ -339,7 +343,7 @@ impl RouteAcks {
         let routed = self.routed.version;
         self.pending_acks.retain_mut(|pending| {
             let mut expected = pending.expected.iter();
-            if !expected.all(|it| it.is_met(held(&it.key))) {
+            if !expected.all(|expected| expected.is_met(lookup(&expected.key))) {
                 pending.version = None;
             } else if pending.version.is_none() {
                 pending.version = Some(snapshot.version);
@@ -351,7 +355,7 @@ impl RouteAcks {
             }
             now < pending.until
         });
-        outputs.retain(|it| match it {
+        outputs.retain(|output| match output {
             AckOutput::Confirm { to, number } if to == us => {
                 self.confirmed(us, *number, now);
                 false
@@ -433,10 +437,11 @@ impl RouteAcks {
     /// Time of the next [`RouteAcks::poll`] without an event.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let inquiries = self.inquiries.values().flat_map(|inquiry| {
-            let asked = inquiry.unanswered.values().map(|it| it.0).min();
-            let asked = asked.filter(|_| inquiry.is_asked);
-            let asked = asked.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
-            [Some(inquiry.until), asked]
+            let next_request = inquiry.unanswered.values().map(|request| request.0).min();
+            let next_request = next_request.filter(|_| inquiry.is_asked);
+            let next_request =
+                next_request.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
+            [Some(inquiry.until), next_request]
         });
         let pending = self.pending_acks.iter().map(|pending| pending.until).min();
         inquiries.chain([pending]).flatten().min()
@@ -481,7 +486,7 @@ mod tests {
         }]
     }
 
-    fn held(stamp: Timestamp) -> Option<Held> {
+    fn stored(stamp: Timestamp) -> Option<Held> {
         Some(Held {
             stamp,
             is_alive: true,
@@ -501,31 +506,31 @@ mod tests {
         Subject::OwnRecord(id.into())
     }
 
-    fn look(route_acks: &mut RouteAcks, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
+    fn poll(route_acks: &mut RouteAcks, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
         let settled = |_: &str| version(stamp(7)).pop();
-        route_acks.poll(snapshot, settled, |_| held(stamp(7)), now)
+        route_acks.poll(snapshot, settled, |_| stored(stamp(7)), now)
     }
 
-    fn asked(said: &[AckOutput]) -> Vec<String> {
-        let asked = said.iter().filter_map(|output| match output {
+    fn recipients(outputs: &[AckOutput]) -> Vec<String> {
+        let recipients = outputs.iter().filter_map(|output| match output {
             AckOutput::Request { to, .. } => Some(to.clone()),
             _ => None,
         });
-        asked.collect()
+        recipients.collect()
     }
 
     #[test]
-    fn requests_are_sent_in_bursts_and_repeated_without_an_answer() {
+    fn requests_are_sent_in_bursts_and_repeated() {
         let snapshot = cluster(150);
         let mut route_acks = RouteAcks::default();
         let mut now = Instant::now();
         route_acks.inquire(9, own("1"), 30 * SECOND, &snapshot, |_| false, now);
         let mut all = BTreeSet::new();
         for size in [64, 64, 21] {
-            let burst = asked(&look(&mut route_acks, &snapshot, now));
+            let burst = recipients(&poll(&mut route_acks, &snapshot, now));
             assert_eq!(burst.len(), size);
             all.extend(burst);
-            assert!(look(&mut route_acks, &snapshot, now).is_empty(), "not yet");
+            assert!(poll(&mut route_acks, &snapshot, now).is_empty(), "not yet");
             let next = route_acks.next_deadline().unwrap();
             assert!(next > now, "it would look without a pause");
             now = next;
@@ -537,47 +542,47 @@ mod tests {
             route_acks.confirmed(name, 8, now);
         }
         now += SECOND;
-        let again = asked(&look(&mut route_acks, &snapshot, now));
+        let again = recipients(&poll(&mut route_acks, &snapshot, now));
         assert_eq!(again, ["h149"]);
         route_acks.confirmed("h149", 9, now);
         // This host itself is still missing: its routes follow later.
-        assert!(look(&mut route_acks, &snapshot, now).is_empty());
+        assert!(poll(&mut route_acks, &snapshot, now).is_empty());
         route_acks.routed(version_applied(snapshot.version));
-        let said = look(&mut route_acks, &snapshot, now);
-        let [AckOutput::Done { number: 9, applied }] = &said[..] else {
-            panic!("{said:?}")
+        let outputs = poll(&mut route_acks, &snapshot, now);
+        let [AckOutput::Done { number: 9, applied }] = &outputs[..] else {
+            panic!("{outputs:?}")
         };
         assert_eq!(applied.confirmed.len(), 150);
         assert_eq!(route_acks.next_deadline(), None);
     }
 
     #[test]
-    fn a_request_is_confirmed_when_the_routes_include_the_record() {
+    fn request_is_confirmed_once_routes_include_the_record() {
         let mut snapshot = cluster(2);
         snapshot.version = 4;
         let mut route_acks = RouteAcks::default();
         let now = Instant::now();
         route_acks.routed(version_applied(4));
         let newest = Cell::new(stamp(6));
-        let look = |route_acks: &mut RouteAcks, snapshot: &Snapshot, now| {
-            route_acks.poll(snapshot, |_| None, |_| held(newest.get()), now)
+        let poll = |route_acks: &mut RouteAcks, snapshot: &Snapshot, now| {
+            route_acks.poll(snapshot, |_| None, |_| stored(newest.get()), now)
         };
         route_acks.request_received("h001", 9, version(stamp(7)), now);
         // A repeated request counts once.
         route_acks.request_received("h001", 9, version(stamp(7)), now);
-        assert!(look(&mut route_acks, &snapshot, now).is_empty());
+        assert!(poll(&mut route_acks, &snapshot, now).is_empty());
         newest.set(stamp(8));
         snapshot.version = 5;
-        assert!(look(&mut route_acks, &snapshot, now).is_empty());
+        assert!(poll(&mut route_acks, &snapshot, now).is_empty());
         route_acks.routed(version_applied(5));
         let to = "h001".to_owned();
-        let said = look(&mut route_acks, &snapshot, now);
-        assert_eq!(said, [AckOutput::Confirm { to, number: 9 }]);
-        assert!(look(&mut route_acks, &snapshot, now).is_empty());
+        let outputs = poll(&mut route_acks, &snapshot, now);
+        assert_eq!(outputs, [AckOutput::Confirm { to, number: 9 }]);
+        assert!(poll(&mut route_acks, &snapshot, now).is_empty());
 
         // A request for a record that never arrives expires.
         route_acks.request_received("h001", 10, version(stamp(99)), now);
-        assert!(look(&mut route_acks, &snapshot, now + 10 * SECOND).is_empty());
+        assert!(poll(&mut route_acks, &snapshot, now + 10 * SECOND).is_empty());
         assert_eq!(route_acks.next_deadline(), None);
     }
 
@@ -593,21 +598,21 @@ mod tests {
         for number in 0..=64 {
             route_acks.inquire(number, own("1"), 30 * SECOND, &snapshot, |_| false, now);
         }
-        let said = route_acks.poll(&snapshot, |_| None, |_| None, now);
+        let outputs = route_acks.poll(&snapshot, |_| None, |_| None, now);
         let [
             AckOutput::Done {
                 number: 64,
                 applied,
             },
-        ] = &said[..]
+        ] = &outputs[..]
         else {
-            panic!("{said:?}")
+            panic!("{outputs:?}")
         };
         assert_eq!(applied.unconfirmed, ["h001", "us"]);
     }
 
     #[test]
-    fn routing_is_confirmed_by_its_outcome_and_not_by_a_version() {
+    fn routing_is_confirmed_by_outcome_not_by_version() {
         let snapshot = cluster(3);
         let now = Instant::now();
         let expect = |is_routed| {
@@ -619,35 +624,35 @@ mod tests {
                 is_routed,
             }]
         };
-        let confirms = |is_routed, held: Option<Held>| {
+        let confirms = |is_routed, stored: Option<Held>| {
             let mut route_acks = RouteAcks::default();
             route_acks.routed(version_applied(snapshot.version));
             route_acks.request_received("h001", 9, expect(is_routed), now);
             !route_acks
-                .poll(&snapshot, |_| None, |_| held, now)
+                .poll(&snapshot, |_| None, |_| stored, now)
                 .is_empty()
         };
         let dead = |stamp| {
             let is_alive = false;
             Some(Held {
                 is_alive,
-                ..held(stamp)?
+                ..stored(stamp)?
             })
         };
-        assert!(confirms(true, held(stamp(7))) && confirms(true, held(stamp(8))));
-        assert!(!confirms(true, held(stamp(6))) && !confirms(true, None));
+        assert!(confirms(true, stored(stamp(7))) && confirms(true, stored(stamp(8))));
+        assert!(!confirms(true, stored(stamp(6))) && !confirms(true, None));
         assert!(!confirms(true, dead(stamp(8))));
-        let left_out = held(stamp(8)).map(|held| Held {
+        let left_out = stored(stamp(8)).map(|stored| Held {
             is_left_out: true,
-            ..held
+            ..stored
         });
         assert!(!confirms(true, left_out) && !confirms(false, left_out));
         assert!(confirms(false, dead(stamp(7))) && confirms(false, None));
-        assert!(!confirms(false, held(stamp(8))));
+        assert!(!confirms(false, stored(stamp(8))));
     }
 
     #[test]
-    fn nothing_is_confirmed_for_ports_that_the_data_plane_does_not_serve() {
+    fn unserved_ports_are_not_confirmed() {
         let key = key();
         for is_routed in [None, Some(true), Some(false)] {
             let expected = Expected {
@@ -655,19 +660,19 @@ mod tests {
                 stamp: stamp(7),
                 is_routed,
             };
-            let held = |has_ports| Held {
+            let stored = |has_ports| Held {
                 stamp: stamp(7),
                 is_alive: is_routed != Some(false),
                 is_left_out: false,
                 has_ports,
             };
-            assert!(expected.is_met(Some(held(true))), "{is_routed:?}");
-            assert!(!expected.is_met(Some(held(false))), "{is_routed:?}");
+            assert!(expected.is_met(Some(stored(true))), "{is_routed:?}");
+            assert!(!expected.is_met(Some(stored(false))), "{is_routed:?}");
         }
     }
 
     #[test]
-    fn agents_without_the_request_are_listed_and_not_asked() {
+    fn unsupported_agents_are_listed_and_skipped() {
         let snapshot = cluster(3);
         let now = Instant::now();
         let mut route_acks = RouteAcks::default();
@@ -677,11 +682,11 @@ mod tests {
         });
         let supports = |name: &str| name == "h001";
         route_acks.inquire(9, subject, 30 * SECOND, &snapshot, supports, now);
-        let outputs = look(&mut route_acks, &snapshot, now);
-        assert_eq!(asked(&outputs), ["h001"]);
+        let outputs = poll(&mut route_acks, &snapshot, now);
+        assert_eq!(recipients(&outputs), ["h001"]);
         route_acks.confirmed("h001", 9, now + SECOND);
         route_acks.routed(version_applied(snapshot.version));
-        let outputs = look(&mut route_acks, &snapshot, now + SECOND);
+        let outputs = poll(&mut route_acks, &snapshot, now + SECOND);
         let [AckOutput::Done { applied, .. }] = &outputs[..] else {
             panic!("{outputs:?}")
         };
@@ -704,12 +709,12 @@ mod tests {
             route_acks.routed(version_applied(snapshot.version));
             route_acks.inquire(9, subject, 30 * SECOND, &snapshot, |_| true, now);
             assert_eq!(
-                asked(&look(&mut route_acks, &snapshot, now)),
+                recipients(&poll(&mut route_acks, &snapshot, now)),
                 ["h001", "h002"]
             );
             route_acks.confirmed("h001", 9, now);
             snapshot.members.remove_mut("h002");
-            let outputs = look(&mut route_acks, &snapshot, now);
+            let outputs = poll(&mut route_acks, &snapshot, now);
             let [AckOutput::Done { applied, .. }] = &outputs[..] else {
                 panic!("{outputs:?}")
             };
@@ -718,23 +723,23 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_request_is_answered_however_long_the_data_plane_takes() {
+    fn repeated_request_outlasts_a_slow_data_plane() {
         let snapshot = cluster(2);
         let mut route_acks = RouteAcks::default();
         let now = Instant::now();
         for seconds in [0, 8, 16] {
             let now = now + seconds * SECOND;
             route_acks.request_received("h001", 9, version(stamp(7)), now);
-            assert!(look(&mut route_acks, &snapshot, now).is_empty());
+            assert!(poll(&mut route_acks, &snapshot, now).is_empty());
         }
         route_acks.routed(version_applied(snapshot.version));
-        let said = look(&mut route_acks, &snapshot, now + 17 * SECOND);
+        let outputs = poll(&mut route_acks, &snapshot, now + 17 * SECOND);
         let to = "h001".to_owned();
-        assert_eq!(said, [AckOutput::Confirm { to, number: 9 }]);
+        assert_eq!(outputs, [AckOutput::Confirm { to, number: 9 }]);
     }
 
     #[test]
-    fn ports_and_instances_without_a_route_are_told_apart() {
+    fn distinguishes_unserved_ports_from_excluded_instances() {
         let record = crate::testing::service("a", "1", 1, catalog::Status::Alive);
         let port = record.port_list()[0].service_port;
         let mut routed = RoutedState::default();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn host_with_a_join_line_reads_nothing_about_seeds_or_keys() {
+    fn join_line_remedies_name_no_seeds_or_keys() {
         let seeds = seeds(true);
         let kinds = [
             UNRESOLVED,
@@ -171,11 +171,11 @@ mod tests {
         ];
         let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
         for problem in problems.into_iter().chain([seeds.alone()]) {
-            let text = problem.to_string();
-            assert!(text.contains("sidecar join-token"), "{text}");
+            let message = problem.to_string();
+            assert!(message.contains("sidecar join-token"), "{message}");
             assert!(
-                !text.contains("SIDECAR_SEEDS") && !text.contains("GOSSIP_KEY"),
-                "{text}"
+                !message.contains("SIDECAR_SEEDS") && !message.contains("GOSSIP_KEY"),
+                "{message}"
             );
         }
     }

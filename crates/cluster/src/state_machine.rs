@@ -271,16 +271,16 @@ impl Core {
     /// instance.
     pub fn order_drain(&mut self, id: &str, order: DrainOrder, own: Now) -> Option<Commanded> {
         let now = self.time(own);
-        let found = self.replica.order_drain(id, order, now)?;
-        let service = &found.name;
+        let commanded = self.replica.order_drain(id, order, now)?;
+        let service = &commanded.name;
         if let DrainOrder::Drain { .. } = order {
-            let until = found.until.map(tracing::field::display);
+            let until = commanded.until.map(tracing::field::display);
             info!(service, instance = id, until, "set to draining");
         } else {
             info!(service, instance = id, "no longer draining");
         }
         self.apply_effects(now);
-        Some(found)
+        Some(commanded)
     }
 
     /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
@@ -313,7 +313,7 @@ impl Core {
         let replica = &self.replica;
         let settled = |id: &str| Some(Expected::of(replica.settled_record(id)?, None));
         let routed = self.route_acks.routed_state().clone();
-        let held = |(host, id): &(String, String)| {
+        let lookup = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
             Some(Held {
                 stamp: record.updated,
@@ -324,7 +324,7 @@ impl Core {
         };
         let outputs = self
             .route_acks
-            .poll(replica.snapshot(), settled, held, now.monotonic);
+            .poll(replica.snapshot(), settled, lookup, now.monotonic);
         for output in outputs {
             let head = anti_entropy::MessageHeader::of(self.replica.snapshot(), self.own_clock);
             let (to, message) = match output {

@@ -80,11 +80,11 @@ impl StatusUpdate {
     }
 
     /// Returns the whole record, if `held` has the content that the sender expects.
-    pub fn applied_to(&self, held: &Service) -> Option<Service> {
-        (content(held) == self.content).then(|| Service {
+    pub fn applied_to(&self, stored: &Service) -> Option<Service> {
+        (content(stored) == self.content).then(|| Service {
             status: self.status,
             updated: self.updated,
-            ..held.clone()
+            ..stored.clone()
         })
     }
 }
@@ -100,23 +100,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_update_applies_to_a_held_record() {
-        let held = service("a", "1", 1, Status::Alive);
+    fn update_applies_only_to_the_same_content() {
+        let stored = service("a", "1", 1, Status::Alive);
         let news = service("a", "1", 2, Status::Unhealthy);
         let bytes = StatusUpdate::encode(&news).expect("it fits");
         assert_eq!(bytes.len(), FIXED_BYTES + 2);
         assert!(StatusUpdate::is(&bytes));
         let update = StatusUpdate::decode(&bytes).expect("it is one");
-        assert_eq!(update.applied_to(&held), Some(news));
+        assert_eq!(update.applied_to(&stored), Some(news));
         let other = Service {
             image: "web:2".into(),
-            ..held
+            ..stored
         };
         assert_eq!(update.applied_to(&other), None);
     }
 
     #[test]
-    fn a_truncated_update_is_rejected() {
+    fn truncated_update_is_rejected() {
         let news = service("host", "1", 2, Status::Draining);
         let bytes = StatusUpdate::encode(&news).expect("it fits");
         for length in 0..bytes.len() {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_outside_the_range_has_no_short_form() {
+    fn stamp_out_of_range_has_no_short_form() {
         let mut news = service("host", "1", 2, Status::Alive);
         news.updated = Timestamp::from_unix_nanos(i128::from(i64::MAX) + 1);
         assert_eq!(StatusUpdate::encode(&news), None);

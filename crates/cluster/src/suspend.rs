@@ -78,14 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_machine_has_no_suspended_time() {
+    fn running_machine_has_no_suspended_time() {
         let awake = SuspendDetector::new();
         assert!(awake.seen(Instant::now()) < Duration::from_secs(1));
         assert!(!awake.has_overslept());
     }
 
     #[test]
-    fn time_missing_from_the_monotonic_clock_is_suspended_time() {
+    fn gap_in_the_monotonic_clock_is_suspended_time() {
         let now = Instant::now();
         let before = boot_time();
         // As if the process had started with the machine, and the monotonic clock had stopped
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_without_input_for_an_hour_counts_as_suspended() {
+    fn hour_without_input_counts_as_suspended() {
         let seen = Duration::from_secs(500);
         let second = Duration::from_secs(1);
         assert!(!overslept(seen, seen + SLEEP_MAX - second));

@@ -105,7 +105,7 @@ impl SyncScheduler {
     /// member.
     pub fn take(&mut self, now: Instant) -> Option<Option<String>> {
         self.next_deadline().filter(|at| *at <= now)?;
-        let whom = if let Some(attempts_left) = self.attempts_left.checked_sub(1) {
+        let member = if let Some(attempts_left) = self.attempts_left.checked_sub(1) {
             self.attempts_left = attempts_left;
             if attempts_left == 0 {
                 self.next_attempt = None;
@@ -121,7 +121,7 @@ impl SyncScheduler {
             Some(name)
         };
         self.last = Some(now);
-        Some(whom)
+        Some(member)
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn exchanges_are_limited_to_one_a_second_and_one_in_ten_for_each_member() {
+    fn exchanges_are_rate_limited_overall_and_per_member() {
         let start = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         let mut taken = Vec::new();
@@ -141,8 +141,8 @@ mod tests {
             for name in ["a", "b"] {
                 sync_scheduler.enqueue(name, now);
             }
-            let whom = sync_scheduler.take(now);
-            taken.extend(whom.map(|whom| (now - start, whom)));
+            let member = sync_scheduler.take(now);
+            taken.extend(member.map(|member| (now - start, member)));
         }
         let expected = (0..3).flat_map(|round| {
             let first = 10 * SECOND * round;
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_asked_recently_is_asked_again_later() {
+    fn repeated_exchange_with_a_member_is_deferred() {
         let start = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue("a", start);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_asked_once_it_is_a_member() {
+    fn exchange_waits_until_the_host_is_a_member() {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue_on_join("a");
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn random_members_are_asked_until_one_answers() {
+    fn random_exchanges_repeat_until_a_reply() {
         for answered in [false, true] {
             let mut now = Instant::now();
             let mut sync_scheduler = SyncScheduler::default();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_members_are_not_asked() {
+    fn exchange_with_a_lost_member_is_cancelled() {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue("a", now);

@@ -190,9 +190,9 @@ impl Lab {
 
     /// `host` joins `through` and all its members, and exchanges states with `through`.
     pub(super) fn join(&mut self, host: usize, through: usize) {
-        let mut known = self.hosts[through].members.clone();
-        known.insert(through);
-        for peer in known {
+        let mut peers = self.hosts[through].members.clone();
+        peers.insert(through);
+        for peer in peers {
             self.meet(host, peer);
         }
         let clock = |host| self.now(host).wall;
@@ -237,7 +237,7 @@ impl Lab {
     }
 
     /// Delivers a gossip message.
-    pub(super) fn hear(&mut self, host: usize, message: Bytes) {
+    pub(super) fn receive(&mut self, host: usize, message: Bytes) {
         self.deliver(host, Event::Message(message));
     }
 
@@ -270,7 +270,9 @@ impl Lab {
                     let members = self.hosts[from].members.iter();
                     let to = members.copied().find(|host| self.hosts[*host].name == to);
                     let Some(to) = to else { continue };
-                    let messages = messages.into_iter().map(|it| (to, Event::Message(it)));
+                    let messages = messages
+                        .into_iter()
+                        .map(|message| (to, Event::Message(message)));
                     self.in_transit.extend(messages);
                 }
                 Action::Exchange(with) => {
@@ -290,8 +292,11 @@ impl Lab {
                         // A different member each time.
                         None => {
                             self.caught_up += 1;
-                            let others: Vec<usize> =
-                                members.iter().copied().filter(|it| *it != from).collect();
+                            let others: Vec<usize> = members
+                                .iter()
+                                .copied()
+                                .filter(|member| *member != from)
+                                .collect();
                             let at = self.caught_up % others.len().max(1);
                             others.get(at).copied()
                         }

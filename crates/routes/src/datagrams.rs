@@ -16,7 +16,7 @@ pub fn udp_endpoints(
     is_loopback_shared: bool,
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
-    for service in snapshot.services().filter(|it| it.is_alive()) {
+    for service in snapshot.services().filter(|service| service.is_alive()) {
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
         let is_reachable =
             |ip: &IpAddr| is_host_address(ip) && (shares_loopback || !is_loopback(ip));
@@ -38,6 +38,8 @@ pub fn udp_endpoints(
             endpoints.push((port.service_port, endpoint));
         }
     }
-    by_service.values_mut().for_each(|it| it.sort());
+    by_service
+        .values_mut()
+        .for_each(|endpoints| endpoints.sort());
     by_service
 }

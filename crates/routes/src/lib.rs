@@ -236,10 +236,10 @@ impl fmt::Display for ExclusionReason {
                     "its ProxyMode is {mode}, but the oldest instance of its service has another"
                 )
             }
-            Self::NoAddress(text) => write!(f, "the IP of its port, {text:?}, is not an address"),
-            Self::OnLoopback(text) => write!(
+            Self::NoAddress(ip) => write!(f, "the IP of its port, {ip:?}, is not an address"),
+            Self::OnLoopback(ip) => write!(
                 f,
-                "its port is open at {text}, which only its own host can reach"
+                "its port is open at {ip}, which only its own host can reach"
             ),
             Self::NoPort => f.write_str("its real port is 0"),
             Self::NoKey => f.write_str(

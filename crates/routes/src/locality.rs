@@ -74,13 +74,13 @@ impl Surroundings {
             };
             let host = new();
             let (mut zone, mut region) = (host, host);
-            if let Some(it) = snapshot.localities.get(name) {
-                if !it.zone.is_empty() {
+            if let Some(locality) = snapshot.localities.get(name) {
+                if !locality.zone.is_empty() {
                     zone = *places
-                        .entry((&*it.zone, &*it.region))
+                        .entry((&*locality.zone, &*locality.region))
                         .or_insert_with(&mut new);
                 }
-                region = match &*it.region {
+                region = match &*locality.region {
                     "" => zone,
                     name => *places.entry(("", name)).or_insert_with(new),
                 };
@@ -89,7 +89,9 @@ impl Surroundings {
             circles.insert(name.clone(), around);
             let mut different = around.to_vec();
             different.dedup();
-            different.into_iter().for_each(|it| hosts[it] += 1.0);
+            different
+                .into_iter()
+                .for_each(|circle| hosts[circle] += 1.0);
         }
         Self {
             topology: snapshot.topology,
@@ -107,7 +109,9 @@ impl Surroundings {
         match policy {
             LocalityPolicy::Host => circles,
             // A host of unknown zone is no zone.
-            LocalityPolicy::Zone => circles.map(|it| if it == circles[0] { NOBODY } else { it }),
+            LocalityPolicy::Zone => {
+                circles.map(|circle| if circle == circles[0] { NOBODY } else { circle })
+            }
         }
     }
 }
@@ -191,12 +195,16 @@ impl Division {
     fn of(policy: LocalityPolicy, route: &mut Route, around: &Surroundings) -> Self {
         let own = around.circles(&around.hostname, policy);
         let endpoints = std::mem::take(&mut route.endpoints);
-        let weights: f64 = endpoints.iter().map(|it| f64::from(it.weight)).sum();
+        let weights: f64 = endpoints
+            .iter()
+            .map(|endpoint| f64::from(endpoint.weight))
+            .sum();
         let limit = OVERLOAD_MAX * around.hosts[CLUSTER] / weights;
         let candidate = |endpoint: Endpoint| {
             let circles = around.circles(&endpoint.hostname, policy);
             let mut levels = 0..LEVELS - 1;
-            let distance = levels.find(|it| circles[*it] == own[*it] && own[*it] != NOBODY);
+            let distance =
+                levels.find(|level| circles[*level] == own[*level] && own[*level] != NOBODY);
             Candidate {
                 circles,
                 distance: distance.unwrap_or(LEVELS - 1),
@@ -212,26 +220,28 @@ impl Division {
         let parts = std::array::from_fn(|level| {
             // Requests that wait in each circle, and the room for them.
             let mut circles = BTreeMap::<usize, (f64, f64)>::new();
-            for it in &candidates {
-                let circle = it.circles[level];
+            for candidate in &candidates {
+                let circle = candidate.circles[level];
                 let hosts = around.hosts[circle];
                 let (waiting, room) = circles.entry(circle).or_insert((hosts, 0.0));
-                *waiting -= it.load;
-                *room += it.room;
+                *waiting -= candidate.load;
+                *room += candidate.room;
             }
             if let Some((waiting, room)) = circles.get(&own[level])
                 && *waiting > 0.0
             {
                 left *= 1.0 - (room / waiting).min(1.0);
             }
-            for it in &mut candidates {
-                if it.distance == level {
-                    it.share = it.room.max(ROOM_MIN * (it.load + it.room));
+            for candidate in &mut candidates {
+                if candidate.distance == level {
+                    candidate.share = candidate
+                        .room
+                        .max(ROOM_MIN * (candidate.load + candidate.room));
                 }
-                let (waiting, room) = circles[&it.circles[level]];
-                let answered = it.room * (waiting.max(0.0) / room).min(1.0);
-                it.load += answered;
-                it.room -= answered;
+                let (waiting, room) = circles[&candidate.circles[level]];
+                let answered = candidate.room * (waiting.max(0.0) / room).min(1.0);
+                candidate.load += answered;
+                candidate.room -= answered;
             }
             1.0 - left
         });
@@ -243,38 +253,43 @@ impl Division {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
             let group = self.candidates.iter_mut();
-            let group: Vec<_> = group.filter(|it| it.distance == level).collect();
-            let room: f64 = group.iter().map(|it| it.share).sum();
+            let group: Vec<_> = group
+                .filter(|candidate| candidate.distance == level)
+                .collect();
+            let room: f64 = group.iter().map(|candidate| candidate.share).sum();
             // The requests for a distance without an instance go to the next one.
             let requests = if room > 0.0 && part - given > PART_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
                 0.0
             };
-            for it in group {
-                it.share *= requests / room;
+            for candidate in group {
+                candidate.share *= requests / room;
             }
         }
-        let used = self.candidates.iter().filter(|it| it.share > 0.0);
-        let relative = used.map(|it| it.share / f64::from(it.endpoint.weight));
-        let (least, most) = relative.fold((f64::MAX, 0.0), |(least, most), it| {
-            (it.min(least), it.max(most))
+        let used = self
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.share > 0.0);
+        let relative = used.map(|candidate| candidate.share / f64::from(candidate.endpoint.weight));
+        let (least, most) = relative.fold((f64::MAX, 0.0), |(least, most), ratio| {
+            (ratio.min(least), ratio.max(most))
         });
         let heaviest = self
             .candidates
             .iter()
-            .map(|it| it.share)
+            .map(|candidate| candidate.share)
             .fold(0.0, f64::max);
         let unit = (heaviest / WEIGHT_MAX).max(1.0 / WEIGHTS_SUM);
-        for it in self.candidates {
-            let mut endpoint = it.endpoint;
-            let weight = if it.share == 0.0 {
+        for candidate in self.candidates {
+            let mut endpoint = candidate.endpoint;
+            let weight = if candidate.share == 0.0 {
                 0
             } else if most <= least * 1.001 {
                 // Instances that share by their own weights keep them.
                 endpoint.weight
             } else {
-                (it.share / unit + threshold(&around.hostname, &endpoint)) as u8
+                (candidate.share / unit + threshold(&around.hostname, &endpoint)) as u8
             };
             if weight == 0 {
                 route.reserve.push(endpoint);
@@ -359,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn near_instances_get_everything_up_to_twice_their_even_share() {
+    fn near_instances_get_up_to_twice_their_even_share() {
         use LocalityPolicy::{Host, Zone};
         for (policy, hosts, wanted) in [
             (Zone, &SIX[..], (vec![("a1", 50), ("a2", 50)], 4)),
@@ -399,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_return_to_near_instances_gradually_and_leave_them_at_once() {
+    fn requests_return_gradually_and_leave_at_once() {
         let around = cluster(&SIX);
         let start = Instant::now();
         let mut first = route(&SIX);
@@ -426,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_of_unknown_zone_prefers_no_instance_in_its_zone() {
+    fn host_of_unknown_zone_prefers_no_zone() {
         let hosts = ["x1", "x2", "x3"];
         let around = cluster_of("x1", &hosts);
         for (policy, used) in [(LocalityPolicy::Zone, 3), (LocalityPolicy::Host, 1)] {

@@ -95,7 +95,7 @@ impl<T: Eq> PortMap<T> {
         let mut changes = Vec::new();
         let pages = merge_join_by(older.pages.iter(), self.pages.iter(), |a, b| a.0.cmp(b.0));
         for (old, new) in pages {
-            let (old, new) = (old.map(|it| it.1), new.map(|it| it.1));
+            let (old, new) = (old.map(|entry| entry.1), new.map(|entry| entry.1));
             if let (Some(old), Some(new)) = (old, new)
                 && Arc::ptr_eq(old, new)
             {
@@ -107,7 +107,7 @@ impl<T: Eq> PortMap<T> {
                 let Some((port, _)) = old.or(new) else {
                     continue;
                 };
-                let (old, new) = (old.map(|it| it.1), new.map(|it| it.1));
+                let (old, new) = (old.map(|entry| entry.1), new.map(|entry| entry.1));
                 if old != new {
                     changes.push((*port, new));
                 }

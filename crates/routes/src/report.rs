@@ -32,9 +32,9 @@ impl Exclusion {
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());
-        let what =
+        let summary =
             format!("instance is not routed: {service} {id} at {host}, {protocol} port {port}");
-        Problem::warning("route", what)
+        Problem::warning("route", summary)
             .about(id)
             .because(&self.reason)
             .fix(remedy)

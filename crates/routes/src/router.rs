@@ -310,26 +310,26 @@ impl Router {
             // The other proxy may listen at the number until it has these routes, or longer.
             route.listen = Listen::Redirected;
         }
-        let known = self.routes.of_protocol(protocol).get(&number);
-        let was_redirected = known.is_some_and(|known| known.listen == Listen::Redirected);
+        let previous = self.routes.of_protocol(protocol).get(&number);
+        let was_redirected = previous.is_some_and(|previous| previous.listen == Listen::Redirected);
         if route.listen.is_direct() && was_redirected && self.host.can_redirect {
             // The container that needed the number has probably stopped for a moment.
             route.listen = Listen::Redirected;
         }
         let unreachable = take_unreachable(&mut route, &self.host);
         // As with the mode, the oldest instance decides.
-        let oldest = owned.iter().min_by_key(|it| precedence(&it.service));
-        match oldest.and_then(|it| it.service.locality) {
+        let oldest = owned.iter().min_by_key(|claim| precedence(&claim.service));
+        match oldest.and_then(|claim| claim.service.locality) {
             None => drop(self.preferences.remove(&port)),
             Some(policy) => {
                 let around = &*self
                     .surroundings
                     .get_or_insert_with(|| Surroundings::of(snapshot));
                 match self.preferences.get_mut(&port) {
-                    Some(known) if known.policy == policy => {
+                    Some(preference) if preference.policy == policy => {
                         let mut last = route.clone();
-                        known.update(&mut route, around, now);
-                        if protocol == Protocol::Tcp && known.next_step(now).is_some() {
+                        preference.update(&mut route, around, now);
+                        if protocol == Protocol::Tcp && preference.next_step(now).is_some() {
                             Preference::new(policy, &mut last, around);
                             self.routes.after_return.insert(number, Arc::new(last));
                         }
@@ -345,7 +345,7 @@ impl Router {
         let routes = self.routes.of_protocol_mut(protocol);
         if route.is_vacant() && route.mode == ProxyMode::Tcp {
             routes.remove(&number);
-        } else if routes.get(&number).is_none_or(|it| **it != route) {
+        } else if routes.get(&number).is_none_or(|current| **current != route) {
             routes.insert(number, Arc::new(route));
         }
         let has_exclusions = !port_conflicts.is_empty();
@@ -361,24 +361,33 @@ impl Router {
             self.surroundings = None;
             return Vec::new();
         }
-        let known = self.surroundings.as_ref().map(|it| it.topology);
-        let is_changed = known != Some(snapshot.topology);
+        let topology = self
+            .surroundings
+            .as_ref()
+            .map(|surroundings| surroundings.topology);
+        let is_changed = topology != Some(snapshot.topology);
         if is_changed {
             self.surroundings = Some(Surroundings::of(snapshot));
         }
         let ports = self.preferences.iter();
-        let ports = ports.filter(|(_, it)| is_changed || it.next_step(now).is_some());
+        let ports =
+            ports.filter(|(_, preference)| is_changed || preference.next_step(now).is_some());
         ports.map(|(port, _)| *port).collect()
     }
 
     /// Time at which routes change without a new snapshot.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let preferences = self.preferences.values();
-        preferences.filter_map(|it| it.next_step(now)).min()
+        preferences
+            .filter_map(|preference| preference.next_step(now))
+            .min()
     }
 
     fn collect_exclusions(&mut self) {
-        let alone = self.services.values().flat_map(|it| &it.excluded);
+        let alone = self
+            .services
+            .values()
+            .flat_map(|instances| &instances.excluded);
         let port_conflicts = self.port_conflicts.values().flatten();
         let mut excluded: Vec<_> = alone.chain(port_conflicts).cloned().collect();
         excluded.sort();
@@ -393,13 +402,13 @@ impl ServiceInstances {
     fn select_mode(&mut self) {
         let is_tcp = |(port, _): &(PortKey, Way)| port.0 == Protocol::Tcp;
         let claiming = self.offers.iter();
-        let claiming = claiming.filter(|it| it.addresses.iter().any(is_tcp));
+        let claiming = claiming.filter(|offer| offer.addresses.iter().any(is_tcp));
         let reference = claiming.min_by_key(|offer| precedence(&offer.service));
         let mode = reference.and_then(|offer| offer.mode);
         self.excluded = self
             .offers
             .iter()
-            .flat_map(|it| it.rejected.clone())
+            .flat_map(|offer| offer.rejected.clone())
             .collect();
         self.claims = BTreeMap::new();
         for offer in &self.offers {
@@ -447,7 +456,9 @@ impl Offer {
             }
         }
         let is_served = |port| addresses.iter().any(|(served, _)| *served == port);
-        rejected.retain(|it| service.is_alive() && !is_served((it.protocol, it.service_port)));
+        rejected.retain(|exclusion| {
+            service.is_alive() && !is_served((exclusion.protocol, exclusion.service_port))
+        });
         Self {
             service: service.clone(),
             mode: service.mode(),

@@ -99,7 +99,7 @@ fn loopback_address_is_routed_on_its_own_host_only() {
 }
 
 #[test]
-fn address_that_every_host_has_for_itself_is_routed_on_its_own_host_only() {
+fn host_internal_address_is_routed_on_its_own_host_only() {
     let at = |host: &str, id: &str, ip: &str| {
         let mut service = instance(host, id, "web", 1, &[(80, 8080)]);
         let ports = service.ports.iter_mut().flatten();
@@ -136,7 +136,7 @@ fn address_that_every_host_has_for_itself_is_routed_on_its_own_host_only() {
 }
 
 #[test]
-fn port_that_programs_of_the_host_need_is_left_to_them() {
+fn port_used_by_the_host_is_redirected_or_left_alone() {
     let at = |host: &str, id: &str, ip: &str, ports: &[(u16, u16)]| {
         let mut service = instance(host, id, id, 1, ports);
         let ports = service.ports.iter_mut().flatten();
@@ -255,7 +255,7 @@ fn ports_of_the_agent_itself_are_not_special() {
 }
 
 #[test]
-fn contested_port_belongs_to_the_service_with_the_oldest_instance() {
+fn contested_port_goes_to_the_oldest_instance() {
     let old = instance("b", "1", "old", 5, &[(80, 8001)]);
     let young = instance("a", "2", "a-young", 6, &[(80, 8002), (81, 8003)]);
     let copy = instance("a", "3", "old", 9, &[(80, 8004)]);
@@ -272,7 +272,7 @@ fn contested_port_belongs_to_the_service_with_the_oldest_instance() {
 }
 
 #[test]
-fn contested_port_of_equally_old_instances_belongs_to_the_first_name() {
+fn contested_port_tie_goes_to_the_first_name() {
     let b = instance("a", "1", "b", 5, &[(80, 8001)]);
     let a = instance("z", "2", "a", 5, &[(80, 8002)]);
     assert_eq!(routes([&b, &a]).by_port[&80].service, "a");
@@ -310,7 +310,7 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
 }
 
 #[test]
-fn instance_that_was_never_healthy_takes_no_port_from_an_older_one() {
+fn starting_instance_takes_no_port_from_an_older_one() {
     let serving = instance("a", "1", "serving", 5, &[(80, 8001)]);
     let starting = Service {
         status: Status::Unknown,
@@ -360,7 +360,7 @@ fn mode_does_not_depend_on_health() {
 }
 
 #[test]
-fn empty_mode_is_http_and_an_unknown_one_neither_sets_the_mode_nor_owns_a_port() {
+fn empty_mode_is_http_and_unknown_mode_is_excluded() {
     let odd = Service {
         proxy_mode: "grpc".into(),
         ..instance("a", "1", "web", 1, &[(80, 1)])
@@ -385,7 +385,7 @@ fn empty_mode_is_http_and_an_unknown_one_neither_sets_the_mode_nor_owns_a_port()
 }
 
 #[test]
-fn instances_without_a_valid_address_are_excluded_with_its_text() {
+fn invalid_address_or_port_is_excluded() {
     for ip in [
         "",
         "localhost",

@@ -90,12 +90,12 @@ impl Target {
     pub(super) fn tag(self, service: &Service) -> u64 {
         let (host, name) = (&service.hostname, &service.name);
         // NUL is a safe separator: no field may contain control characters.
-        let text = format!(
+        let identity = format!(
             "{host}\0{name}\0{}\0{}",
             self.protocol.as_str(),
             self.address
         );
-        xxh3_64(text.as_bytes())
+        xxh3_64(identity.as_bytes())
     }
 
     /// Returns the way from this host to a port of an instance on another one.

@@ -86,17 +86,17 @@ impl RouteDeriver {
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
-        let known = &self.routes;
+        let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.
-        let is_known = known.number > 0
-            && known.host == host.address
-            && known.by_port == newest.by_port
-            && known.after_return == newest.after_return
-            && known.udp == newest.udp
-            && known.tunnels == newest.tunnels
-            && known.excluded == newest.excluded;
-        if !is_known {
-            if known.excluded != newest.excluded {
+        let is_unchanged = current.number > 0
+            && current.host == host.address
+            && current.by_port == newest.by_port
+            && current.after_return == newest.after_return
+            && current.udp == newest.udp
+            && current.tunnels == newest.tunnels
+            && current.excluded == newest.excluded;
+        if !is_unchanged {
+            if current.excluded != newest.excluded {
                 self.exclusions
                     .set(newest.excluded.iter().map(Exclusion::problem));
             }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unchanged_routes_are_shared_and_changed_ones_get_a_higher_number() {
+    fn routes_get_a_new_number_only_when_they_change() {
         let mut deriver = RouteDeriver::of_host_at([10, 0, 0, 1].into());
         let snapshot = Snapshot::empty("a", "lab");
         let host = LocalHost::default();

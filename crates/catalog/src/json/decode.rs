@@ -162,7 +162,7 @@ fn service(value: &Value) -> Result<Service, DecodeError> {
 /// Returns `None` for an invalid weight: the record is worth more than its share of the traffic.
 fn weight(map: &Map<String, Value>) -> Option<u8> {
     let number = lookup(map, "Weight")?.as_u64()?;
-    u8::try_from(number).ok().filter(|it| *it > 0)
+    u8::try_from(number).ok().filter(|weight| *weight > 0)
 }
 
 /// Returns `None` for an unknown policy, as for an invalid weight.

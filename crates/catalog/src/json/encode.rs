@@ -124,12 +124,12 @@ fn state_document(snapshot: &Snapshot, reader: Reader) -> StateDocument<'_> {
     let hosts = snapshot.hosts.values();
     let hosts = hosts.filter(|host| include_derived || host.written().next().is_some());
     let servers = hosts.map(|host| {
-        let held = host.entries.iter();
-        let held = held.filter(|(_, held)| include_derived || !held.is_derived());
+        let entries = host.entries.iter();
+        let entries = entries.filter(|(_, entry)| include_derived || !entry.is_derived());
         let server = Server {
             name: &host.name,
-            services: held
-                .map(|(id, held)| (&**id, Record(held.shown(), reader)))
+            services: entries
+                .map(|(id, entry)| (&**id, Record(entry.shown(), reader)))
                 .collect(),
             last_updated: host.last_updated,
             last_changed: host.last_changed,

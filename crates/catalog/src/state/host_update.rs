@@ -30,14 +30,14 @@ impl HostUpdate<'_> {
     /// means that it was not refreshed in time.
     pub(super) fn put(&mut self, record: Arc<Service>, overdue: bool, received: Instant) {
         let (id, old) = match self.host.entries.get_key_value(&*record.id) {
-            Some((id, held)) => (id.clone(), Some(held.clone())),
+            Some((id, entry)) => (id.clone(), Some(entry.clone())),
             None => (Arc::from(&*record.id), None),
         };
         let updated = record.updated;
         let new = RecordEntry::new(record, self.presence, overdue, old.as_ref());
-        let shown = old.as_ref().map(RecordEntry::shown);
-        if shown.is_none_or(|shown| shown.differs_materially(new.shown())) {
-            let previous = shown.map_or(Status::Unknown, |shown| shown.status);
+        let visible = old.as_ref().map(RecordEntry::shown);
+        if visible.is_none_or(|visible| visible.differs_materially(new.shown())) {
+            let previous = visible.map_or(Status::Unknown, |visible| visible.status);
             self.changed.push((new.shown().clone(), previous));
         }
         self.update_digests(&new.record, old.as_ref(), Some(&new));
@@ -62,8 +62,8 @@ impl HostUpdate<'_> {
         }
     }
 
-    fn remove_tombstone(&mut self, held: &RecordEntry) {
-        let key = (held.record.updated, Arc::from(&*held.record.id));
+    fn remove_tombstone(&mut self, entry: &RecordEntry) {
+        let key = (entry.record.updated, Arc::from(&*entry.record.id));
         self.host.tombstones.remove_mut(&key);
     }
 
@@ -72,9 +72,10 @@ impl HostUpdate<'_> {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
-        let shown = old.shown();
-        if !shown.is_tombstone() {
-            self.changed.push((as_tombstone(shown, None), shown.status));
+        let visible = old.shown();
+        if !visible.is_tombstone() {
+            self.changed
+                .push((as_tombstone(visible, None), visible.status));
         }
         self.update_digests(&old.record, Some(&old), None);
         self.deadlines.set(&self.host.name, Some(id), None);
@@ -85,7 +86,7 @@ impl HostUpdate<'_> {
 
     /// Recomputes the newest stamp from the remaining records. Visits all of them.
     pub(super) fn recompute_last_updated(&mut self) {
-        let stamps = self.host.entries.values().map(|held| held.record.updated);
+        let stamps = self.host.entries.values().map(|entry| entry.record.updated);
         self.host.last_updated = stamps.max().unwrap_or(Timestamp::EPOCH);
     }
 
@@ -97,7 +98,7 @@ impl HostUpdate<'_> {
         new: Option<&RecordEntry>,
     ) {
         let identity = IdentityHash::of(&record.hostname, &record.id);
-        let [was, is] = [old, new].map(|held| held.map(|held| &held.record));
+        let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {
             let (was, is) = (was.map(AsRef::as_ref), is.map(AsRef::as_ref));
             self.host.digest.replace(identity, was, is);

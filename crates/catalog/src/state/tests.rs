@@ -22,7 +22,7 @@ fn hear(state: &mut State, record: Service, now: Now) -> Applied {
     state.apply(record, Author::Peer, now).unwrap()
 }
 
-fn shown(state: &State, host: &str, id: &str) -> Option<Status> {
+fn status_of(state: &State, host: &str, id: &str) -> Option<Status> {
     state
         .snapshot()
         .service(host, id)
@@ -51,7 +51,7 @@ fn newer_wins_at_nanosecond_precision() {
 }
 
 #[test]
-fn a_refresh_is_a_new_record_but_no_change() {
+fn refresh_is_a_new_record_but_no_change() {
     let mut state = State::new("me", "c");
     hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
     let changes = state.snapshot().changes;
@@ -74,7 +74,7 @@ fn a_refresh_is_a_new_record_but_no_change() {
 }
 
 #[test]
-fn a_change_of_ports_alone_is_a_change() {
+fn changed_port_is_a_change() {
     let mut state = State::new("me", "c");
     hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
     let mut moved = service("a", "1", at(6), Status::Alive);
@@ -86,7 +86,7 @@ fn a_change_of_ports_alone_is_a_change() {
 }
 
 #[test]
-fn draining_sticks_against_alive_of_a_peer_only() {
+fn only_the_own_host_ends_draining() {
     for (author, expected) in [
         (Author::Peer, Status::Draining),
         (Author::Own, Status::Alive),
@@ -98,13 +98,13 @@ fn draining_sticks_against_alive_of_a_peer_only() {
         state
             .apply(service("a", "1", at(6), Status::Alive), author, now(6))
             .unwrap();
-        assert_eq!(shown(&state, "a", "1"), Some(expected));
+        assert_eq!(status_of(&state, "a", "1"), Some(expected));
     }
 }
 
 /// Hosts under membership upkeep announce both the start and the end of draining.
 #[test]
-fn draining_sticks_for_hosts_that_refresh_only() {
+fn draining_is_sticky_only_for_refreshing_hosts() {
     for (upkeep, expected) in [
         (Upkeep::Refresh, Status::Draining),
         (Upkeep::Membership, Status::Alive),
@@ -115,7 +115,7 @@ fn draining_sticks_for_hosts_that_refresh_only() {
             let record = service("a", "1", at(seconds), status);
             state.apply(record, Author::Peer, now(seconds)).unwrap();
         }
-        assert_eq!(shown(&state, "a", "1"), Some(expected));
+        assert_eq!(status_of(&state, "a", "1"), Some(expected));
     }
 }
 
@@ -132,11 +132,11 @@ fn impossible_stamps_are_rejected() {
         state.apply(future, Author::Peer, now(20_000)),
         Err(Rejected::Future(_))
     ));
-    assert_eq!(shown(&state, "a", "1"), None);
+    assert_eq!(status_of(&state, "a", "1"), None);
 }
 
 #[test]
-fn a_dead_host_shows_tombstones_and_returns_as_it_was() {
+fn dead_host_shows_tombstones_until_it_returns() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Membership, now(1));
     hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
@@ -147,26 +147,26 @@ fn a_dead_host_shows_tombstones_and_returns_as_it_was() {
     );
     let gone = state.member_down("a", now(6));
     assert_eq!(gone.len(), 2);
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
     assert_eq!(state.record("a", "1").unwrap().status, Status::Alive);
     assert!(!state.snapshot().members.contains_key("a"));
     assert!(!crate::json::encode_replica(state.snapshot()).contains("\"a\""));
     let back = state.member_up("a", Upkeep::Membership, now(100));
     assert_eq!(back.len(), 2);
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Alive));
-    assert_eq!(shown(&state, "a", "2"), Some(Status::Unhealthy));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "a", "2"), Some(Status::Unhealthy));
 }
 
 #[test]
-fn a_late_record_of_a_dead_host_stays_hidden() {
+fn late_record_of_a_dead_host_stays_hidden() {
     let mut state = State::new("me", "c");
     state.member_down("a", now(1));
     hear(&mut state, service("a", "1", at(1), Status::Alive), now(2));
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
 }
 
 #[test]
-fn unrefreshed_records_expire_by_local_receipt_and_tombstones_are_forgotten() {
+fn records_and_tombstones_expire_by_time_of_receipt() {
     let mut state = State::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
     hear(
@@ -177,28 +177,28 @@ fn unrefreshed_records_expire_by_local_receipt_and_tombstones_are_forgotten() {
     assert!(state.expire(now(179)).is_empty());
     assert_eq!(state.next_expiry(), Some(now(180).monotonic));
     assert_eq!(state.expire(now(180)).len(), 1);
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
     assert!(state.expire(now(181)).is_empty());
     hear(
         &mut state,
         service("a", "1", at(175), Status::Alive),
         now(182),
     );
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
     hear(
         &mut state,
         service("a", "1", at(183), Status::Tombstone),
         now(183),
     );
     state.expire(now(183 + 3 * 3600 - 1));
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
     state.expire(now(183 + 3 * 3600));
-    assert_eq!(shown(&state, "a", "1"), None);
+    assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
 }
 
 #[test]
-fn an_expired_record_is_forgotten_by_the_time_of_its_receipt() {
+fn expired_record_is_forgotten_by_time_of_receipt() {
     let mut state = State::new("me", "c");
     let record = service("a", "1", at(100), Status::Alive);
     hear(&mut state, record, now(100));
@@ -206,7 +206,7 @@ fn an_expired_record_is_forgotten_by_the_time_of_its_receipt() {
     assert_eq!(state.expire(now(1000)).len(), 1);
     assert_eq!(state.next_expiry(), Some(now(100 + 3 * 3600).monotonic));
     state.expire(now(100 + 3 * 3600));
-    assert_eq!(shown(&state, "a", "1"), None);
+    assert_eq!(status_of(&state, "a", "1"), None);
 }
 
 #[test]
@@ -224,17 +224,17 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
         state.member_up("a", Upkeep::Membership, now(day + 2)).len(),
         1
     );
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
     state.member_down("a", now(2 * day));
     state.expire(now(2 * day + 3 * 3600));
-    assert_eq!(shown(&state, "a", "1"), None);
+    assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
     assert_eq!(state.next_expiry(), None);
     assert_eq!(state.snapshot().digest.root(), 0);
 }
 
 #[test]
-fn a_member_that_turns_out_to_be_go_must_refresh() {
+fn switch_to_refresh_upkeep_starts_the_lifespan() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Membership, now(1));
     hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
@@ -244,7 +244,7 @@ fn a_member_that_turns_out_to_be_go_must_refresh() {
 }
 
 #[test]
-fn the_down_state_of_a_host_without_records_expires() {
+fn down_state_of_a_host_without_records_expires() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Membership, now(1));
     state.member_down("a", now(5));
@@ -254,7 +254,7 @@ fn the_down_state_of_a_host_without_records_expires() {
         service("a", "1", at(3 * 3600), Status::Alive),
         now(3 * 3600),
     );
-    assert_eq!(shown(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
     state.expire(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.presence("a"), Presence::Down);
@@ -370,13 +370,13 @@ fn forgotten_future_records_leave_no_trace() {
     let last_changed = state.snapshot().last_changed;
 
     let changes = state.forget_newer_than(now(499).wall, now(6));
-    let told: Vec<_> = changes
+    let changed: Vec<_> = changes
         .iter()
         .map(|it| (&*it.service.hostname, &*it.service.id, it.previous))
         .collect();
     let alive = Status::Alive;
     assert_eq!(
-        told,
+        changed,
         [("a", "2", alive), ("b", "2", alive), ("c", "2", alive)]
     );
     assert!(changes.iter().all(|it| it.service.is_tombstone()));
@@ -403,7 +403,7 @@ fn forgotten_future_records_leave_no_trace() {
 }
 
 #[test]
-fn of_others_only_their_membership_is_remembered() {
+fn forget_others_keeps_own_records_and_membership() {
     let mut state = State::new("me", "c");
     for (host, upkeep) in [
         ("me", Upkeep::Membership),
@@ -421,9 +421,9 @@ fn of_others_only_their_membership_is_remembered() {
     }
     state.member_down("down", now(6));
     let changes = state.forget_others("me", now(7));
-    let told: Vec<_> = changes.iter().map(|it| &*it.service.hostname).collect();
+    let changed: Vec<_> = changes.iter().map(|it| &*it.service.hostname).collect();
     assert_eq!(
-        told,
+        changed,
         ["go", "peer", "stranger"],
         "what was down is not gone twice"
     );
@@ -445,11 +445,11 @@ fn of_others_only_their_membership_is_remembered() {
     // Records of a member are still valid at any age.
     let old = service("peer", "1", at(5), Status::Alive);
     hear(&mut state, old, now(1_000_000));
-    assert_eq!(shown(&state, "peer", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "peer", "1"), Some(Status::Alive));
 }
 
 #[test]
-fn this_host_may_be_down_itself_when_others_are_forgotten() {
+fn forget_others_keeps_the_own_down_state() {
     let mut state = State::new("me", "c");
     state.member_down("me", now(1));
     state.forget_others("me", now(2));
@@ -473,7 +473,7 @@ fn live_records_of_agents_have_no_deadline() {
 }
 
 #[test]
-fn a_record_is_kept_as_it_was_given() {
+fn applied_record_is_not_copied() {
     let mut state = State::new("me", "c");
     let record = Arc::new(service("a", "1", at(5), Status::Alive));
     state.apply(record.clone(), Author::Peer, now(5)).unwrap();
@@ -481,7 +481,7 @@ fn a_record_is_kept_as_it_was_given() {
 }
 
 #[test]
-fn one_deadline_stands_for_all_records_of_a_host_that_is_down() {
+fn dead_host_has_one_deadline_for_all_records() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Refresh, now(1));
     for id in ["1", "2", "3"] {
@@ -496,7 +496,7 @@ fn one_deadline_stands_for_all_records_of_a_host_that_is_down() {
 }
 
 #[test]
-fn a_clone_for_another_host_shares_all_records() {
+fn clone_for_another_host_shares_all_records() {
     let mut state = State::new("me", "c");
     hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
     let other = state.seen_from("you");
@@ -506,7 +506,7 @@ fn a_clone_for_another_host_shares_all_records() {
 }
 
 #[test]
-fn tombstones_of_a_host_are_bounded_and_older_records_need_its_confirmation() {
+fn records_older_than_evicted_tombstones_need_confirmation() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Membership, now(5));
     let tombstones = i128::try_from(TOMBSTONES_MAX).unwrap();
@@ -521,7 +521,7 @@ fn tombstones_of_a_host_are_bounded_and_older_records_need_its_confirmation() {
     }
     let host = &state.snapshot().hosts["a"];
     assert_eq!(host.services().len(), TOMBSTONES_MAX + 1);
-    assert_eq!(shown(&state, "a", "old"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "a", "old"), Some(Status::Alive));
     let limit = Timestamp::from_unix_nanos(at(6) + 9);
     assert_eq!(state.snapshot().dropped_until("a"), Some(limit));
 
@@ -538,7 +538,7 @@ fn tombstones_of_a_host_are_bounded_and_older_records_need_its_confirmation() {
     let confirmed = service("a", "4", at(5), Status::Alive);
     state.apply(confirmed, Author::Origin, now(7)).unwrap();
     for id in ["3", "4", "old"] {
-        assert_eq!(shown(&state, "a", id), Some(Status::Alive));
+        assert_eq!(status_of(&state, "a", id), Some(Status::Alive));
     }
 
     // Once the stamps are known to be wrong, the limit is forgotten, too.
@@ -547,7 +547,7 @@ fn tombstones_of_a_host_are_bounded_and_older_records_need_its_confirmation() {
 }
 
 #[test]
-fn a_change_is_found_without_a_comparison_of_all_records() {
+fn change_is_found_without_comparing_all_records() {
     let mut state = State::new("me", "c");
     for number in 0..1000 {
         let record = service("a", &format!("{number}"), at(5), Status::Alive);

@@ -37,7 +37,7 @@ fn head() -> MessageHeader {
     }
 }
 
-fn hear(replica: &mut Replica, record: Service) {
+fn receive(replica: &mut Replica, record: Service) {
     replica.remote(record, now(200));
     assert!(replica.effects.rejected.is_empty());
 }
@@ -90,9 +90,9 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
     let buckets = one.snapshot().digest.differences(&digest);
     let first = respond_to_digest(one.snapshot(), &buckets, clock());
     // The receiver, and the message.
-    let mut under_way: Vec<(bool, Message)> = Vec::new();
-    under_way.extend(cost.of(first).into_iter().map(|it| (true, it)));
-    while let Some((to_other, message)) = under_way.pop() {
+    let mut in_transit: Vec<(bool, Message)> = Vec::new();
+    in_transit.extend(cost.of(first).into_iter().map(|it| (true, it)));
+    while let Some((to_other, message)) = in_transit.pop() {
         if lost() {
             continue;
         }
@@ -114,7 +114,7 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
             message => panic!("{message:?}"),
         };
         let answers = cost.of(answers);
-        under_way.extend(answers.into_iter().map(|it| (!to_other, it)));
+        in_transit.extend(answers.into_iter().map(|it| (!to_other, it)));
         assert!(cost.messages < 1000, "it never ends");
     }
     cost
@@ -129,7 +129,7 @@ fn equal_catalogs_exchange_a_few_dozen_bytes() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..1000 {
         for replica in [&mut one, &mut other] {
-            hear(replica, record("h0", id, 150, Status::Alive));
+            receive(replica, record("h0", id, 150, Status::Alive));
         }
     }
     let cost = exchange(&mut one, &mut other, || false);
@@ -150,7 +150,7 @@ fn records_and_member_tables_are_compared_separately() {
     let (one, mut other) = (agent("one"), agent("other"));
     for same in [true, false] {
         if !same {
-            hear(&mut other, record("h0", 1, 150, Status::Alive));
+            receive(&mut other, record("h0", 1, 150, Status::Alive));
         }
         let ours = other.snapshot();
         for (members, compared) in [(7, TableComparison::Same), (8, TableComparison::Differ)] {
@@ -186,9 +186,9 @@ fn records_and_member_tables_are_compared_separately() {
 }
 
 #[test]
-fn differing_tables_are_sent_once_per_exchange_and_at_most_every_second() {
+fn differing_member_tables_are_sent_at_a_limited_rate() {
     let mut core = Core::new(agent("one"), Arc::default(), 1);
-    let mut heard = |from: &str, message: Message, at: u64| -> Vec<String> {
+    let mut receive = |from: &str, message: Message, at: u64| -> Vec<String> {
         let head = MessageHeader {
             from: from.to_owned(),
             clock: now(at).wall,
@@ -199,26 +199,26 @@ fn differing_tables_are_sent_once_per_exchange_and_at_most_every_second() {
         };
         core.gossip(event, now(at));
         let actions = core.actions().into_iter();
-        let shown = actions.filter_map(|action| match action {
+        let peers = actions.filter_map(|action| match action {
             Action::ExchangeTables { with } => Some(with),
             _ => None,
         });
-        shown.collect()
+        peers.collect()
     };
     let same = |members| Message::Same { members };
     let digest = |members| Message::Digest {
         members,
         digest: Box::default(),
     };
-    assert_eq!(heard("h0", same(TableComparison::Same), 200), [""; 0]);
-    assert_eq!(heard("h1", digest(TableComparison::Same), 200), [""; 0]);
-    assert_eq!(heard("h0", same(TableComparison::Differ), 200), ["h0"]);
+    assert_eq!(receive("h0", same(TableComparison::Same), 200), [""; 0]);
+    assert_eq!(receive("h1", digest(TableComparison::Same), 200), [""; 0]);
+    assert_eq!(receive("h0", same(TableComparison::Differ), 200), ["h0"]);
     assert_eq!(
-        heard("h1", digest(TableComparison::Differ), 200),
+        receive("h1", digest(TableComparison::Differ), 200),
         [""; 0],
         "a flood of replies"
     );
-    assert_eq!(heard("h1", digest(TableComparison::Differ), 201), ["h1"]);
+    assert_eq!(receive("h1", digest(TableComparison::Differ), 201), ["h1"]);
     // The exchange that follows does not compare the tables, which ends the sequence.
     let (one, other) = (agent("one"), agent("h1"));
     let full = reply(
@@ -227,7 +227,7 @@ fn differing_tables_are_sent_once_per_exchange_and_at_most_every_second() {
         clock(),
     );
     let (_, full) = Message::decode(&full).expect("our own message");
-    assert_eq!(heard("h1", full, 210), [""; 0]);
+    assert_eq!(receive("h1", full, 210), [""; 0]);
 }
 
 #[test]
@@ -235,11 +235,11 @@ fn one_difference_transfers_one_bucket() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..5000 {
         for replica in [&mut one, &mut other] {
-            hear(replica, record("h0", id, 150, Status::Alive));
+            receive(replica, record("h0", id, 150, Status::Alive));
         }
     }
-    hear(&mut other, record("h1", 7, 150, Status::Alive));
-    hear(&mut one, record("h0", 8, 151, Status::Unhealthy));
+    receive(&mut other, record("h1", 7, 150, Status::Alive));
+    receive(&mut one, record("h0", 8, 151, Status::Unhealthy));
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!(root(&one), root(&other));
     let whole = json::encode_replica(one.snapshot()).len();
@@ -247,10 +247,10 @@ fn one_difference_transfers_one_bucket() {
 }
 
 #[test]
-fn a_host_without_records_receives_them_in_batches() {
+fn empty_host_receives_records_in_batches() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..10_000 {
-        hear(&mut other, record("h0", id, 150, Status::Alive));
+        receive(&mut other, record("h0", id, 150, Status::Alive));
     }
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!(root(&one), root(&other));
@@ -262,11 +262,11 @@ fn a_host_without_records_receives_them_in_batches() {
 }
 
 #[test]
-fn hosts_that_reconnect_compare_outlines_and_send_only_changes() {
+fn reconnecting_hosts_send_only_changed_hosts() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..4000 {
         for replica in [&mut one, &mut other] {
-            hear(
+            receive(
                 replica,
                 record(&format!("h{}", id % 4), id, 150, Status::Alive),
             );
@@ -277,7 +277,7 @@ fn hosts_that_reconnect_compare_outlines_and_send_only_changes() {
             replica.member_down(name, now(160));
         }
     }
-    hear(&mut one, record("h2", 2, 170, Status::Unhealthy));
+    receive(&mut one, record("h2", 2, 170, Status::Unhealthy));
     let differing = one.snapshot().digest.differences(&other.snapshot().digest);
     assert!(differing.len() > 900);
     let cost = exchange(&mut one, &mut other, || false);
@@ -295,10 +295,10 @@ fn hosts_that_reconnect_compare_outlines_and_send_only_changes() {
 }
 
 #[test]
-fn a_greeting_is_a_state_to_a_go_sidecar_and_a_root_to_an_agent() {
+fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for replica in [&mut one, &mut other] {
-        hear(replica, record("h0", 1, 150, Status::Alive));
+        receive(replica, record("h0", 1, 150, Status::Alive));
     }
     let greeting = greeting(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
@@ -314,12 +314,12 @@ fn a_greeting_is_a_state_to_a_go_sidecar_and_a_root_to_an_agent() {
         verdict(&reply(other.snapshot(), &greeting, clock())),
         (true, TableComparison::NotCompared)
     );
-    hear(&mut other, record("h0", 2, 150, Status::Alive));
+    receive(&mut other, record("h0", 2, 150, Status::Alive));
     assert_eq!(
         verdict(&reply(other.snapshot(), &greeting, clock())),
         (false, TableComparison::NotCompared)
     );
-    hear(&mut other, record("other", 1, 150, Status::Alive));
+    receive(&mut other, record("other", 1, 150, Status::Alive));
     let with_own = super::greeting(other.snapshot(), clock());
     assert_eq!(read(&with_own).ok(), Some(1));
     for almost in [
@@ -334,13 +334,13 @@ fn a_greeting_is_a_state_to_a_go_sidecar_and_a_root_to_an_agent() {
 }
 
 #[test]
-fn an_exchange_with_a_suspended_host_revives_no_deleted_records() {
+fn exchange_with_stale_host_revives_no_records() {
     for sleeper_begins in [true, false] {
         let (mut awake, mut sleeper) = (agent("awake"), agent("sleeper"));
         for replica in [&mut awake, &mut sleeper] {
-            hear(replica, record("h0", 1, 150, Status::Alive));
+            receive(replica, record("h0", 1, 150, Status::Alive));
         }
-        hear(&mut awake, record("h0", 1, 160, Status::Tombstone));
+        receive(&mut awake, record("h0", 1, 160, Status::Tombstone));
         let (one, other) = if sleeper_begins {
             (&mut sleeper, &mut awake)
         } else {
@@ -348,8 +348,8 @@ fn an_exchange_with_a_suspended_host_revives_no_deleted_records() {
         };
         exchange(one, other, || false);
         for replica in [&awake, &sleeper] {
-            let shown = replica.snapshot().service("h0", "000000000001");
-            assert_eq!(shown.map(|it| it.status), Some(Status::Tombstone));
+            let visible = replica.snapshot().service("h0", "000000000001");
+            assert_eq!(visible.map(|it| it.status), Some(Status::Tombstone));
         }
         assert_eq!(root(&awake), root(&sleeper));
     }
@@ -370,7 +370,7 @@ fn many_changes_of_one_exchange_are_not_gossiped() {
 }
 
 #[test]
-fn a_go_sidecar_receives_the_whole_state() {
+fn go_sidecar_receives_the_whole_state() {
     let one = agent("one");
     let theirs = Bytes::from_static(b"{\"Servers\":{}}");
     assert_eq!(
@@ -456,7 +456,7 @@ fn clocks_are_encoded_to_the_microsecond() {
     }
 }
 
-fn held() -> impl Strategy<Value = Vec<Service>> {
+fn any_records() -> impl Strategy<Value = Vec<Service>> {
     let status = prop_oneof![
         Just(Status::Alive),
         Just(Status::Unhealthy),
@@ -469,10 +469,10 @@ fn held() -> impl Strategy<Value = Vec<Service>> {
 
 proptest! {
     #[test]
-    fn two_hosts_agree_after_one_exchange(mine in held(), yours in held()) {
+    fn two_hosts_agree_after_one_exchange(mine in any_records(), yours in any_records()) {
         let (mut one, mut other) = (agent("one"), agent("other"));
-        mine.into_iter().for_each(|record| hear(&mut one, record));
-        yours.into_iter().for_each(|record| hear(&mut other, record));
+        mine.into_iter().for_each(|record| receive(&mut one, record));
+        yours.into_iter().for_each(|record| receive(&mut other, record));
         exchange(&mut one, &mut other, || false);
         prop_assert_eq!(root(&one), root(&other));
         let cost = exchange(&mut other, &mut one, || false);
@@ -481,13 +481,13 @@ proptest! {
 
     #[test]
     fn lost_messages_only_delay_agreement(
-        mine in held(),
-        yours in held(),
+        mine in any_records(),
+        yours in any_records(),
         losses in proptest::collection::vec(any::<bool>(), 12),
     ) {
         let (mut one, mut other) = (agent("one"), agent("other"));
-        mine.into_iter().for_each(|record| hear(&mut one, record));
-        yours.into_iter().for_each(|record| hear(&mut other, record));
+        mine.into_iter().for_each(|record| receive(&mut one, record));
+        yours.into_iter().for_each(|record| receive(&mut other, record));
         let mut losses = losses.into_iter();
         for _ in 0..3 {
             exchange(&mut one, &mut other, || losses.next().unwrap_or(false));
@@ -527,7 +527,7 @@ proptest! {
 }
 
 #[test]
-fn requests_for_confirmation_keep_their_bytes() {
+fn confirmation_request_encoding_is_stable() {
     let head = MessageHeader {
         from: "a".into(),
         clock: Timestamp::EPOCH,

@@ -48,7 +48,7 @@ impl Host {
             .read(own(self.base, self.at, self.error), self.agents)
     }
 
-    fn hear(&mut self, peer: &str, error: i64) -> ClockReading {
+    fn sample(&mut self, peer: &str, error: i64) -> ClockReading {
         let now = own(self.base, self.at, self.error).monotonic;
         let theirs = wall(Duration::from_secs(self.at), error);
         self.clock.add_sample(peer, theirs, now);
@@ -63,23 +63,23 @@ impl Host {
 }
 
 #[test]
-fn of_two_clocks_the_one_ahead_is_corrected() {
+fn clock_ahead_is_corrected_in_a_pair() {
     let mut ahead = Host::new(YEAR, 2);
-    let moved = ahead.hear("b", 0).moved.map(ClockOffset::seconds);
+    let moved = ahead.sample("b", 0).moved.map(ClockOffset::seconds);
     assert_eq!((moved, ahead.error_left()), (Some(-YEAR), 0));
     let mut behind = Host::new(0, 2);
-    assert_eq!(behind.hear("a", YEAR).moved, None);
+    assert_eq!(behind.sample("a", YEAR).moved, None);
     assert_eq!(behind.error_left(), 0);
 }
 
 #[test]
-fn the_majority_of_clocks_wins_in_any_order() {
+fn majority_of_clocks_wins_in_any_order() {
     for (error, first, second) in [(0, -YEAR, 0), (-YEAR, 0, 0), (0, 0, -YEAR), (YEAR, 0, 0)] {
         let mut host = Host::new(error, 3);
-        let early = host.hear("b", first).moved;
+        let early = host.sample("b", first).moved;
         assert_eq!(early, None, "one voice is no majority of three");
         assert_eq!(host.clock.needs_more_clocks(), error != first);
-        host.hear("c", second);
+        host.sample("c", second);
         assert!(!host.clock.needs_more_clocks());
         assert_eq!(host.error_left(), 0);
         assert_eq!(host.clock.correction(), -error);
@@ -87,9 +87,9 @@ fn the_majority_of_clocks_wins_in_any_order() {
 }
 
 #[test]
-fn the_known_clocks_decide_after_the_timeout() {
+fn sampled_clocks_decide_after_the_timeout() {
     let mut host = Host::new(YEAR, 9);
-    host.hear("b", 0);
+    host.sample("b", 0);
     assert_eq!(host.error_left(), YEAR);
     let deadline = host
         .clock
@@ -102,10 +102,10 @@ fn the_known_clocks_decide_after_the_timeout() {
 }
 
 #[test]
-fn a_step_of_the_own_clock_is_detected_at_once() {
+fn own_clock_step_is_detected_at_once() {
     let mut host = Host::new(0, 3);
-    host.hear("b", 0);
-    host.hear("c", 0);
+    host.sample("b", 0);
+    host.sample("c", 0);
     for error in [3 * YEAR, -3 * YEAR, 0, -6 * MINUTE] {
         host.at += 30;
         host.error = error;
@@ -116,9 +116,9 @@ fn a_step_of_the_own_clock_is_detected_at_once() {
 }
 
 #[test]
-fn without_peers_the_agreed_time_continues_until_the_clock_is_set() {
+fn agreed_time_outlasts_peers_until_the_clock_is_set() {
     let mut host = Host::new(YEAR, 2);
-    host.hear("b", 0);
+    host.sample("b", 0);
     host.clock.remove_peer("b");
     host.at = 40;
     assert_eq!(host.read().moved, None);
@@ -150,23 +150,23 @@ fn tolerated_steps_add_up() {
 }
 
 #[test]
-fn a_clock_at_the_tolerance_has_hysteresis() {
+fn correction_has_hysteresis_at_the_tolerance() {
     let mut host = Host::new(0, 2);
     let moves = (0..20).map(|round| {
-        let moved = host.hear("b", -5 * MINUTE - 1 + 2 * (round % 2)).moved;
+        let moved = host.sample("b", -5 * MINUTE - 1 + 2 * (round % 2)).moved;
         usize::from(moved.is_some())
     });
     assert_eq!(moves.sum::<usize>(), 1);
     assert_ne!(host.clock.correction(), 0);
-    host.hear("b", -MINUTE);
+    host.sample("b", -MINUTE);
     assert_eq!(host.clock.correction(), 0);
 }
 
 #[test]
-fn a_suspend_is_a_pause_and_not_a_clock_step() {
+fn suspend_is_a_pause_and_not_a_clock_step() {
     let mut host = Host::new(0, 3);
-    host.hear("b", 0);
-    host.hear("c", 0);
+    host.sample("b", 0);
+    host.sample("c", 0);
     host.at = 60;
     assert_eq!(host.read().paused, None);
     // The monotonic clock stopped, the wall clock did not.
@@ -187,23 +187,23 @@ fn a_suspend_is_a_pause_and_not_a_clock_step() {
 #[test]
 fn samples_queued_during_a_pause_are_ignored() {
     let mut host = Host::new(0, 2);
-    host.hear("b", 0);
+    host.sample("b", 0);
     host.at = 3600;
     assert!(host.read().paused.is_some());
     // Sent an hour ago, received now.
-    host.hear("b", -3600);
+    host.sample("b", -3600);
     assert_eq!(host.error_left(), 0);
     host.at += SAMPLES_IGNORED_AFTER_PAUSE.as_secs();
-    host.hear("b", -3600);
+    host.sample("b", -3600);
     assert_eq!(host.error_left(), -3600);
 }
 
 #[test]
-fn the_latest_clocks_are_kept_and_those_of_lost_members_removed() {
+fn oldest_samples_and_lost_members_are_evicted() {
     let mut host = Host::new(0, 1000);
     for peer in 0..CLOCKS_MAX + 10 {
         host.at += 1;
-        host.hear(&peer.to_string(), 0);
+        host.sample(&peer.to_string(), 0);
     }
     let known = (0..CLOCKS_MAX + 10).filter(|peer| host.clock.knows(&peer.to_string()));
     assert!(known.eq(10..CLOCKS_MAX + 10));
@@ -213,14 +213,14 @@ fn the_latest_clocks_are_kept_and_those_of_lost_members_removed() {
 
 #[test]
 fn durations_are_formatted_in_a_suitable_unit() {
-    for (seconds, words) in [
+    for (seconds, expected) in [
         (90, "90 seconds"),
         (390, "6.5 minutes"),
         (7_200, "2.0 hours"),
         (300_000, "3.4 days"),
         (730 * 86_400, "2.0 years"),
     ] {
-        assert_eq!(humanize(seconds), words);
+        assert_eq!(humanize(seconds), expected);
     }
 }
 
@@ -229,7 +229,7 @@ fn all_meet(errors: &[i64]) -> Vec<i64> {
     let times = errors.iter().enumerate().map(|(us, error)| {
         let mut host = Host::new(*error, errors.len());
         for (peer, error) in errors.iter().enumerate().filter(|(peer, _)| *peer != us) {
-            host.hear(&peer.to_string(), *error);
+            host.sample(&peer.to_string(), *error);
         }
         host.error_left()
     });

@@ -110,9 +110,9 @@ impl Replica {
     /// Whether the status of any instance is unknown both to its check and to the cluster.
     pub fn is_undecided(&self) -> bool {
         let unchecked = self.instances.iter().filter(|(_, own)| !own.checked);
-        let mut held = unchecked.map(|((host, id), _)| self.state.record(host, id));
-        held.any(|held| {
-            held.is_none_or(|held| held.is_tombstone() || held.status == Status::Unknown)
+        let mut records = unchecked.map(|((host, id), _)| self.state.record(host, id));
+        records.any(|stored| {
+            stored.is_none_or(|stored| stored.is_tombstone() || stored.status == Status::Unknown)
         })
     }
 
@@ -154,18 +154,18 @@ impl Replica {
     ) {
         let key = key_of(&service);
         let refresh_at = now.monotonic + refresh_interval(&service.id);
-        let known = self.instances.get(&key);
-        let known_crash = known.and_then(|own| own.crash);
+        let previous = self.instances.get(&key);
+        let previous_crash = previous.and_then(|own| own.crash);
         let crash = ended.map(|ended| {
-            known_crash.unwrap_or(CrashedInstance {
+            previous_crash.unwrap_or(CrashedInstance {
                 ended,
                 settled_at: None,
             })
         });
-        let goes_on = can_serve || crash.is_some() && known_crash.is_some();
-        let is_last = goes_on && known.is_some_and(|own| own.is_last);
-        let known = known.map(|own| own.first_created);
-        let first_created = known.map_or(service.created, |first_created| {
+        let goes_on = can_serve || crash.is_some() && previous_crash.is_some();
+        let is_last = goes_on && previous.is_some_and(|own| own.is_last);
+        let previous = previous.map(|own| own.first_created);
+        let first_created = previous.map_or(service.created, |first_created| {
             first_created.min(service.created)
         });
         let own = LocalInstance {
@@ -188,13 +188,13 @@ impl Replica {
         }
         self.drains.claim(&key);
         // The cluster may hold a record from a previous run.
-        if let Some(held) = self.state.record(&key.0, &key.1).cloned()
-            && self.is_older_than_known(&key, &held)
+        if let Some(stored) = self.state.record(&key.0, &key.1).cloned()
+            && self.is_older_than_known(&key, &stored)
             && let Some(own) = self.instances.get_mut(&key)
         {
-            own.first_created = held.created;
+            own.first_created = stored.created;
         }
-        if known.is_none() && ended.is_none() && self.joined {
+        if previous.is_none() && ended.is_none() && self.joined {
             self.restore_drain(&key, now);
         }
         self.announce(&key, false, now);
@@ -241,17 +241,17 @@ impl Replica {
 
     /// Keys of the instances with this ID. Visits each host name that this host announces, but not all instances.
     fn own_keys(&self, id: &str) -> Vec<InstanceKey> {
-        let mut found = Vec::new();
+        let mut keys = Vec::new();
         let mut next = self.instances.keys().next();
         while let Some((host, _)) = next {
             let key = (host.clone(), id.to_owned());
             let next_host = (format!("{host}\0"), String::new());
             if self.instances.contains_key(&key) {
-                found.push(key);
+                keys.push(key);
             }
             next = self.instances.range(next_host..).next().map(|(key, _)| key);
         }
-        found
+        keys
     }
 
     fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<Commanded> {
@@ -291,8 +291,8 @@ impl Replica {
     /// Resumes the drain of an instance that the cluster holds as draining. Called before this agent first announces
     /// the instance: a check that has passed already would end the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
-        let held = self.state.record(&key.0, &key.1);
-        if held.is_some_and(|held| held.status == Status::Draining) {
+        let stored = self.state.record(&key.0, &key.1);
+        if stored.is_some_and(|stored| stored.status == Status::Draining) {
             self.drains.restore(key, now);
         }
     }
@@ -314,9 +314,9 @@ impl Replica {
     /// Decides whether an instance that is stopping, paused or held back has to serve, or one that has crashed is shown,
     /// because its service has no other one.
     fn decide_last(&mut self, key: &InstanceKey, now: Now) {
-        let held = self.state.record(&key.0, &key.1);
-        let buried_at = held.filter(|held| held.is_tombstone());
-        let buried_at = buried_at.map(|held| held.updated);
+        let stored = self.state.record(&key.0, &key.1);
+        let buried_at = stored.filter(|stored| stored.is_tombstone());
+        let buried_at = buried_at.map(|stored| stored.updated);
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
@@ -356,16 +356,16 @@ impl Replica {
         if own.crash.is_some() && !own.is_last {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
         }
-        let held = self.live_record(key).cloned();
-        let was_draining = held
+        let stored = self.live_record(key).cloned();
+        let was_draining = stored
             .as_ref()
-            .is_some_and(|held| held.status == Status::Draining);
-        let status = match (&held, own.checked) {
+            .is_some_and(|stored| stored.status == Status::Draining);
+        let status = match (&stored, own.checked) {
             _ if self.drains.has(key) => Status::Draining,
             (_, true) if own.serves_as_last() => Status::Alive,
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no instance out of service.
-            (Some(held), false) if !was_draining => held.status,
+            (Some(stored), false) if !was_draining => stored.status,
             (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
@@ -385,7 +385,7 @@ impl Replica {
             created: own.first_created,
             ..own.service.clone()
         };
-        let news = held.is_none_or(|held| held.differs_materially(&record));
+        let news = stored.is_none_or(|stored| stored.differs_materially(&record));
         if news || refresh {
             self.publish(record, now, Timestamp::EPOCH);
         }
@@ -396,12 +396,12 @@ impl Replica {
     /// other records do not count: a Go Sidecar that takes over this host stamps its records with the time, and loses
     /// to each that is ahead of it.
     pub(super) fn publish(&mut self, record: Service, now: Now, newer_than: Timestamp) {
-        let held = self.state.record(&record.hostname, &record.id);
-        let held = held.map(|held| held.updated);
+        let stored = self.state.record(&record.hostname, &record.id);
+        let stored = stored.map(|stored| stored.updated);
         let dropped = self.snapshot().dropped_until(&record.hostname);
-        let newer_than = held
+        let newer_than = stored
             .max(dropped)
-            .map_or(newer_than, |it| newer_than.max(it));
+            .map_or(newer_than, |stamp| newer_than.max(stamp));
         let updated = now.wall.max(newer_than.next());
         self.last_stamp = self.last_stamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
@@ -417,10 +417,10 @@ impl Replica {
 
     /// Replaces a live record by a tombstone that is newer than the record and `newer_than`.
     pub(super) fn write_tombstone(&mut self, key: &InstanceKey, newer_than: Timestamp, now: Now) {
-        if let Some(held) = self.live_record(key) {
+        if let Some(stored) = self.live_record(key) {
             let tombstone = Service {
                 status: Status::Tombstone,
-                ..Service::clone(held)
+                ..Service::clone(stored)
             };
             self.publish(tombstone, now, newer_than);
         }

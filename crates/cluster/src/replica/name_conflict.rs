@@ -151,8 +151,8 @@ impl Replica {
         let stale: Vec<InstanceKey> = self
             .state
             .records_of(&self.hostname)
-            .filter(|held| !held.is_tombstone() && held.updated <= until)
-            .map(|held| key_of(held))
+            .filter(|stored| !stored.is_tombstone() && stored.updated <= until)
+            .map(|stored| key_of(stored))
             .filter(|key| !self.instances.contains_key(key))
             .collect();
         for key in stale {
@@ -175,16 +175,16 @@ impl Replica {
             self.merge_instance_record(key, record, now);
             return self.announce(key, false, now);
         }
-        let held = self.state.record(&key.0, &key.1).cloned();
-        let Some(held) = held.filter(|_| self.joined || record.is_tombstone()) else {
+        let stored = self.state.record(&key.0, &key.1).cloned();
+        let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
             // Not announced yet: the newest live record is the last state that the cluster knew.
             self.apply_without_broadcast(record, now);
             self.announce(key, false, now);
             return;
         };
-        let contradicts = record.status == Status::Draining && held.status == Status::Alive;
+        let contradicts = record.status == Status::Draining && stored.status == Status::Alive;
         if contradicts
-            && record.updated >= held.updated
+            && record.updated >= stored.updated
             && self.needs_refresh(key)
             && self.name_conflict.is_none()
             && self.drains.step(key, now)
@@ -193,16 +193,16 @@ impl Replica {
             // It accepts newer stamps.
             let restamped = Service {
                 updated: record.updated,
-                ..Service::clone(&held)
+                ..Service::clone(&stored)
             };
             self.apply_without_broadcast(Arc::new(restamped), now);
             self.announce(key, false, now);
             return;
         }
-        if !record.supersedes(&held) {
+        if !record.supersedes(&stored) {
             return;
         }
-        if held.differs_materially(&record) {
+        if stored.differs_materially(&record) {
             if self.concedes(key, &record, now) {
                 // Several hosts may announce instances of a third host. The next refresh shows
                 // which one is right.
@@ -214,7 +214,7 @@ impl Replica {
                 return;
             }
             let newer_than = record.updated.max(self.min_stamp_after_reset(now));
-            self.publish(Service::clone(&held), now, newer_than);
+            self.publish(Service::clone(&stored), now, newer_than);
         } else {
             self.apply_without_broadcast(record, now);
         }
@@ -274,15 +274,15 @@ impl Replica {
         record: Arc<Service>,
         now: Now,
     ) {
-        let held = self.state.record(&key.0, &key.1);
-        if held.is_some_and(|held| !record.supersedes(held)) {
+        let stored = self.state.record(&key.0, &key.1);
+        if stored.is_some_and(|stored| !record.supersedes(stored)) {
             return;
         }
         // A tombstone written by this host would still be held, unless it has expired or was dropped.
-        let forgotten = held.is_none()
+        let forgotten = stored.is_none()
             && (record.updated < now.wall.minus(TOMBSTONE_LIFESPAN)
                 || self.snapshot().dropped_until(&self.hostname) >= Some(record.updated));
-        let known_dead = held.is_some_and(|held| held.is_tombstone());
+        let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
             true => self.is_late(&record, now),
             false => record.updated <= self.previous_run_until(),

@@ -92,7 +92,7 @@ fn settled() -> Observed {
     replica
 }
 
-fn shown(replica: &Replica, host: &str, id: &str) -> Option<Status> {
+fn status_of(replica: &Replica, host: &str, id: &str) -> Option<Status> {
     replica
         .snapshot()
         .service(host, id)
@@ -100,11 +100,11 @@ fn shown(replica: &Replica, host: &str, id: &str) -> Option<Status> {
 }
 
 #[test]
-fn a_new_instance_is_unknown_until_its_first_check() {
+fn new_instance_is_unknown_until_its_first_check() {
     let mut replica = settled();
     let found = replica.local(present("1", Status::Unknown, false), now(101));
     assert_eq!(found.broadcasts.len(), 1);
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Unknown));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Unknown));
     let checked = replica.local(present("1", Status::Alive, true), now(101));
     assert_eq!(checked.broadcasts[0].status, Status::Alive);
     assert!(checked.broadcasts[0].updated > found.broadcasts[0].updated);
@@ -113,7 +113,7 @@ fn a_new_instance_is_unknown_until_its_first_check() {
 }
 
 #[test]
-fn a_restart_takes_nothing_out_of_service() {
+fn restart_keeps_the_status_until_the_first_check() {
     let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
     // Found before the first join: not announced, since peers may hold it as alive.
     assert!(
@@ -125,7 +125,7 @@ fn a_restart_takes_nothing_out_of_service() {
     // The join brings the last known records.
     replica.remote(service("me", "1", 90, Status::Alive), now(101));
     replica.joined(now(101));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Alive));
     // The first check result decides.
     let effects = replica.local(present("1", Status::Unhealthy, true), now(102));
     assert_eq!(effects.broadcasts[0].status, Status::Unhealthy);
@@ -133,7 +133,7 @@ fn a_restart_takes_nothing_out_of_service() {
 
 /// A static file does not contain the age of a service, and the oldest instance owns a port.
 #[test]
-fn a_restart_keeps_the_creation_time() {
+fn restart_keeps_the_creation_time() {
     let born = |id: &str, created: u64, stamp: u64, status| Service {
         created: now(created).wall,
         ..service("me", id, stamp, status)
@@ -144,8 +144,8 @@ fn a_restart_keeps_the_creation_time() {
         can_serve: false,
     };
     let created = |replica: &Replica, id: &str| {
-        let shown = replica.snapshot().service("me", id);
-        shown.map(|service| service.created)
+        let record = replica.snapshot().service("me", id);
+        record.map(|service| service.created)
     };
     let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
     // One was checked before the join, one was not, and one was removed and has returned.
@@ -161,7 +161,7 @@ fn a_restart_keeps_the_creation_time() {
     assert!(effects.broadcasts.iter().all(|news| news.id == "returned"));
     for id in ["checked", "found"] {
         assert_eq!(created(&replica, id), Some(now(50).wall), "{id}");
-        assert_eq!(shown(&replica, "me", id), Some(Status::Alive));
+        assert_eq!(status_of(&replica, "me", id), Some(Status::Alive));
         replica.local(found(id, true), now(102));
         assert_eq!(created(&replica, id), Some(now(50).wall), "{id}");
     }
@@ -174,7 +174,7 @@ fn a_restart_keeps_the_creation_time() {
 }
 
 #[test]
-fn the_status_is_known_from_a_check_or_from_the_cluster() {
+fn status_is_decided_by_a_check_or_by_the_cluster() {
     let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
     assert!(!replica.is_undecided());
     replica.local(present("1", Status::Unknown, false), now(100));
@@ -189,7 +189,7 @@ fn the_status_is_known_from_a_check_or_from_the_cluster() {
 }
 
 #[test]
-fn a_new_instance_found_before_the_join_is_announced_after_it() {
+fn instance_found_before_the_join_is_announced_after_it() {
     let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
     replica.local(present("1", Status::Unknown, false), now(100));
     let effects = replica.joined(now(103));
@@ -197,7 +197,7 @@ fn a_new_instance_found_before_the_join_is_announced_after_it() {
 }
 
 #[test]
-fn stale_records_get_tombstones_once_every_source_has_listed() {
+fn stale_records_get_tombstones_after_all_listings() {
     let mut replica = Observed::new(
         "me",
         "c",
@@ -208,7 +208,7 @@ fn stale_records_get_tombstones_once_every_source_has_listed() {
     replica.joined(now(100));
     replica.local(LocalUpdate::Listed(SourceName::Docker), now(101));
     assert_eq!(
-        shown(&replica, "me", "old"),
+        status_of(&replica, "me", "old"),
         Some(Status::Alive),
         "static has not listed"
     );
@@ -220,12 +220,12 @@ fn stale_records_get_tombstones_once_every_source_has_listed() {
 }
 
 #[test]
-fn a_record_of_another_live_host_of_this_name_is_reported_and_kept() {
+fn record_of_a_conflicting_host_is_reported_and_kept() {
     let mut replica = settled();
     // Not from a previous run with a clock that was ahead: peers would have rejected that record.
     let effects = replica.remote(service("me", "x", 705, Status::Alive), now(705));
     assert_eq!((effects.foreign.len(), effects.broadcasts.len()), (1, 0));
-    assert_eq!(shown(&replica, "me", "x"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "x"), Some(Status::Alive));
 }
 
 /// A pod's node is not a member. Two hosts see the pod, one of them late.
@@ -244,10 +244,10 @@ fn another_announcer_of_a_third_host_is_no_name_conflict() {
         assert_eq!(effects.broadcasts.len(), answers, "{at}");
         assert!(effects.foreign.is_empty());
     }
-    assert_eq!(shown(&replica, "node-a", "1"), Some(Status::Unhealthy));
+    assert_eq!(status_of(&replica, "node-a", "1"), Some(Status::Unhealthy));
     // Each host announces its own view again with the next refresh.
     replica.tick(now(261));
-    assert_eq!(shown(&replica, "node-a", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "node-a", "1"), Some(Status::Alive));
 }
 
 /// The clock was set back, or has lost some minutes while the host was off.
@@ -277,7 +277,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     let tombstone = effects.broadcasts[0].updated;
     let effects = replica.remote(service("me", "third", 1250, Status::Alive), now(1003));
     assert!(effects.broadcasts.is_empty() && effects.foreign.is_empty());
-    assert_eq!(shown(&replica, "me", "third"), Some(Status::Tombstone));
+    assert_eq!(status_of(&replica, "me", "third"), Some(Status::Tombstone));
     // A live host repeats its record, which is then accepted.
     let answer = Service {
         updated: tombstone.next(),
@@ -285,7 +285,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     };
     let effects = replica.remote(answer, now(1004));
     assert_eq!((effects.broadcasts.len(), effects.foreign.len()), (0, 1));
-    assert_eq!(shown(&replica, "me", "third"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "third"), Some(Status::Alive));
     // From a host that was unreachable for an hour.
     let mut replica = settled();
     let late = service("me", "other", 600, Status::Alive);
@@ -296,7 +296,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
 /// A Go Sidecar that takes over this host stamps its records with the time, and loses to newer
 /// ones.
 #[test]
-fn no_stamp_is_ahead_of_the_time_after_a_takeover() {
+fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
     let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
     replica.member_up("go", Kind::Go, now(100));
     replica.local(present("1", Status::Alive, true), now(100));
@@ -335,24 +335,24 @@ fn echoes_from_before_two_clock_corrections_stay_deleted() {
     // The majority was right at first, and some hosts have missed both corrections.
     let effects = replica.remote(echo, at(100_100, 200));
     assert_eq!(effects.broadcasts[0].status, Status::Tombstone);
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Tombstone));
 }
 
 #[test]
 fn wrong_records_of_own_instances_are_refuted() {
     let mut replica = settled();
     replica.local(present("1", Status::Alive, true), now(101));
-    let lie = service("me", "1", 130, Status::Tombstone);
-    let effects = replica.remote(lie.clone(), now(110));
-    let truth = &effects.broadcasts[0];
-    assert_eq!(truth.status, Status::Alive);
+    let wrong = service("me", "1", 130, Status::Tombstone);
+    let effects = replica.remote(wrong.clone(), now(110));
+    let refutation = &effects.broadcasts[0];
+    assert_eq!(refutation.status, Status::Alive);
     assert!(
-        truth.updated > lie.updated,
+        refutation.updated > wrong.updated,
         "beats a stamp from a clock that runs ahead"
     );
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Alive));
     // The same wrong record is now older than the refutation.
-    assert!(replica.remote(lie, now(111)).broadcasts.is_empty());
+    assert!(replica.remote(wrong, now(111)).broadcasts.is_empty());
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn stamps_grow_when_the_wall_clock_steps_back() {
 }
 
 #[test]
-fn a_new_record_is_relayed_once() {
+fn new_record_is_relayed_once() {
     let mut replica = settled();
     let record = service("peer", "1", 101, Status::Alive);
     assert_eq!(replica.remote(record.clone(), now(101)).broadcasts.len(), 1);
@@ -388,12 +388,12 @@ fn records_are_not_refreshed_among_agents() {
     assert_eq!(replica.next_deadline(), None);
     assert!(replica.tick(now(1_000_000)).broadcasts.is_empty());
     for (host, id) in [("me", "1"), ("other", "9")] {
-        assert_eq!(shown(&replica, host, id), Some(Status::Alive), "{host}");
+        assert_eq!(status_of(&replica, host, id), Some(Status::Alive), "{host}");
     }
     let late = service("other", "8", 101, Status::Alive);
     let effects = replica.remote(late, now(1_000_000));
     assert!(effects.rejected.is_empty(), "old, but its host vouches");
-    assert_eq!(shown(&replica, "other", "8"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "other", "8"), Some(Status::Alive));
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn unchanged_records_are_refreshed_for_a_go_sidecar() {
 }
 
 #[test]
-fn records_under_a_name_that_is_no_member_are_refreshed() {
+fn records_of_a_non_member_host_are_refreshed() {
     let mut replica = settled();
     let update = LocalUpdate::Present {
         service: service("node-7", "1", 0, Status::Alive),
@@ -424,7 +424,7 @@ fn records_under_a_name_that_is_no_member_are_refreshed() {
     };
     replica.local(update, now(101));
     assert_eq!(replica.tick(now(161)).broadcasts.len(), 1);
-    assert_eq!(shown(&replica, "node-7", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "node-7", "1"), Some(Status::Alive));
 }
 
 #[test]
@@ -442,14 +442,14 @@ fn check_results_do_not_end_a_drain() {
                 .is_empty()
         );
     }
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Draining));
     assert_eq!(replica.drain("nope", None, now(104)).0, None);
     replica.local(LocalUpdate::Gone { id: "1".into() }, now(105));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Tombstone));
 }
 
 #[test]
-fn a_container_that_returns_is_announced_again() {
+fn returning_instance_is_announced_again() {
     let mut replica = settled();
     replica.local(present("1", Status::Alive, true), now(101));
     replica.local(LocalUpdate::Gone { id: "1".into() }, now(102));
@@ -466,8 +466,8 @@ fn farewell_writes_tombstones_for_all_own_instances() {
     replica.remote(service("peer", "1", 101, Status::Alive), now(101));
     let effects = replica.farewell(now(102));
     assert_eq!(effects.broadcasts.len(), 1);
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Tombstone));
-    assert_eq!(shown(&replica, "peer", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&replica, "peer", "1"), Some(Status::Alive));
 }
 
 #[test]
@@ -479,7 +479,7 @@ fn records_with_impossible_stamps_are_rejected() {
 }
 
 #[test]
-fn a_drain_ends_by_timeout_or_command() {
+fn drain_ends_by_timeout_or_command() {
     let mut replica = settled();
     replica.local(present("1", Status::Alive, true), now(101));
     let (done, _) = replica.drain("1", Some(Duration::from_secs(600)), now(102));
@@ -493,7 +493,7 @@ fn a_drain_ends_by_timeout_or_command() {
     replica.drain("1", Some(Duration::from_secs(60)), now(710));
     replica.drain("1", None, now(711));
     replica.tick(now(2000));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Draining));
     // The check decides on the status after the drain.
     replica.local(present("1", Status::Unhealthy, true), now(2001));
     let (done, effects) = replica.undrain("1", now(2002));
@@ -506,7 +506,7 @@ fn a_drain_ends_by_timeout_or_command() {
 }
 
 #[test]
-fn a_drain_ends_with_its_instance() {
+fn drain_ends_with_its_instance() {
     let mut replica = settled();
     replica.local(present("1", Status::Alive, true), now(101));
     replica.drain("1", None, now(102));
@@ -514,12 +514,12 @@ fn a_drain_ends_with_its_instance() {
     replica.local(LocalUpdate::Gone { id: "1".into() }, now(103));
     assert_eq!(replica.take_changed_drains(), Some(vec![]));
     replica.local(present("1", Status::Alive, true), now(104));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Alive));
 }
 
 /// An agent without peers cannot learn the drains of the previous agent from them.
 #[test]
-fn a_stored_drain_applies_before_the_instance_is_announced() {
+fn stored_drain_applies_before_the_first_announcement() {
     let mut first = settled();
     for id in ["1", "2"] {
         first.local(present(id, Status::Alive, true), now(101));
@@ -538,48 +538,48 @@ fn a_stored_drain_applies_before_the_instance_is_announced() {
         second.local(present(id, Status::Unknown, false), now(171));
     }
     second.joined(now(171));
-    assert_eq!(shown(&second, "me", "1"), Some(Status::Draining));
-    assert_eq!(shown(&second, "me", "2"), Some(Status::Unknown));
+    assert_eq!(status_of(&second, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&second, "me", "2"), Some(Status::Unknown));
     for id in ["1", "2"] {
         second.local(present(id, Status::Alive, true), now(172));
     }
-    assert_eq!(shown(&second, "me", "1"), Some(Status::Draining));
-    assert_eq!(shown(&second, "me", "2"), Some(Status::Alive));
+    assert_eq!(status_of(&second, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&second, "me", "2"), Some(Status::Alive));
 }
 
 #[test]
-fn a_drain_that_was_not_stored_is_restored_from_the_cluster() {
+fn unstored_drain_is_restored_from_the_cluster() {
     let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
     replica.local(present("1", Status::Unknown, false), now(170));
     replica.remote(service("me", "1", 102, Status::Draining), now(170));
     replica.joined(now(171));
     replica.local(present("1", Status::Alive, true), now(172));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Draining));
     let kept = replica.take_changed_drains();
     assert_eq!(kept.unwrap().len(), 1, "it is kept from now on");
     replica.undrain("1", now(173));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Alive));
 }
 
 #[test]
-fn a_drain_is_restored_although_the_check_preceded_the_join() {
+fn drain_is_restored_if_the_check_precedes_the_join() {
     let checked = present("1", Status::Alive, true);
     // Members may hold different versions: the newest record counts, in any order.
-    for heard in [
+    for received in [
         [(102, Status::Draining), (90, Status::Alive)],
         [(90, Status::Alive), (102, Status::Draining)],
     ] {
         let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
         let before = replica.local(checked.clone(), now(170));
         assert!(before.broadcasts.is_empty());
-        for (stamp, status) in heard {
+        for (stamp, status) in received {
             let effects = replica.remote(service("me", "1", stamp, status), now(170));
             assert!(effects.broadcasts.is_empty(), "the join is not complete");
         }
         let effects = replica.joined(now(171));
         assert!(effects.broadcasts.is_empty(), "it drains on");
         replica.local(checked.clone(), now(172));
-        assert_eq!(shown(&replica, "me", "1"), Some(Status::Draining));
+        assert_eq!(status_of(&replica, "me", "1"), Some(Status::Draining));
     }
     // An instance that was undrained before the restart does not drain.
     let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
@@ -588,7 +588,7 @@ fn a_drain_is_restored_although_the_check_preceded_the_join() {
         replica.remote(service("me", "1", stamp, status), now(170));
     }
     replica.joined(now(171));
-    assert_eq!(shown(&replica, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Status::Alive));
 }
 
 /// Go Sidecar's merge of a record: an instance that drains stays draining when it is reported
@@ -596,13 +596,13 @@ fn a_drain_is_restored_although_the_check_preceded_the_join() {
 struct GoPeer(Option<Service>);
 
 impl GoPeer {
-    fn hear(&mut self, news: &Service) -> Service {
+    fn receive(&mut self, news: &Service) -> Service {
         let mut record = news.clone();
-        if let Some(held) = &self.0 {
-            if record.updated <= held.updated {
-                return held.clone();
+        if let Some(stored) = &self.0 {
+            if record.updated <= stored.updated {
+                return stored.clone();
             }
-            if held.status == Status::Draining && record.status == Status::Alive {
+            if stored.status == Status::Draining && record.status == Status::Alive {
                 record.status = Status::Draining;
             }
         }
@@ -611,53 +611,53 @@ impl GoPeer {
 }
 
 #[test]
-fn go_sidecars_let_an_instance_return_in_two_steps() {
+fn undrain_takes_two_steps_with_go_sidecars() {
     let mut replica = settled();
     let mut go = GoPeer(None);
     replica.member_up("go", Kind::Go, now(100));
     replica.local(present("1", Status::Alive, true), now(101));
     let (_, effects) = replica.drain("1", None, now(102));
-    go.hear(&effects.broadcasts[0]);
+    go.receive(&effects.broadcasts[0]);
     let (done, effects) = replica.undrain("1", now(103));
     assert_eq!(done.unwrap().status, Status::Alive, "what it will be");
     assert_eq!(effects.broadcasts[0].status, Status::Unknown);
     assert_eq!(replica.settled_record("1"), None);
-    go.hear(&effects.broadcasts[0]);
+    go.receive(&effects.broadcasts[0]);
     // A check between the steps has no effect.
     let checked = replica.local(present("1", Status::Alive, true), now(103));
     assert!(checked.broadcasts.is_empty());
     let effects = replica.tick(now(104));
     assert_eq!(effects.broadcasts[0].status, Status::Alive);
-    assert_eq!(go.hear(&effects.broadcasts[0]).status, Status::Alive);
+    assert_eq!(go.receive(&effects.broadcasts[0]).status, Status::Alive);
     assert!(replica.settled_record("1").is_some());
 }
 
 #[test]
-fn steps_are_repeated_for_a_go_sidecar_that_has_missed_one() {
+fn undrain_steps_are_repeated_if_a_go_sidecar_misses_one() {
     let mut replica = settled();
     let mut go = GoPeer(None);
     replica.member_up("go", Kind::Go, now(100));
     replica.local(present("1", Status::Alive, true), now(101));
     let (_, effects) = replica.drain("1", None, now(102));
-    go.hear(&effects.broadcasts[0]);
+    go.receive(&effects.broadcasts[0]);
     replica.undrain("1", now(103));
     let effects = replica.tick(now(104));
-    let echo = go.hear(&effects.broadcasts[0]);
+    let echo = go.receive(&effects.broadcasts[0]);
     assert_eq!(echo.status, Status::Draining);
     // It relays the record with this host's stamp.
     let effects = replica.remote(echo.clone(), now(104));
     assert_eq!(effects.broadcasts[0].status, Status::Unknown);
     assert!(effects.foreign.is_empty());
-    go.hear(&effects.broadcasts[0]);
+    go.receive(&effects.broadcasts[0]);
     // An earlier echo does not restart the steps.
     assert!(replica.remote(echo, now(105)).broadcasts.is_empty());
     let effects = replica.tick(now(106));
-    assert_eq!(go.hear(&effects.broadcasts[0]).status, Status::Alive);
+    assert_eq!(go.receive(&effects.broadcasts[0]).status, Status::Alive);
 }
 
 /// Between agents one step is enough: no `Unknown` status is needed.
 #[test]
-fn an_instance_returns_in_one_step_among_agents() {
+fn undrain_takes_one_step_among_agents() {
     let mut replica = settled();
     replica.member_up("peer", Kind::Ours, now(100));
     replica.local(present("1", Status::Alive, true), now(101));
@@ -667,9 +667,9 @@ fn an_instance_returns_in_one_step_among_agents() {
     let mut peer = Observed::new("peer", "c", [], now(100));
     peer.member_up("me", Kind::Ours, now(100));
     peer.remote(drained.broadcasts[0].record.clone(), now(102));
-    assert_eq!(shown(&peer, "me", "1"), Some(Status::Draining));
+    assert_eq!(status_of(&peer, "me", "1"), Some(Status::Draining));
     peer.remote(returned.broadcasts[0].record.clone(), now(103));
-    assert_eq!(shown(&peer, "me", "1"), Some(Status::Alive));
+    assert_eq!(status_of(&peer, "me", "1"), Some(Status::Alive));
 }
 
 /// An instance that is stopping, paused or held back.
@@ -684,7 +684,7 @@ fn leaving(id: &str) -> LocalUpdate {
 #[test]
 fn last_instance_of_a_service_serves_while_it_can() {
     let mut replica = settled();
-    let me = |replica: &Replica| shown(replica, "me", "1").unwrap();
+    let me = |replica: &Replica| status_of(replica, "me", "1").unwrap();
     replica.local(present("1", Status::Alive, true), now(101));
     replica.local(leaving("1"), now(102));
     assert_eq!(me(&replica), Status::Alive);
@@ -705,7 +705,7 @@ fn last_instance_of_a_service_serves_while_it_can() {
     // An operator's drain has no exception.
     replica.local(present("3", Status::Alive, true), now(106));
     replica.drain("3", None, now(107));
-    assert_eq!(shown(&replica, "me", "3"), Some(Status::Draining));
+    assert_eq!(status_of(&replica, "me", "3"), Some(Status::Draining));
 }
 
 fn crashed(id: &str, ended: u64) -> LocalUpdate {
@@ -718,8 +718,8 @@ fn crashed(id: &str, ended: u64) -> LocalUpdate {
 #[test]
 fn crashed_instance_is_shown_until_it_is_replaced() {
     let mut replica = settled();
-    let me = |replica: &Replica| shown(replica, "me", "1").unwrap();
-    let hear = |replica: &mut Observed, at: u64, status: Status| {
+    let me = |replica: &Replica| status_of(replica, "me", "1").unwrap();
+    let receive = |replica: &mut Observed, at: u64, status: Status| {
         let mut other = service("you", "2", at, status);
         other.created = now(at).wall;
         replica.input(|replica| {
@@ -732,10 +732,10 @@ fn crashed_instance_is_shown_until_it_is_replaced() {
     assert_eq!(me(&replica), Status::Unhealthy);
     replica.tick(now(4000));
     assert_eq!(me(&replica), Status::Unhealthy);
-    hear(&mut replica, 4001, Status::Unknown);
+    receive(&mut replica, 4001, Status::Unknown);
     assert_eq!(me(&replica), Status::Tombstone);
     // Its successor may be stopped.
-    hear(&mut replica, 4010, Status::Tombstone);
+    receive(&mut replica, 4010, Status::Tombstone);
     assert_eq!(me(&replica), Status::Tombstone);
     replica.local(present("1", Status::Alive, true), now(4011));
     assert_eq!(me(&replica), Status::Alive);
@@ -792,20 +792,20 @@ fn one_of_two_instances_that_crash_together_is_shown() {
         }
     }
     for replica in &hosts {
-        assert_eq!(shown(replica, "me", "1"), Some(Status::Tombstone));
-        assert_eq!(shown(replica, "you", "1"), Some(Status::Unhealthy));
+        assert_eq!(status_of(replica, "me", "1"), Some(Status::Tombstone));
+        assert_eq!(status_of(replica, "you", "1"), Some(Status::Unhealthy));
     }
 }
 
 #[test]
-fn the_next_agent_tells_a_crash_from_a_stop() {
+fn restarted_agent_distinguishes_crash_from_stop() {
     let mut replica = settled();
     for id in ["1", "2"] {
         replica.local(present(id, Status::Alive, true), now(101));
     }
     replica.local(LocalUpdate::Gone { id: "1".to_owned() }, now(102));
     replica.local(crashed("2", 102), now(102));
-    assert_eq!(shown(&replica, "me", "2"), Some(Status::Unhealthy));
+    assert_eq!(status_of(&replica, "me", "2"), Some(Status::Unhealthy));
     replica.farewell(now(200));
     let records: Vec<_> = ["1", "2"]
         .map(|id| replica.record("me", id).unwrap().clone())
@@ -816,6 +816,6 @@ fn the_next_agent_tells_a_crash_from_a_stop() {
     }
     next.exchanged(None, records, now(301));
     next.joined(now(302));
-    assert_eq!(shown(&next, "me", "1"), Some(Status::Tombstone));
-    assert_eq!(shown(&next, "me", "2"), Some(Status::Unhealthy));
+    assert_eq!(status_of(&next, "me", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&next, "me", "2"), Some(Status::Unhealthy));
 }

@@ -37,7 +37,7 @@ impl Core {
                 let record = Arc::new(record);
                 self.replica.remote(record.clone(), now);
                 let news = self.replica.effects.broadcasts.iter_mut();
-                for news in news.filter(|it| Arc::ptr_eq(&it.record, &record)) {
+                for news in news.filter(|broadcast| Arc::ptr_eq(&broadcast.record, &record)) {
                     news.received = Some(payload.clone());
                 }
             }
@@ -53,8 +53,8 @@ impl Core {
             add(&self.counters.records_undecodable, 1);
             return;
         };
-        let held = self.replica.record(&update.hostname, &update.id);
-        match held.and_then(|held| update.applied_to(held)) {
+        let stored = self.replica.record(&update.hostname, &update.id);
+        match stored.and_then(|stored| update.applied_to(stored)) {
             Some(record) => self.replica.remote(record, now),
             None if update.status == Status::Tombstone
                 && self.snapshot().dropped_until(&update.hostname) >= Some(update.updated) => {}
@@ -261,7 +261,7 @@ impl Core {
         }
     }
 
-    fn count_undecodable(&mut self, what: &str, error: &json::DecodeError, now: Now) {
+    fn count_undecodable(&mut self, subject: &str, error: &json::DecodeError, now: Now) {
         add(&self.counters.records_undecodable, 1);
         // LogLimiter by kind of error: malformed data differs each time, and would flood the log.
         let kind = match error {
@@ -269,9 +269,9 @@ impl Core {
             json::DecodeError::Shape { field, .. } => field,
             json::DecodeError::Invalid(_) => "invalid",
         };
-        let complaint = format!("{what} {kind}");
+        let complaint = format!("{subject} {kind}");
         if self.log_limit.allows(&complaint, now.monotonic) {
-            warn!(reason = %error, "dropped a peer's {what} that cannot be read");
+            warn!(reason = %error, "dropped a peer's {subject} that cannot be read");
         }
     }
 }

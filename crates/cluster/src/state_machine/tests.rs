@@ -20,10 +20,10 @@ const YEAR: i64 = 365 * 86_400;
 /// Clock correction of each host, in seconds.
 fn corrections(lab: &Lab) -> Vec<i64> {
     let hosts = lab.hosts.iter();
-    let shown = hosts.map(|host| &host.counters.clock_correction_seconds);
+    let gauges = hosts.map(|host| &host.counters.clock_correction_seconds);
     // Messages have a latency.
     let rounded = |seconds: i64| (seconds + seconds.signum() * 2) / 5 * 5;
-    shown
+    gauges
         .map(|it| rounded(it.load(Ordering::Relaxed)))
         .collect()
 }
@@ -53,7 +53,7 @@ impl std::io::Write for Log {
 }
 
 #[test]
-fn a_wrong_clock_is_logged_with_the_remedy() {
+fn wrong_clock_is_logged_with_the_remedy() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -65,13 +65,16 @@ fn a_wrong_clock_is_logged_with_the_remedy() {
     tracing::subscriber::with_default(subscriber, || {
         joined(&[0, 0, 86_400 * 3]).run(5 * SECOND);
     });
-    let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    let told = text
+    let output = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let warning = output
         .lines()
         .find(|line| line.contains("this host's clock is"));
-    let told = told.unwrap_or_else(|| panic!("{text}"));
-    assert!(told.contains("days ahead of the cluster's time"), "{told}");
-    assert!(told.contains("timedatectl set-ntp true"), "{told}");
+    let warning = warning.unwrap_or_else(|| panic!("{output}"));
+    assert!(
+        warning.contains("days ahead of the cluster's time"),
+        "{warning}"
+    );
+    assert!(warning.contains("timedatectl set-ntp true"), "{warning}");
 }
 
 #[test]
@@ -81,8 +84,8 @@ fn resumed_records_are_checked_by_the_first_input() {
     let mut state = State::new("us", "c");
     for host in ["us", "other"] {
         state.member_up(host, Upkeep::Membership, now(later));
-        let held = state.apply(record(host, later), Author::Own, now(later));
-        held.expect("own records are not judged");
+        let stored = state.apply(record(host, later), Author::Own, now(later));
+        stored.expect("own records are not judged");
     }
     let mut core = Core::new(Replica::resumed(state, now(100)), Arc::default(), 1);
     let update = LocalUpdate::Present {
@@ -102,7 +105,7 @@ fn resumed_records_are_checked_by_the_first_input() {
 }
 
 #[test]
-fn a_clock_that_is_years_off_hides_no_service() {
+fn clock_that_is_years_off_hides_no_service() {
     for (errors, expected) in [
         ([2 * YEAR, 0], [-2 * YEAR, 0]),
         ([-2 * YEAR, 0], [0, -2 * YEAR]),
@@ -134,7 +137,7 @@ fn all_clocks_are_requested_while_they_differ() {
 }
 
 #[test]
-fn a_step_of_the_clock_hides_no_service() {
+fn clock_step_hides_no_service() {
     for error in [-2 * YEAR, 2 * YEAR] {
         let mut lab = joined(&[0, 0, 0]);
         lab.run(2 * MINUTE);
@@ -174,7 +177,7 @@ fn either_clock_of_two_hosts_may_be_set() {
 }
 
 #[test]
-fn a_clock_corrected_before_the_join_has_no_effect() {
+fn clock_corrected_before_the_join_has_no_effect() {
     let mut lab = Lab::new(&[5 * YEAR]);
     lab.announce(0, "t");
     lab.run(MINUTE);
@@ -205,7 +208,7 @@ fn tombstones_stamped_by_a_wrong_clock_persist() {
 }
 
 #[test]
-fn a_suspended_host_revives_no_deleted_records() {
+fn suspended_host_revives_no_deleted_records() {
     for how in [Sleep::Suspended, Sleep::Stopped] {
         for found_dead in [true, false] {
             let mut lab = joined(&[0, 0, 0]);
@@ -218,10 +221,10 @@ fn a_suspended_host_revives_no_deleted_records() {
             lab.run(MINUTE);
             lab.stop(0, "s");
             lab.run(240 * MINUTE);
-            let held = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
-            assert_eq!(held(0), None, "buried and forgotten");
-            assert_eq!(held(1), None, "buried and forgotten");
-            assert!(held(2).is_some_and(|it| it.is_alive()));
+            let stored = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
+            assert_eq!(stored(0), None, "buried and forgotten");
+            assert_eq!(stored(1), None, "buried and forgotten");
+            assert!(stored(2).is_some_and(|it| it.is_alive()));
             lab.wake(2);
             for _ in 0..600 {
                 lab.run(SECOND / 10);
@@ -235,7 +238,7 @@ fn a_suspended_host_revives_no_deleted_records() {
 }
 
 #[test]
-fn a_suspended_host_shows_only_its_own_services_until_an_exchange() {
+fn resumed_host_shows_only_own_services_until_an_exchange() {
     let mut lab = joined(&[0, 0, 0]);
     lab.run(MINUTE);
     lab.sleep(2, Sleep::Suspended);
@@ -268,7 +271,7 @@ fn short_suspends_without_an_exchange_add_up() {
 }
 
 #[test]
-fn a_join_completes_when_the_records_of_the_cluster_have_arrived() {
+fn join_completes_when_records_have_arrived() {
     for cut_off in [false, true] {
         let mut lab = joined(&[0; 5]);
         lab.run(MINUTE);
@@ -295,19 +298,19 @@ fn a_join_completes_when_the_records_of_the_cluster_have_arrived() {
 }
 
 #[test]
-fn a_joining_agent_compares_clocks_at_once() {
+fn joining_agent_compares_clocks_at_once() {
     let mut lab = joined(&[0; 8]);
     lab.run(2 * MINUTE);
     let host = lab.add(0);
     lab.join(host, 0);
     lab.run(SECOND);
-    let known = lab.hosts[..8].iter();
-    let known = known.filter(|peer| lab.hosts[host].core.clock.knows(&peer.name));
-    assert!(known.count() >= 1);
+    let peers = lab.hosts[..8].iter();
+    let peers = peers.filter(|peer| lab.hosts[host].core.clock.knows(&peer.name));
+    assert!(peers.count() >= 1);
 }
 
 #[test]
-fn an_impossible_stamp_does_not_cause_constant_exchanges() {
+fn impossible_stamps_cause_few_exchanges() {
     let mut lab = joined(&[0, 0, 0]);
     lab.run(MINUTE);
     let same = |lab: &Lab| lab.hosts[0].counters.exchanges_same.load(Ordering::Relaxed);
@@ -315,7 +318,7 @@ fn an_impossible_stamp_does_not_cause_constant_exchanges() {
     for _ in 0..600 {
         let record = service("h1", "x", 3_000_000_000, Status::Alive);
         let message = Bytes::from(json::encode_service(&record));
-        lab.hear(0, message);
+        lab.receive(0, message);
         lab.run(SECOND / 10);
     }
     let rejected = &lab.hosts[0].counters.records_rejected;
@@ -362,7 +365,7 @@ proptest! {
 }
 
 #[test]
-fn the_state_of_another_program_cancels_no_exchange() {
+fn state_of_another_program_cancels_no_exchange() {
     use memberlist::{Member, NodeState, Versions};
     let member = |name: &str, address: &str, meta: &'static str| Member {
         name: name.to_owned(),
@@ -391,7 +394,7 @@ fn the_state_of_another_program_cancels_no_exchange() {
 }
 
 #[test]
-fn an_accepted_record_is_relayed_unchanged() {
+fn accepted_record_is_relayed_unchanged() {
     let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
     // A later version may add a key.
     let record = json::encode_service(&service("them", "1", 99, Status::Alive));
@@ -476,7 +479,7 @@ fn names(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_drain_is_confirmed_by_all_agents_once_their_routes_include_it() {
+fn drain_is_confirmed_once_all_routes_include_it() {
     let mut lab = joined(&[0; 4]);
     lab.run(5 * SECOND);
     // This host has the record, but its routes do not include it yet.
@@ -543,7 +546,7 @@ fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
 
 /// The request carries the record, and is repeated.
 #[test]
-fn a_host_that_has_missed_the_record_confirms_it() {
+fn host_that_missed_the_record_confirms_it() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     lab.hosts[2].cut_off = true;
@@ -562,7 +565,7 @@ fn a_host_that_has_missed_the_record_confirms_it() {
 }
 
 #[test]
-fn go_sidecars_are_not_asked_and_an_instance_returns_to_them_in_two_steps() {
+fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
     let mut lab = joined(&[0; 2]);
     lab.run(5 * SECOND);
     let go = |name: &str, meta: &'static [u8]| {
@@ -602,7 +605,7 @@ fn go_sidecars_are_not_asked_and_an_instance_returns_to_them_in_two_steps() {
 }
 
 #[test]
-fn a_drain_ends_by_itself_everywhere() {
+fn drain_timeout_reaches_all_hosts() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     lab.command(0, |core, now| {
@@ -621,7 +624,7 @@ fn a_drain_ends_by_itself_everywhere() {
 }
 
 #[test]
-fn agents_confirm_that_they_route_to_an_instance_of_any_host_or_not() {
+fn agents_confirm_routing_of_a_remote_instance() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     let ask = |lab: &mut Lab, is_routed| {

@@ -62,8 +62,8 @@ impl Core {
         if self.paused_total < SLEEP_MAX {
             return;
         }
-        let words = clock::humanize(self.paused_total.as_secs());
-        warn!("this agent was paused for {words}; requesting the data of other hosts again");
+        let duration = clock::humanize(self.paused_total.as_secs());
+        warn!("this agent was paused for {duration}; requesting the data of other hosts again");
         self.paused_total = Duration::ZERO;
         self.replica.forget_others(now);
         self.sync_scheduler
@@ -74,24 +74,24 @@ impl Core {
     /// Reports a changed state of this host's clock.
     fn report_clock(&mut self, moved: Option<ClockOffset>) {
         let correction = self.clock.correction();
-        let shown = &self.counters.clock_correction_seconds;
-        shown.store(correction, Ordering::Relaxed);
-        let told = self.logged_correction;
-        let news = (correction == 0) != (told == 0)
-            || correction.abs_diff(told) >= clock::TOLERANCE.as_secs();
+        let gauge = &self.counters.clock_correction_seconds;
+        gauge.store(correction, Ordering::Relaxed);
+        let logged = self.logged_correction;
+        let news = (correction == 0) != (logged == 0)
+            || correction.abs_diff(logged) >= clock::TOLERANCE.as_secs();
         if news {
             self.logged_correction = correction;
             let side = if correction < 0 { "ahead of" } else { "behind" };
-            let words = clock::humanize(correction.unsigned_abs());
-            let what = format!("this host's clock is {words} {side} the cluster's time");
+            let offset = clock::humanize(correction.unsigned_abs());
+            let summary = format!("this host's clock is {offset} {side} the cluster's time");
             self.clock_problem
-                .set((correction != 0).then(|| clock::problem(what)));
+                .set((correction != 0).then(|| clock::problem(summary)));
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
-            let words = clock::humanize(moved.unsigned_abs());
+            let step = clock::humanize(moved.unsigned_abs());
             let way = if moved < 0 { "back" } else { "forward" };
             warn!(
-                "this host's clock was set {way} by {words}; announcing this host's services again"
+                "this host's clock was set {way} by {step}; announcing this host's services again"
             );
         }
     }

@@ -57,7 +57,7 @@ fn destinations(routes: &Routes) -> Vec<String> {
 }
 
 #[test]
-fn way_to_another_host_follows_access_keys_and_privacy() {
+fn tunnel_use_follows_access_keys_and_privacy() {
     use Access::{Local, Public, Tunnel};
     use ExclusionReason::{NoKey, NoTunnel};
     // One router and one state for each access, so that the changes between the rows are followed, too.
@@ -99,7 +99,7 @@ fn way_to_another_host_follows_access_keys_and_privacy() {
 }
 
 #[test]
-fn containers_with_one_address_on_three_hosts_are_three_endpoints() {
+fn same_address_on_three_hosts_gives_three_endpoints() {
     let services = ["here", "there", "yonder"].map(|host| container(host, "web", Access::Tunnel));
     let mut state = state("here", &services);
     state.set_tunnel_host("there", peer(2, false));
@@ -114,7 +114,7 @@ fn containers_with_one_address_on_three_hosts_are_three_endpoints() {
 }
 
 #[test]
-fn tag_of_a_sender_names_only_that_port_of_that_service_and_host() {
+fn tunnel_tag_identifies_host_service_and_port() {
     let web = container("there", "web", Access::Tunnel);
     let mut sender = state("here", std::slice::from_ref(&web));
     sender.set_tunnel_host("there", peer(2, false));
@@ -151,7 +151,7 @@ fn tag_of_a_sender_names_only_that_port_of_that_service_and_host() {
 }
 
 #[test]
-fn published_ports_expect_tunnels_only_beside_a_private_host_and_never_at_loopback() {
+fn public_ports_expect_tunnels_only_from_private_hosts() {
     let mut hidden = instance("here", "2", "admin", 1, &[(9600, 81)]);
     hidden
         .ports

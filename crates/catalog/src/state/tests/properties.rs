@@ -8,7 +8,7 @@ use crate::{Digest, digest::IdentityHash};
 /// Event that changes a state.
 #[derive(Debug, Clone)]
 enum Step {
-    Hear(Service),
+    Receive(Service),
     Up(String, Upkeep),
     Down(String),
     /// Seconds pass.
@@ -32,9 +32,9 @@ fn record() -> impl Strategy<Value = Service> {
         Just(Status::Unknown)
     ];
     (host(), 0..3_u8, 0..4_i128, status, 1..3_u16).prop_map(|(host, id, updated, status, port)| {
-        let mut it = service(&host, &format!("{id}"), at(10) + updated, status);
-        it.ports.as_mut().unwrap()[0].port = port;
-        it
+        let mut record = service(&host, &format!("{id}"), at(10) + updated, status);
+        record.ports.as_mut().unwrap()[0].port = port;
+        record
     })
 }
 
@@ -43,7 +43,7 @@ fn upkeep() -> impl Strategy<Value = Upkeep> {
 }
 
 /// Event other than a received record: a membership change or the passing of time.
-fn circumstance(seconds_max: u64) -> impl Strategy<Value = Step> {
+fn event(seconds_max: u64) -> impl Strategy<Value = Step> {
     prop_oneof![
         (host(), upkeep()).prop_map(|(host, upkeep)| Step::Up(host, upkeep)),
         host().prop_map(Step::Down),
@@ -53,8 +53,8 @@ fn circumstance(seconds_max: u64) -> impl Strategy<Value = Step> {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => record().prop_map(Step::Hear),
-        4 => circumstance(4000),
+        4 => record().prop_map(Step::Receive),
+        4 => event(4000),
         1 => (0..4_i128).prop_map(Step::ForgetNewer),
         1 => host().prop_map(Step::ForgetOthers),
     ]
@@ -62,31 +62,31 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A state and its clock.
 #[derive(Clone)]
-struct Lived {
+struct Model {
     state: State,
     seconds: u64,
 }
 
-impl Lived {
-    fn born() -> Self {
+impl Model {
+    fn new() -> Self {
         Self {
             state: State::new("h0", "c"),
             seconds: 10,
         }
     }
 
-    fn through<'a>(steps: impl IntoIterator<Item = &'a Step>) -> Self {
-        let mut lived = Self::born();
+    fn after<'a>(steps: impl IntoIterator<Item = &'a Step>) -> Self {
+        let mut model = Self::new();
         for step in steps {
-            lived.take(step);
+            model.take(step);
         }
-        lived
+        model
     }
 
     fn take(&mut self, step: &Step) -> Vec<Change> {
         let (state, now) = (&mut self.state, now(self.seconds));
         match step.clone() {
-            Step::Hear(record) => {
+            Step::Receive(record) => {
                 let applied = state.apply(record, Author::Own, now).unwrap();
                 match applied {
                     Applied::New(change) => change.into_iter().collect(),
@@ -113,7 +113,7 @@ impl Lived {
     /// Merges all records of another state, as their origins wrote them.
     fn merge(mut self, other: &Self) -> Self {
         for record in records(&other.state) {
-            self.take(&Step::Hear(record));
+            self.take(&Step::Receive(record));
         }
         self
     }
@@ -129,10 +129,14 @@ impl Lived {
     }
 
     /// All data that must not depend on the time and order of receipt.
-    fn knowledge(&self) -> (Vec<Service>, Vec<Service>, Digest) {
+    fn contents(&self) -> (Vec<Service>, Vec<Service>, Digest) {
         let snapshot = self.state.snapshot();
-        let shown = snapshot.services().map(|it| Service::clone(it)).collect();
-        (records(&self.state), shown, Digest::clone(&snapshot.digest))
+        let visible = snapshot.services().map(|it| Service::clone(it)).collect();
+        (
+            records(&self.state),
+            visible,
+            Digest::clone(&snapshot.digest),
+        )
     }
 }
 
@@ -144,14 +148,15 @@ fn records(state: &State) -> Vec<Service> {
 }
 
 /// Expected digest of a state: all records visible as alive, added one by one.
-fn summed_up(state: &State) -> Digest {
+fn expected_digest(state: &State) -> Digest {
     let mut digest = Digest::default();
     let snapshot = state.snapshot();
-    for shown in snapshot.services().filter(|it| !it.is_tombstone()) {
-        let needs_no_refresh = snapshot.members.get(&*shown.hostname) == Some(&Upkeep::Membership);
-        let identity = IdentityHash::of(&shown.hostname, &shown.id);
-        let said = identity.state_hash(shown.status, needs_no_refresh.then_some(shown.updated));
-        digest.replace(identity, 0, said);
+    for visible in snapshot.services().filter(|it| !it.is_tombstone()) {
+        let needs_no_refresh =
+            snapshot.members.get(&*visible.hostname) == Some(&Upkeep::Membership);
+        let identity = IdentityHash::of(&visible.hostname, &visible.id);
+        let hash = identity.state_hash(visible.status, needs_no_refresh.then_some(visible.updated));
+        digest.replace(identity, 0, hash);
     }
     digest
 }
@@ -170,7 +175,7 @@ fn mixed(records: &[Service], between: &[Step], seed: u64) -> Vec<Step> {
             .wrapping_add(1);
         usize::try_from(random >> 33).unwrap() % limit
     };
-    let mut steps: Vec<Step> = records.iter().cloned().map(Step::Hear).collect();
+    let mut steps: Vec<Step> = records.iter().cloned().map(Step::Receive).collect();
     for i in (1..steps.len()).rev() {
         steps.swap(i, below(i + 1));
     }
@@ -180,8 +185,8 @@ fn mixed(records: &[Service], between: &[Step], seed: u64) -> Vec<Step> {
     steps
 }
 
-fn remembered(records: &[Service], between: &[Step], seed: u64) -> Lived {
-    Lived::through(&mixed(records, between, seed))
+fn shuffled_model(records: &[Service], between: &[Step], seed: u64) -> Model {
+    Model::after(&mixed(records, between, seed))
 }
 
 // Too short for anything to be forgotten, which takes three hours.
@@ -189,51 +194,51 @@ const SECONDS_MAX: u64 = 1000;
 
 proptest! {
     #[test]
-    fn merge_commutes_and_is_idempotent_whatever_happens_in_between(
+    fn merge_is_commutative_and_idempotent(
         records in vec(record(), 0..24),
-        between in vec(circumstance(SECONDS_MAX), 0..10),
-        other_between in vec(circumstance(SECONDS_MAX), 0..10),
+        between in vec(event(SECONDS_MAX), 0..10),
+        other_between in vec(event(SECONDS_MAX), 0..10),
         seeds in any::<(u64, u64)>(),
     ) {
-        let one = remembered(&records, &between, seeds.0);
-        let other = remembered(&records, &other_between, seeds.1);
-        let twice = remembered(&[&records[..], &records].concat(), &between, seeds.1);
+        let one = shuffled_model(&records, &between, seeds.0);
+        let other = shuffled_model(&records, &other_between, seeds.1);
+        let twice = shuffled_model(&[&records[..], &records].concat(), &between, seeds.1);
         let again = one.clone().merge(&one).merge(&other);
-        let expected = one.settled().knowledge();
-        prop_assert_eq!(other.settled().knowledge(), expected.clone());
-        prop_assert_eq!(twice.settled().knowledge(), expected.clone());
-        prop_assert_eq!(again.settled().knowledge(), expected);
+        let expected = one.settled().contents();
+        prop_assert_eq!(other.settled().contents(), expected.clone());
+        prop_assert_eq!(twice.settled().contents(), expected.clone());
+        prop_assert_eq!(again.settled().contents(), expected);
     }
 
     #[test]
-    fn merge_is_associative_whatever_happened_before(
+    fn merge_is_associative(
         records in [vec(record(), 0..8), vec(record(), 0..8), vec(record(), 0..8)],
         between in [
-            vec(circumstance(SECONDS_MAX), 0..4),
-            vec(circumstance(SECONDS_MAX), 0..4),
-            vec(circumstance(SECONDS_MAX), 0..4),
+            vec(event(SECONDS_MAX), 0..4),
+            vec(event(SECONDS_MAX), 0..4),
+            vec(event(SECONDS_MAX), 0..4),
         ],
         seed in any::<u64>(),
     ) {
-        let lived = |of: usize| remembered(&records[of], &between[of], seed);
-        let left_first = lived(0).merge(&lived(1)).merge(&lived(2));
-        let right_first = lived(0).merge(&lived(1).merge(&lived(2)));
-        let backwards = lived(2).merge(&lived(1)).merge(&lived(0));
-        let expected = left_first.settled().knowledge();
-        prop_assert_eq!(right_first.settled().knowledge(), expected.clone());
-        prop_assert_eq!(backwards.settled().knowledge(), expected);
+        let model = |of: usize| shuffled_model(&records[of], &between[of], seed);
+        let left_first = model(0).merge(&model(1)).merge(&model(2));
+        let right_first = model(0).merge(&model(1).merge(&model(2)));
+        let backwards = model(2).merge(&model(1)).merge(&model(0));
+        let expected = left_first.settled().contents();
+        prop_assert_eq!(right_first.settled().contents(), expected.clone());
+        prop_assert_eq!(backwards.settled().contents(), expected);
     }
 
     #[test]
     fn all_parts_of_a_state_agree(steps in vec(step(), 0..40)) {
-        let mut lived = Lived::born();
-        let mut views = vec![lived.state.snapshot().clone()];
+        let mut model = Model::new();
+        let mut views = vec![model.state.snapshot().clone()];
         for step in &steps {
-            let before = lived.state.snapshot().clone();
-            let changes = lived.take(step);
-            let state = &lived.state;
+            let before = model.state.snapshot().clone();
+            let changes = model.take(step);
+            let state = &model.state;
             let view = state.snapshot();
-            prop_assert_eq!(&*view.digest, &summed_up(state));
+            prop_assert_eq!(&*view.digest, &expected_digest(state));
             for older in &views {
                 let differences = [view.changes_since(older), view.all_differences(older)];
                 let [few, all] = differences.map(|it| format!("{it:?}"));
@@ -247,19 +252,19 @@ proptest! {
                 let old = before.service(host, id);
                 prop_assert_eq!(old.map_or(Status::Unknown, |old| old.status), change.previous);
                 match view.service(host, id) {
-                    Some(shown) => prop_assert_eq!(shown, &change.service),
+                    Some(visible) => prop_assert_eq!(visible, &change.service),
                     None => prop_assert!(change.service.is_tombstone()),
                 }
             }
-            for shown in before.services().chain(view.services()) {
+            for visible in before.services().chain(view.services()) {
                 let seen = |snapshot: &Snapshot| {
-                    let seen = snapshot.service(&shown.hostname, &shown.id)?;
+                    let seen = snapshot.service(&visible.hostname, &visible.id)?;
                     (!seen.is_tombstone()).then(|| (seen.status, seen.ports.clone()))
                 };
-                let told = changes.iter().any(|it| {
-                    (&it.service.hostname, &it.service.id) == (&shown.hostname, &shown.id)
+                let is_reported = changes.iter().any(|it| {
+                    (&it.service.hostname, &it.service.id) == (&visible.hostname, &visible.id)
                 });
-                prop_assert!(told || seen(&before) == seen(view), "{:?}", shown);
+                prop_assert!(is_reported || seen(&before) == seen(view), "{:?}", visible);
             }
             prop_assert_eq!(view.changes > before.changes, !changes.is_empty());
             prop_assert_eq!(view.last_changed > before.last_changed, !changes.is_empty());
@@ -269,9 +274,9 @@ proptest! {
             for host in view.hosts.values() {
                 prop_assert!(!host.entries.is_empty());
                 let presence = state.presence(&host.name);
-                for (id, held) in &host.entries {
-                    prop_assert_eq!(&**id, &*held.record.id);
-                    if held.lifetime(presence).is_some() {
+                for (id, entry) in &host.entries {
+                    prop_assert_eq!(&**id, &*entry.record.id);
+                    if entry.lifetime(presence).is_some() {
                         deadlines.push((host.name.clone(), id.clone()));
                     }
                 }
@@ -283,11 +288,11 @@ proptest! {
     }
 
     #[test]
-    fn a_clone_that_changes_leaves_the_original_as_it_was(
+    fn changing_a_clone_leaves_the_original_intact(
         before in vec(step(), 0..20),
         after in vec(step(), 1..20),
     ) {
-        let original = Lived::through(&before);
+        let original = Model::after(&before);
         let expected = deep_copy(&original.state);
         let mut clone = original.clone();
         for step in &after {
@@ -295,7 +300,7 @@ proptest! {
         }
         prop_assert_eq!(deep_copy(&original.state), expected);
         // The clone reaches the same state as one that was never cloned.
-        let alone = Lived::through(before.iter().chain(&after));
+        let alone = Model::after(before.iter().chain(&after));
         prop_assert_eq!(deep_copy(&clone.state), deep_copy(&alone.state));
     }
 
@@ -310,11 +315,11 @@ proptest! {
             .filter(|record| record.updated <= limit)
             .cloned()
             .collect();
-        let mut forgetful = remembered(&records, &[], 0);
-        forgetful.state.forget_newer_than(limit, now(10));
-        let held = self::records(&forgetful.state);
-        prop_assert!(held.iter().all(|record| older.contains(record)));
-        let forgetful = forgetful.merge(&remembered(&older, &[], 0));
-        prop_assert_eq!(forgetful.knowledge(), remembered(&older, &[], 1).knowledge());
+        let mut pruned = shuffled_model(&records, &[], 0);
+        pruned.state.forget_newer_than(limit, now(10));
+        let remaining = self::records(&pruned.state);
+        prop_assert!(remaining.iter().all(|record| older.contains(record)));
+        let pruned = pruned.merge(&shuffled_model(&older, &[], 0));
+        prop_assert_eq!(pruned.contents(), shuffled_model(&older, &[], 1).contents());
     }
 }

@@ -36,16 +36,16 @@ impl Twins {
     fn start(&mut self, host: usize, instances: &[&str]) {
         let name = self.replicas[host].hostname().to_owned();
         self.replicas[host] = started(&name, self.at);
-        let known = held(&self.replicas[2]);
-        self.hear(host, known);
+        let records = records_of(&self.replicas[2]);
+        self.receive(host, records);
         let effects = self.replicas[host].joined(now(self.at));
-        self.flow(host, effects);
+        self.deliver(host, effects);
         for id in instances {
             self.announce(host, id);
         }
         let listed = LocalUpdate::Listed(SourceName::Docker);
         let effects = self.replicas[host].local(listed, now(self.at));
-        self.flow(host, effects);
+        self.deliver(host, effects);
     }
 
     fn announce(&mut self, host: usize, id: &str) {
@@ -62,35 +62,35 @@ impl Twins {
             },
             now(self.at),
         );
-        self.flow(host, effects);
+        self.deliver(host, effects);
     }
 
-    fn hear(&mut self, host: usize, records: Vec<Service>) {
+    fn receive(&mut self, host: usize, records: Vec<Service>) {
         for record in records {
             let effects = self.replicas[host].remote(record, now(self.at));
-            self.flow(host, effects);
+            self.deliver(host, effects);
         }
     }
 
     /// Delivers the broadcasts of `from` and all replies, until there are none.
-    fn flow(&mut self, from: usize, effects: Effects) {
-        let mut under_way = vec![(from, effects)];
-        while let Some((from, effects)) = under_way.pop() {
+    fn deliver(&mut self, from: usize, effects: Effects) {
+        let mut in_transit = vec![(from, effects)];
+        while let Some((from, effects)) = in_transit.pop() {
             self.foreign[from] += effects.foreign.len();
             for record in effects.broadcasts {
                 self.records_sent += 1;
-                assert!(self.records_sent < 10_000, "a war");
+                assert!(self.records_sent < 10_000, "endless refutations");
                 for to in (0..3).filter(|to| *to != from) {
                     let record = Service::clone(&record);
-                    let answer = self.replicas[to].remote(record, now(self.at));
-                    under_way.push((to, answer));
+                    let reply = self.replicas[to].remote(record, now(self.at));
+                    in_transit.push((to, reply));
                 }
             }
         }
     }
 
     /// Runs exchanges between all hosts every twenty seconds.
-    fn live(&mut self, seconds: u64, conflict_reported: bool) {
+    fn run(&mut self, seconds: u64, conflict_reported: bool) {
         for _ in 0..seconds / 20 {
             self.at += 20;
             for host in 0..3 {
@@ -98,10 +98,10 @@ impl Twins {
                     self.replicas[host].name_conflict_confirmed(now(self.at));
                 }
                 let effects = self.replicas[host].tick(now(self.at));
-                self.flow(host, effects);
+                self.deliver(host, effects);
                 for other in (0..3).filter(|other| *other != host) {
-                    let offered = held(&self.replicas[other]);
-                    self.hear(host, offered);
+                    let offered = records_of(&self.replicas[other]);
+                    self.receive(host, offered);
                 }
             }
         }
@@ -126,13 +126,13 @@ fn started(name: &str, at: u64) -> Observed {
     replica
 }
 
-fn held(replica: &Replica) -> Vec<Service> {
+fn records_of(replica: &Replica) -> Vec<Service> {
     let services = replica.snapshot().services();
     services.map(|service| Service::clone(service)).collect()
 }
 
 #[test]
-fn hosts_of_one_name_keep_the_records_of_each_other() {
+fn hosts_of_one_name_keep_each_others_records() {
     for conflict_reported in [true, false] {
         let mut twins = Twins::new(&["a", "b"]);
         twins.at += 3600;
@@ -144,7 +144,7 @@ fn hosts_of_one_name_keep_the_records_of_each_other() {
         twins.at += 10;
         twins.start(1, &["c"]);
         twins.start(0, &["a", "b"]);
-        twins.live(3 * 3600, conflict_reported);
+        twins.run(3 * 3600, conflict_reported);
         twins.expect(&["a", "b", "c"]);
         // Each announcement, one tombstone for each start, its refutation, and the relays of all of
         // them.
@@ -154,7 +154,7 @@ fn hosts_of_one_name_keep_the_records_of_each_other() {
 }
 
 #[test]
-fn an_unreported_host_of_this_name_is_refuted_once() {
+fn unreported_name_conflict_is_refuted_once() {
     let mut twins = Twins::new(&["a"]);
     twins.at += 3600;
     twins.records_sent = 0;
@@ -162,20 +162,20 @@ fn an_unreported_host_of_this_name_is_refuted_once() {
     twins.expect(&["a"]);
     // The tombstone, the refutation, and the relay of both by the third host.
     assert_eq!(twins.records_sent, 4);
-    twins.live(600, false);
+    twins.run(600, false);
     assert_eq!(twins.records_sent, 4);
 }
 
 #[test]
-fn an_instance_announced_by_two_hosts_causes_no_endless_refutations() {
+fn shared_instance_causes_no_endless_refutations() {
     for conflict_reported in [true, false] {
         let mut twins = Twins::new(&["a", "same"]);
         twins.at += 3600;
         twins.start(1, &["b", "same"]);
-        twins.live(600, conflict_reported);
+        twins.run(600, conflict_reported);
         twins.expect(&["a", "b", "same"]);
         twins.records_sent = 0;
-        twins.live(3600, conflict_reported);
+        twins.run(3600, conflict_reported);
         twins.expect(&["a", "b", "same"]);
         // Without a report of the conflict, the host tests every five minutes whether the other one
         // is still alive.
@@ -185,15 +185,15 @@ fn an_instance_announced_by_two_hosts_causes_no_endless_refutations() {
 }
 
 #[test]
-fn records_of_another_host_of_this_name_get_tombstones_after_its_end() {
+fn records_of_a_conflicting_host_end_with_it() {
     let mut twins = Twins::new(&["a"]);
     twins.at += 3600;
     twins.start(1, &["b"]);
-    twins.live(600, true);
+    twins.run(600, true);
     twins.expect(&["a", "b"]);
     // The host is killed, and restarts under another name.
     twins.replicas[1] = started("renamed", twins.at);
-    twins.live(260, false);
+    twins.run(260, false);
     assert_eq!(
         twins.replicas[2]
             .snapshot()
@@ -201,7 +201,7 @@ fn records_of_another_host_of_this_name_get_tombstones_after_its_end() {
             .map(|it| it.status),
         Some(Status::Alive)
     );
-    twins.live(100, false);
+    twins.run(100, false);
     twins.expect(&["a"]);
 }
 
