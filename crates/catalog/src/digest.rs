@@ -203,34 +203,22 @@ mod tests {
 
     #[test]
     fn content_hash_excludes_status_and_stamp() {
-        use crate::service::tests::service;
         let one = service("a", "1", 1, Status::Alive);
         let later = service("a", "1", 2, Status::Unhealthy);
         assert_eq!(content_hash(&one), content_hash(&later));
         // The value is fixed because other versions compute it, too.
         assert_eq!(content_hash(&one), 9_822_851_878_595_836_109);
+        let changed = |change: fn(&mut Service)| {
+            let mut record = one.clone();
+            change(&mut record);
+            record
+        };
         let others = [
-            Service {
-                ports: None,
-                ..one.clone()
-            },
-            Service {
-                ports: Some(Vec::new()),
-                ..one.clone()
-            },
-            Service {
-                name: "we".into(),
-                image: "bweb:1.0".into(),
-                ..one.clone()
-            },
-            Service {
-                weight: Some(1),
-                ..one.clone()
-            },
-            Service {
-                created: Timestamp::EPOCH.next(),
-                ..one.clone()
-            },
+            changed(|record| record.ports = None),
+            changed(|record| record.ports = Some(Vec::new())),
+            changed(|record| (record.name, record.image) = ("we".into(), "bweb:1.0".into())),
+            changed(|record| record.weight = Some(1)),
+            changed(|record| record.created = Timestamp::EPOCH.next()),
             service("a", "2", 1, Status::Alive),
             service("b", "1", 1, Status::Alive),
         ];

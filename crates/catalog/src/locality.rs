@@ -67,15 +67,10 @@ mod tests {
 
     #[test]
     fn policies_are_parsed_in_any_case() {
-        assert_eq!(
-            LocalityPolicy::parse(" Zone "),
-            Ok(Some(LocalityPolicy::Zone))
-        );
-        assert_eq!(
-            LocalityPolicy::parse("host"),
-            Ok(Some(LocalityPolicy::Host))
-        );
-        assert_eq!(LocalityPolicy::parse("any"), Ok(None));
-        assert_eq!(LocalityPolicy::parse("near"), Err("near"));
+        let parse = LocalityPolicy::parse;
+        assert_eq!(parse(" Zone "), Ok(Some(LocalityPolicy::Zone)));
+        assert_eq!(parse("host"), Ok(Some(LocalityPolicy::Host)));
+        assert_eq!(parse("any"), Ok(None));
+        assert_eq!(parse("near"), Err("near"));
     }
 }

@@ -33,30 +33,30 @@ fn time(value: &Value) -> Timestamp {
     value.as_str().unwrap().parse().unwrap()
 }
 
-/// State that received `records` at the time of the newest one, with web-01 to web-03 as members.
-fn merged(records: impl IntoIterator<Item = Service>) -> Snapshot {
-    let records: Vec<Service> = records.into_iter().collect();
+/// State that received `records` at the time of the newest one, and that time.
+fn received(members: &[&str], records: Vec<Service>) -> (State, Now) {
     let wall = records.iter().map(|record| record.updated).max().unwrap();
-    let now = Now {
-        wall,
-        monotonic: Instant::now(),
-    };
+    let monotonic = Instant::now();
+    let now = Now { wall, monotonic };
     let mut state = State::new("web-01", "lab");
-    for member in ["web-01", "web-02", "web-03"] {
+    for member in members {
         state.member_up(member, Upkeep::Refresh, now);
     }
     for record in records {
         state.apply(record, Author::Peer, now).unwrap();
     }
+    (state, now)
+}
+
+/// Snapshot of `records`, with web-01 to web-03 as members.
+fn merged(records: Vec<Service>) -> Snapshot {
+    let (state, _) = received(&["web-01", "web-02", "web-03"], records);
     state.snapshot().clone()
 }
 
 fn records_of_state(document: &str) -> Vec<Service> {
-    json::decode_state(document.as_bytes())
-        .unwrap()
-        .into_iter()
-        .map(Result::unwrap)
-        .collect()
+    let records = json::decode_state(document.as_bytes()).unwrap();
+    records.into_iter().map(Result::unwrap).collect()
 }
 
 /// Records of a document of services by name.
@@ -72,11 +72,7 @@ fn records_by_name(document: &Value) -> Vec<Service> {
 fn stamped(mut snapshot: Snapshot, document: &Value) -> Snapshot {
     snapshot.last_changed = time(&document["LastChanged"]);
     for (name, server) in document["Servers"].as_object().unwrap() {
-        let host = snapshot
-            .hosts
-            .get_mut(name.as_str())
-            .unwrap_or_else(|| panic!("host {name} is missing"));
-        let host = Arc::make_mut(host);
+        let host = Arc::make_mut(snapshot.hosts.get_mut(name.as_str()).expect(name));
         host.last_changed = time(&server["LastChanged"]);
         host.last_updated = time(&server["LastUpdated"]);
     }
@@ -93,16 +89,11 @@ fn state_documents_match_recordings() {
         "api-watch-by_service-false.2.json",
     ] {
         let recorded = vector(&format!("http/{file}"));
-        let snapshot = stamped(
-            merged(records_of_state(&recorded)),
-            &serde_json::from_str(&recorded).unwrap(),
-        );
+        let document = serde_json::from_str(&recorded).unwrap();
+        let snapshot = stamped(merged(records_of_state(&recorded)), &document);
         assert_eq!(json::encode_state(&snapshot), recorded, "{file}");
-        assert_eq!(
-            json::encode_replica(&snapshot),
-            recorded,
-            "{file}: nothing in it is derived"
-        );
+        // No record is derived, so peers receive the same document.
+        assert_eq!(json::encode_replica(&snapshot), recorded, "{file}");
     }
 }
 
@@ -146,13 +137,9 @@ fn services_after_host_death_match_recording() {
     let recorded = vector("http/after-kill-services.json");
     let document: Value = serde_json::from_str(&recorded).unwrap();
     let mut snapshot = merged(records_by_name(&document["Services"]));
-    let members = document["ClusterMembers"]
-        .as_object()
-        .unwrap()
-        .keys()
-        .map(|name| (Arc::from(name.as_str()), Upkeep::Refresh))
-        .collect();
-    snapshot.members = members;
+    let names = document["ClusterMembers"].as_object().unwrap().keys();
+    let members = names.map(|name| (Arc::from(name.as_str()), Upkeep::Refresh));
+    snapshot.members = members.collect();
     assert_eq!(snapshot.members.size(), 2);
     assert_eq!(json::encode_services(&snapshot), recorded);
 }
@@ -168,15 +155,7 @@ fn state_with_dead_host_matches_recording() {
             record.status = Status::Alive;
         }
     }
-    let wall = records.iter().map(|record| record.updated).max().unwrap();
-    let now = Now {
-        wall,
-        monotonic: Instant::now(),
-    };
-    let mut state = State::new("web-01", "lab");
-    for record in records {
-        state.apply(record, Author::Peer, now).unwrap();
-    }
+    let (mut state, now) = received(&[], records);
     assert_eq!(state.member_down("web-03", now).len(), 2);
     let document = serde_json::from_str(&recorded).unwrap();
     let snapshot = stamped(state.snapshot().clone(), &document);
@@ -291,13 +270,8 @@ fn decoding_is_as_tolerant_as_go() {
     assert_eq!(record.updated.to_string(), "2026-02-03T09:15:27.5Z");
     assert_eq!(record.created, Timestamp::go_zero());
     assert_eq!(record.status, Status::Tombstone);
-    assert_eq!(
-        (
-            record.port_list()[0].port,
-            record.port_list()[0].service_port
-        ),
-        (1, 0)
-    );
+    let port = &record.port_list()[0];
+    assert_eq!((port.port, port.service_port), (1, 0));
     for (bad, named) in [
         (&br#"{"ID":"a","Hostname":"h","Status":"0"}"#[..], "Status"),
         (br#"{"ID":"a","Hostname":"h","Status":0.5}"#, "Status"),
@@ -372,25 +346,11 @@ fn empty_snapshot_is_a_valid_document() {
 #[test]
 fn expired_record_is_left_out_of_the_replica() {
     let records = records_of_state(&vector("http/api-state.json"));
-    let wall = records.iter().map(|record| record.updated).max().unwrap();
-    let start = Instant::now();
-    let mut state = State::new("web-01", "lab");
-    for record in records {
-        state
-            .apply(
-                record,
-                Author::Peer,
-                Now {
-                    wall,
-                    monotonic: start,
-                },
-            )
-            .unwrap();
-    }
+    let (mut state, start) = received(&[], records);
     let later = Duration::from_secs(80);
     state.expire(Now {
-        wall: wall.plus(later),
-        monotonic: start + later,
+        wall: start.wall.plus(later),
+        monotonic: start.monotonic + later,
     });
     assert!(json::encode_state(state.snapshot()).contains("\"Status\":1"));
     assert!(json::encode_replica(state.snapshot()).starts_with("{\"Servers\":{},"));

@@ -277,6 +277,14 @@ mod tests {
         ("me".into(), id.into())
     }
 
+    fn stored(hostname: &str, id: &str, until: Option<u64>) -> Drain {
+        Drain {
+            hostname: hostname.into(),
+            id: id.into(),
+            until: until.map(|seconds| now(seconds).wall),
+        }
+    }
+
     #[test]
     fn stored_drains_are_restored() {
         let mut drains = Drains::new(None, now(100));
@@ -294,11 +302,7 @@ mod tests {
 
     #[test]
     fn expired_stored_drain_ends_at_once() {
-        let kept = Drain {
-            hostname: "me".into(),
-            id: "1".into(),
-            until: Some(now(50).wall),
-        };
+        let kept = stored("me", "1", Some(50));
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
         assert_eq!(drains.due(now(100)).0, [key("1")]);
@@ -309,12 +313,8 @@ mod tests {
 
     #[test]
     fn unclaimed_drain_ends_after_an_hour() {
-        let kept = |id: &str| Drain {
-            hostname: "me".into(),
-            id: id.into(),
-            until: None,
-        };
-        let mut drains = Drains::new(Some(vec![kept("1"), kept("2")]), now(100));
+        let kept = vec![stored("me", "1", None), stored("me", "2", None)];
+        let mut drains = Drains::new(Some(kept), now(100));
         drains.claim(&key("2"));
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
         assert_eq!(drains.due(now(3700)).0, [key("1")]);
@@ -354,11 +354,7 @@ mod tests {
 
     #[test]
     fn drain_survives_a_new_host_name() {
-        let kept = Drain {
-            hostname: "localhost".into(),
-            id: "1".into(),
-            until: None,
-        };
+        let kept = stored("localhost", "1", None);
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         drains.claim(&key("1"));
         assert!(drains.has(&key("1")));
@@ -367,11 +363,7 @@ mod tests {
 
     #[test]
     fn stored_drain_keeps_its_end_despite_a_wrong_boot_clock() {
-        let kept = Drain {
-            hostname: "me".into(),
-            id: "1".into(),
-            until: Some(now(23_600).wall),
-        };
+        let kept = stored("me", "1", Some(23_600));
         for wrong in [38_000, 2_000] {
             let boot = Now {
                 wall: now(wrong).wall,

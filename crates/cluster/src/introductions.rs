@@ -101,34 +101,15 @@ impl NewMemberSync {
 mod tests {
     use std::collections::BTreeSet;
 
-    use memberlist::{NodeState, Versions};
     use rand::{SeedableRng, rngs::StdRng};
 
     use super::*;
+    use crate::testing::{address, member};
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn address(number: usize) -> SocketAddr {
-        format!("10.0.0.{number}:7946").parse().expect("an address")
-    }
-
-    fn member(name: &str, number: usize, meta: &'static str) -> Member {
-        Member {
-            name: name.to_owned(),
-            addr: address(number),
-            meta: meta.into(),
-            incarnation: 1,
-            state: NodeState::Alive,
-            versions: Versions::OURS,
-        }
-    }
-
     fn agent(number: usize) -> Member {
-        member(
-            &format!("agent-{number}"),
-            number,
-            "{\"State\":\"Running\"}",
-        )
+        member(&format!("agent-{number}"), number, r#"{"State":"Running"}"#)
     }
 
     struct Fixture {
@@ -172,7 +153,7 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.joined(&agent(1));
         assert_eq!(fixture.take(), None, "not at once");
-        let (waited, with) = fixture.next().expect("something is due");
+        let (waited, with) = fixture.next().expect("an exchange is due");
         assert!(waited >= DELAY_MIN && waited < SECOND, "{waited:?}");
         assert_eq!(with, Some(address(1)));
         assert_eq!(fixture.next(), None);
@@ -182,7 +163,7 @@ mod tests {
     fn many_new_members_cause_one_exchange() {
         let mut fixture = Fixture::new();
         (1..=200).for_each(|number| fixture.joined(&agent(number)));
-        let (_, with) = fixture.next().expect("something is due");
+        let (_, with) = fixture.next().expect("an exchange is due");
         assert!(with.is_some());
         assert_eq!(fixture.next(), None, "one exchange for all of them");
     }
@@ -196,13 +177,11 @@ mod tests {
         for _ in 0..200 {
             fixture.now += 10 * SECOND;
             fixture.joined(&agent(200));
-            let (_, with) = fixture.next().expect("something is due");
+            let (_, with) = fixture.next().expect("an exchange is due");
             exchanges += usize::from(with.is_some());
         }
-        assert!(
-            (1..=3 * SYNCS_PER_NEW_MEMBER).contains(&exchanges),
-            "{exchanges} of 200 turn to it"
-        );
+        let expected = 1..=3 * SYNCS_PER_NEW_MEMBER;
+        assert!(expected.contains(&exchanges), "{exchanges} of 200");
     }
 
     #[test]
@@ -212,7 +191,7 @@ mod tests {
         assert!(fixture.next().is_some_and(|(_, with)| with.is_some()));
         for round in 0..20 {
             fixture.joined(&agent(1));
-            let (waited, with) = fixture.next().expect("something is due");
+            let (waited, with) = fixture.next().expect("an exchange is due");
             assert!(
                 with.is_some() && waited >= SYNC_INTERVAL_MIN,
                 "{round}: {waited:?}"

@@ -336,19 +336,11 @@ impl Joiner {
 
 #[cfg(test)]
 mod tests {
-    use memberlist::{NodeState, Versions};
 
     use super::*;
 
     fn members(names: &[&str]) -> Vec<Member> {
-        let member = |name: &&str| Member {
-            name: (*name).to_owned(),
-            addr: format!("10.0.0.{}:7946", name.len()).parse().unwrap(),
-            meta: Vec::new().into(),
-            incarnation: 1,
-            state: NodeState::Alive,
-            versions: Versions([1, 5, 2, 0, 0, 0]),
-        };
+        let member = |name: &&str| crate::testing::member(name, name.len(), "");
         names.iter().map(member).collect()
     }
 

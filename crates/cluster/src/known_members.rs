@@ -316,11 +316,7 @@ mod tests {
         assert_eq!(restored[0], lost("a", None));
         let failed = restored[1].failed.unwrap().as_secs();
         assert!((100..110).contains(&failed), "{failed}");
-        assert_eq!(
-            load(&directory, "two").lost(),
-            [],
-            "other seeds, another cluster"
-        );
+        assert_eq!(load(&directory, "two").lost(), [], "other seeds");
     }
 
     #[test]
@@ -357,14 +353,8 @@ mod tests {
             ..stored.membership()
         };
         let meta = metadata::write("default", &catalog::Locality::default()).unwrap();
-        let own = Member {
-            name: "me".to_owned(),
-            addr: "10.0.0.1:7946".parse().unwrap(),
-            meta: metadata::with_membership(meta.as_bytes(), membership),
-            incarnation: 1,
-            state: memberlist::NodeState::Alive,
-            versions: memberlist::Versions::OURS,
-        };
+        let meta = metadata::with_membership(meta.as_bytes(), membership);
+        let own = crate::testing::member("me", 1, meta);
         stored.update(&[own], vec![lost("a", None)]);
         write(directory.path(), &stored);
     }

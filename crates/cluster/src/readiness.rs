@@ -171,7 +171,7 @@ mod tests {
                 return (at, awaited);
             }
         }
-        panic!("it stays closed");
+        panic!("the gate never opens");
     }
 
     #[test]
@@ -206,20 +206,18 @@ mod tests {
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
         let task = tokio::spawn(publish(view_rx, following_rx, ready_tx));
-        ready_rx.wait_for(|it| *it == ["start"]).await.unwrap();
+        let awaits = |part| move |awaited: &Vec<&str>| *awaited == [part];
+        ready_rx.wait_for(awaits("start")).await.unwrap();
         view_tx.send_replace(Arc::new(View {
             is_routing: true,
             awaited: Vec::new(),
             ..view
         }));
-        ready_rx.wait_for(|it| *it == ["proxy"]).await.unwrap();
+        ready_rx.wait_for(awaits("proxy")).await.unwrap();
         following_tx.send_replace(true);
         ready_rx.wait_for(Vec::is_empty).await.unwrap();
         following_tx.send_replace(false);
-        ready_rx
-            .wait_for(|awaited| *awaited == ["proxy"])
-            .await
-            .unwrap();
+        ready_rx.wait_for(awaits("proxy")).await.unwrap();
         drop(view_tx);
         task.await.unwrap();
     }

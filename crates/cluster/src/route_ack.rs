@@ -342,8 +342,8 @@ impl RouteAcks {
         self.ask(snapshot, settled, now, &mut outputs);
         let routed = self.routed.version;
         self.pending_acks.retain_mut(|pending| {
-            let mut expected = pending.expected.iter();
-            if !expected.all(|expected| expected.is_met(lookup(&expected.key))) {
+            let mut records = pending.expected.iter();
+            if !records.all(|expected| expected.is_met(lookup(&expected.key))) {
                 pending.version = None;
             } else if pending.version.is_none() {
                 pending.version = Some(snapshot.version);
@@ -473,17 +473,16 @@ mod tests {
         Timestamp::EPOCH.plus(Duration::from_secs(seconds))
     }
 
-    fn key() -> InstanceKey {
-        ("us".into(), "1".into())
+    fn expected(stamp: Timestamp, is_routed: Option<bool>) -> Expected {
+        Expected {
+            key: ("us".into(), "1".into()),
+            stamp,
+            is_routed,
+        }
     }
 
     fn version(stamp: Timestamp) -> Vec<Expected> {
-        let (key, is_routed) = (key(), None);
-        vec![Expected {
-            key,
-            stamp,
-            is_routed,
-        }]
+        vec![expected(stamp, None)]
     }
 
     fn stored(stamp: Timestamp) -> Option<Held> {
@@ -519,6 +518,14 @@ mod tests {
         recipients.collect()
     }
 
+    /// Result of an inquiry, which must be the only output.
+    fn result(outputs: &[AckOutput], inquiry: u64) -> &Applied {
+        match outputs {
+            [AckOutput::Done { number, applied }] if *number == inquiry => applied,
+            _ => panic!("{outputs:?}"),
+        }
+    }
+
     #[test]
     fn requests_are_sent_in_bursts_and_repeated() {
         let snapshot = cluster(150);
@@ -532,7 +539,7 @@ mod tests {
             all.extend(burst);
             assert!(poll(&mut route_acks, &snapshot, now).is_empty(), "not yet");
             let next = route_acks.next_deadline().unwrap();
-            assert!(next > now, "it would look without a pause");
+            assert!(next > now, "busy polling");
             now = next;
         }
         assert_eq!(all.len(), 149, "each of the others once");
@@ -549,9 +556,7 @@ mod tests {
         assert!(poll(&mut route_acks, &snapshot, now).is_empty());
         route_acks.routed(version_applied(snapshot.version));
         let outputs = poll(&mut route_acks, &snapshot, now);
-        let [AckOutput::Done { number: 9, applied }] = &outputs[..] else {
-            panic!("{outputs:?}")
-        };
+        let applied = result(&outputs, 9);
         assert_eq!(applied.confirmed.len(), 150);
         assert_eq!(route_acks.next_deadline(), None);
     }
@@ -599,15 +604,7 @@ mod tests {
             route_acks.inquire(number, own("1"), 30 * SECOND, &snapshot, |_| false, now);
         }
         let outputs = route_acks.poll(&snapshot, |_| None, |_| None, now);
-        let [
-            AckOutput::Done {
-                number: 64,
-                applied,
-            },
-        ] = &outputs[..]
-        else {
-            panic!("{outputs:?}")
-        };
+        let applied = result(&outputs, 64);
         assert_eq!(applied.unconfirmed, ["h001", "us"]);
     }
 
@@ -615,19 +612,12 @@ mod tests {
     fn routing_is_confirmed_by_outcome_not_by_version() {
         let snapshot = cluster(3);
         let now = Instant::now();
-        let expect = |is_routed| {
-            let is_routed = Some(is_routed);
-            let (key, stamp) = (key(), stamp(7));
-            vec![Expected {
-                key,
-                stamp,
-                is_routed,
-            }]
-        };
+
         let confirms = |is_routed, stored: Option<Held>| {
             let mut route_acks = RouteAcks::default();
             route_acks.routed(version_applied(snapshot.version));
-            route_acks.request_received("h001", 9, expect(is_routed), now);
+            let request = vec![expected(stamp(7), Some(is_routed))];
+            route_acks.request_received("h001", 9, request, now);
             !route_acks
                 .poll(&snapshot, |_| None, |_| stored, now)
                 .is_empty()
@@ -653,13 +643,8 @@ mod tests {
 
     #[test]
     fn unserved_ports_are_not_confirmed() {
-        let key = key();
         for is_routed in [None, Some(true), Some(false)] {
-            let expected = Expected {
-                key: key.clone(),
-                stamp: stamp(7),
-                is_routed,
-            };
+            let expected = expected(stamp(7), is_routed);
             let stored = |has_ports| Held {
                 stamp: stamp(7),
                 is_alive: is_routed != Some(false),
@@ -687,11 +672,8 @@ mod tests {
         route_acks.confirmed("h001", 9, now + SECOND);
         route_acks.routed(version_applied(snapshot.version));
         let outputs = poll(&mut route_acks, &snapshot, now + SECOND);
-        let [AckOutput::Done { applied, .. }] = &outputs[..] else {
-            panic!("{outputs:?}")
-        };
-        let hosts: Vec<&str> = applied.confirmed.iter().map(|it| &*it.host).collect();
-        assert_eq!(hosts, ["h001", "us"]);
+        let applied = result(&outputs, 9);
+        assert_eq!(Vec::from_iter(applied.confirmed_hosts()), ["h001", "us"]);
         assert_eq!(applied.confirmed[0].after, SECOND);
         assert_eq!(applied.not_asked, ["h002"]);
     }
@@ -715,9 +697,7 @@ mod tests {
             route_acks.confirmed("h001", 9, now);
             snapshot.members.remove_mut("h002");
             let outputs = poll(&mut route_acks, &snapshot, now);
-            let [AckOutput::Done { applied, .. }] = &outputs[..] else {
-                panic!("{outputs:?}")
-            };
+            let applied = result(&outputs, 9);
             assert_eq!(applied.unconfirmed, [""; 0]);
         }
     }

@@ -103,10 +103,10 @@ mod tests {
     fn update_applies_only_to_the_same_content() {
         let stored = service("a", "1", 1, Status::Alive);
         let news = service("a", "1", 2, Status::Unhealthy);
-        let bytes = StatusUpdate::encode(&news).expect("it fits");
+        let bytes = StatusUpdate::encode(&news).expect("stamp in range");
         assert_eq!(bytes.len(), FIXED_BYTES + 2);
         assert!(StatusUpdate::is(&bytes));
-        let update = StatusUpdate::decode(&bytes).expect("it is one");
+        let update = StatusUpdate::decode(&bytes).expect("valid update");
         assert_eq!(update.applied_to(&stored), Some(news));
         let other = Service {
             image: "web:2".into(),
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn truncated_update_is_rejected() {
         let news = service("host", "1", 2, Status::Draining);
-        let bytes = StatusUpdate::encode(&news).expect("it fits");
+        let bytes = StatusUpdate::encode(&news).expect("stamp in range");
         for length in 0..bytes.len() {
             assert_eq!(StatusUpdate::decode(&bytes[..length]), None, "{length}");
         }

@@ -70,10 +70,36 @@ pub(super) struct Lab {
     caught_up: usize,
 }
 
-fn address(host: usize) -> SocketAddr {
-    format!("10.0.0.{}:7946", host + 1)
-        .parse()
-        .expect("an address")
+/// Gossip address of the member with this number.
+pub(super) fn address(number: usize) -> SocketAddr {
+    format!("10.0.0.{number}:7946").parse().unwrap()
+}
+
+/// A live member with this metadata.
+pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Member {
+    Member {
+        name: name.to_owned(),
+        addr: address(number),
+        meta: meta.into(),
+        incarnation: 1,
+        state: NodeState::Alive,
+        versions: Versions::OURS,
+    }
+}
+
+/// A live member that runs this program.
+pub(super) fn agent(name: &str, number: usize) -> Member {
+    let meta = metadata::write("c", &catalog::Locality::default()).unwrap();
+    member(name, number, meta)
+}
+
+/// Update for a local instance whose status is the result of its check.
+pub(super) fn checked(service: Service) -> LocalUpdate {
+    LocalUpdate::Present {
+        service,
+        checked: true,
+        can_serve: false,
+    }
 }
 
 impl Lab {
@@ -143,15 +169,7 @@ impl Lab {
     /// Adds a healthy service to this host.
     pub(super) fn announce(&mut self, host: usize, id: &str) {
         let name = self.hosts[host].name.clone();
-        let service = service(&name, id, 0, Status::Alive);
-        self.local(
-            host,
-            LocalUpdate::Present {
-                service,
-                checked: true,
-                can_serve: false,
-            },
-        );
+        self.local(host, checked(service(&name, id, 0, Status::Alive)));
     }
 
     /// Removes a service from this host.
@@ -166,16 +184,7 @@ impl Lab {
     }
 
     fn member(&self, host: usize) -> Member {
-        Member {
-            name: self.hosts[host].name.clone(),
-            addr: address(host),
-            meta: metadata::write("c", &catalog::Locality::default())
-                .expect("it is short")
-                .into(),
-            incarnation: 1,
-            state: NodeState::Alive,
-            versions: Versions::OURS,
-        }
+        agent(&self.hosts[host].name, host + 1)
     }
 
     /// Makes two hosts known to each other as members.
@@ -267,9 +276,9 @@ impl Lab {
                     }
                 }
                 Action::Send { to, messages } => {
-                    let members = self.hosts[from].members.iter();
-                    let to = members.copied().find(|host| self.hosts[*host].name == to);
-                    let Some(to) = to else { continue };
+                    let Some(to) = self.member_named(from, &to) else {
+                        continue;
+                    };
                     let messages = messages
                         .into_iter()
                         .map(|message| (to, Event::Message(message)));
@@ -277,7 +286,7 @@ impl Lab {
                 }
                 Action::Exchange(with) => {
                     // Members that run another program have no address here.
-                    let to = (0..self.hosts.len()).find(|host| address(*host) == with);
+                    let to = (0..self.hosts.len()).find(|host| address(host + 1) == with);
                     if let Some(to) = to {
                         self.exchange(from, to);
                     }
@@ -285,18 +294,12 @@ impl Lab {
                 Action::CatchUp(with) => {
                     let members = &self.hosts[from].members;
                     let to = match with {
-                        Some(name) => members
-                            .iter()
-                            .copied()
-                            .find(|host| self.hosts[*host].name == name),
+                        Some(name) => self.member_named(from, &name),
                         // A different member each time.
                         None => {
                             self.caught_up += 1;
-                            let others: Vec<usize> = members
-                                .iter()
-                                .copied()
-                                .filter(|member| *member != from)
-                                .collect();
+                            let others = members.iter().copied().filter(|member| *member != from);
+                            let others: Vec<usize> = others.collect();
                             let at = self.caught_up % others.len().max(1);
                             others.get(at).copied()
                         }
@@ -312,6 +315,11 @@ impl Lab {
                 Action::ExchangeTables { .. } | Action::MemberChanged(_) | Action::Changed(_) => {}
             }
         }
+    }
+
+    fn member_named(&self, seen_by: usize, name: &str) -> Option<usize> {
+        let mut members = self.hosts[seen_by].members.iter().copied();
+        members.find(|host| self.hosts[*host].name == name)
     }
 
     fn exchange(&mut self, from: usize, to: usize) {
@@ -340,7 +348,7 @@ impl Lab {
             for number in 0..self.hosts.len() {
                 self.step(number);
             }
-            assert!(self.in_transit.len() < 10_000, "it never ends");
+            assert!(self.in_transit.len() < 10_000, "endless messages");
         }
     }
 

@@ -360,10 +360,11 @@ mod tests {
 
     /// Percentage of the requests by host, and the reserve.
     fn shares(route: &Route) -> (Vec<(&str, u32)>, usize) {
-        let total: u32 = route.endpoints.iter().map(|it| u32::from(it.weight)).sum();
-        let percent = |it: &Endpoint| (u32::from(it.weight) * 100 + total / 2) / total;
+        let weight = |endpoint: &Endpoint| u32::from(endpoint.weight);
+        let total: u32 = route.endpoints.iter().map(weight).sum();
+        let percent = |endpoint| (weight(endpoint) * 100 + total / 2) / total;
         let shares = route.endpoints.iter();
-        let shares = shares.map(|it| (it.hostname.as_str(), percent(it)));
+        let shares = shares.map(|endpoint| (&*endpoint.hostname, percent(endpoint)));
         (shares.collect(), route.reserve.len())
     }
 
@@ -376,6 +377,9 @@ mod tests {
     #[test]
     fn near_instances_get_up_to_twice_their_even_share() {
         use LocalityPolicy::{Host, Zone};
+        let far = [[("b1", 5); 5], [("c1", 5); 5]].concat();
+        let of_eleven = [vec![("a1", 55)], far].concat();
+        let eleven: Vec<&str> = of_eleven.iter().map(|(host, _)| *host).collect();
         for (policy, hosts, wanted) in [
             (Zone, &SIX[..], (vec![("a1", 50), ("a2", 50)], 4)),
             (Host, &SIX, (vec![("a1", 100)], 5)),
@@ -383,28 +387,7 @@ mod tests {
             // One of the two has failed: its even share is a fifth, and a third of the hosts are in the zone.
             (Zone, &SIX[1..], (vec![("a2", 100)], 4)),
             // The only one in the zone, among eleven: no more than 2/11 of 6 hosts' requests, for two hosts.
-            (
-                Zone,
-                &[
-                    "a1", "b1", "b1", "b1", "b1", "b1", "c1", "c1", "c1", "c1", "c1",
-                ],
-                (
-                    vec![
-                        ("a1", 55),
-                        ("b1", 5),
-                        ("b1", 5),
-                        ("b1", 5),
-                        ("b1", 5),
-                        ("b1", 5),
-                        ("c1", 5),
-                        ("c1", 5),
-                        ("c1", 5),
-                        ("c1", 5),
-                        ("c1", 5),
-                    ],
-                    0,
-                ),
-            ),
+            (Zone, &eleven, (of_eleven, 0)),
             (Zone, &["b1", "c2"], (vec![("b1", 50), ("c2", 50)], 0)),
         ] {
             let route = divided(policy, hosts);
@@ -424,11 +407,9 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             preference.update(&mut route, &around, now);
             let (shares, _) = shares(&route);
-            let near = shares.iter().filter(|it| it.0.starts_with('a'));
-            (
-                near.map(|it| it.1).sum::<u32>(),
-                preference.next_step(now).is_some(),
-            )
+            let near = shares.iter().filter(|share| share.0.starts_with('a'));
+            let near: u32 = near.map(|(_, percent)| percent).sum();
+            (near, preference.next_step(now).is_some())
         };
         assert_eq!(percent(&SIX[2..], 1), (0, false));
         let back: Vec<u32> = (0..=10)
@@ -448,7 +429,12 @@ mod tests {
             let mut route = route(&hosts);
             Preference::new(policy, &mut route, &around);
             assert_eq!(route.endpoints.len(), used, "{policy:?}");
-            assert!(route.endpoints.iter().all(|it| it.weight == 100));
+            assert!(
+                route
+                    .endpoints
+                    .iter()
+                    .all(|endpoint| endpoint.weight == 100)
+            );
         }
     }
 
@@ -458,11 +444,12 @@ mod tests {
         for host in hosts {
             let mut seen = route.clone();
             Preference::new(policy, &mut seen, &cluster_of(host, hosts));
-            let total: f64 = seen.endpoints.iter().map(|it| f64::from(it.weight)).sum();
+            let weight = |endpoint: &Endpoint| f64::from(endpoint.weight);
+            let total: f64 = seen.endpoints.iter().map(weight).sum();
             for endpoint in &seen.endpoints {
-                let is_it = |it: &Endpoint| it.address == endpoint.address;
-                let at = route.endpoints.iter().position(is_it).unwrap();
-                loads[at] += f64::from(endpoint.weight) / total;
+                let is_same = |other: &Endpoint| other.address == endpoint.address;
+                let at = route.endpoints.iter().position(is_same).unwrap();
+                loads[at] += weight(endpoint) / total;
             }
         }
         loads
@@ -470,19 +457,22 @@ mod tests {
 
     #[test]
     fn preference_holds_in_large_clusters() {
-        let names: Vec<String> = (0..100).map(|it| format!("a{it}")).collect();
+        let names: Vec<String> = (0..100).map(|n| format!("a{n}")).collect();
         let hosts: Vec<&str> = names.iter().map(String::as_str).collect();
         // One instance on the first host, and 249 on the others.
-        let others = (0..249).map(|it| hosts[1 + it % 99]);
+        let others = (0..249).map(|n| hosts[1 + n % 99]);
         let route = numbered(&[&hosts[..1], &others.collect::<Vec<_>>()].concat());
         let mut seen = route.clone();
         Preference::new(LocalityPolicy::Host, &mut seen, &cluster_of("a0", &hosts));
         let (shares, _) = shares(&seen);
-        let own = shares.iter().find(|it| it.0 == "a0").unwrap().1;
+        let own = shares.iter().find(|share| share.0 == "a0").unwrap().1;
         assert!((77..=83).contains(&own), "{own} %, not 80 %");
         // The hosts leave out different ones.
         let loads = loads(LocalityPolicy::Host, &hosts, &route);
-        assert!(loads.iter().all(|it| (0.2..0.85).contains(it)), "{loads:?}");
+        assert!(
+            loads.iter().all(|load| (0.2..0.85).contains(load)),
+            "{loads:?}"
+        );
     }
 
     /// A route to an instance on each host, at different addresses.
@@ -503,12 +493,12 @@ mod tests {
             policy in prop::sample::select(vec![LocalityPolicy::Host, LocalityPolicy::Zone]),
         ) {
             let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-            let at: Vec<&str> = instances.iter().map(|it| *it.0.get(&hosts)).collect();
+            let at: Vec<&str> = instances.iter().map(|instance| *instance.0.get(&hosts)).collect();
             let mut route = numbered(&at);
             for (endpoint, (_, weight)) in route.endpoints.iter_mut().zip(&instances) {
                 endpoint.weight = *weight;
             }
-            let total: f64 = instances.iter().map(|it| f64::from(it.1)).sum();
+            let total: f64 = instances.iter().map(|instance| f64::from(instance.1)).sum();
             let count = hosts.len() as f64;
             for (endpoint, load) in route.endpoints.iter().zip(loads(policy, &hosts, &route)) {
                 let even = count * f64::from(endpoint.weight) / total;

@@ -33,20 +33,44 @@ fn instance(host: &str, id: &str, name: &str, created: i128, ports: &[(u16, u16)
     }
 }
 
+fn at_ip(ip: &str, mut service: Service) -> Service {
+    for port in service.ports.iter_mut().flatten() {
+        port.ip = ip.into();
+    }
+    service
+}
+
+fn in_mode(mode: &str, mut service: Service) -> Service {
+    service.proxy_mode = mode.into();
+    service
+}
+
+fn with_status(status: Status, service: Service) -> Service {
+    Service { status, ..service }
+}
+
 fn seconds(seconds: i128) -> Timestamp {
     Timestamp::from_unix_nanos(seconds * 1_000_000_000)
 }
 
-fn snapshot<'a>(services: impl IntoIterator<Item = &'a Service>) -> Snapshot {
-    let mut state = State::new("here", "test");
-    let now = Now {
+fn now() -> Now {
+    Now {
         wall: seconds(1_000),
         monotonic: Instant::now(),
-    };
-    for service in services {
-        state.apply(service.clone(), Author::Own, now).unwrap();
     }
-    state.snapshot().clone()
+}
+
+/// The catalog of the host `own`.
+fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> State {
+    let mut state = State::new(own, "test");
+    for service in services {
+        state.apply(service.clone(), Author::Own, now()).unwrap();
+    }
+    state
+}
+
+fn snapshot<'a>(services: impl IntoIterator<Item = &'a Service>) -> Snapshot {
+    state("here", services).snapshot().clone()
 }
 
 fn routes<'a>(services: impl IntoIterator<Item = &'a Service>) -> Routes {
@@ -54,28 +78,28 @@ fn routes<'a>(services: impl IntoIterator<Item = &'a Service>) -> Routes {
 }
 
 fn addresses(routes: &Routes, port: u16) -> Vec<String> {
-    routes.by_port[&port]
-        .endpoints
-        .iter()
-        .map(|it| it.address.to_string())
+    let endpoints = routes.by_port[&port].endpoints.iter();
+    endpoints
+        .map(|endpoint| endpoint.address.to_string())
         .collect()
 }
 
 fn reasons(routes: &Routes) -> Vec<(u16, &str, ExclusionReason)> {
     let excluded = routes.excluded.iter();
     excluded
-        .map(|it| (it.service_port, it.id.as_str(), it.reason.clone()))
+        .map(|exclusion| {
+            (
+                exclusion.service_port,
+                exclusion.id.as_str(),
+                exclusion.reason.clone(),
+            )
+        })
         .collect()
 }
 
 #[test]
 fn loopback_address_is_routed_on_its_own_host_only() {
-    let at = |host: &str, id: &str, ip: &str| {
-        let mut service = instance(host, id, "web", 1, &[(80, 8080)]);
-        let ports = service.ports.iter_mut().flatten();
-        ports.for_each(|port| port.ip = ip.into());
-        service
-    };
+    let at = |host, id, ip| at_ip(ip, instance(host, id, "web", 1, &[(80, 8080)]));
     let services = [
         at("here", "1", "127.0.0.1"),
         at("there", "2", "127.0.0.1"),
@@ -84,14 +108,9 @@ fn loopback_address_is_routed_on_its_own_host_only() {
     ];
     let routed = routes(&services);
     assert_eq!(addresses(&routed, 80), ["127.0.0.1:8080", "10.0.0.4:8080"]);
-    let on_loopback = |id, ip: &str| (80, id, ExclusionReason::OnLoopback(ip.into()));
-    assert_eq!(
-        reasons(&routed),
-        [
-            on_loopback("2", "127.0.0.1"),
-            on_loopback("3", "::ffff:127.0.0.2")
-        ]
-    );
+    let excluded = [("2", "127.0.0.1"), ("3", "::ffff:127.0.0.2")];
+    let excluded = excluded.map(|(id, ip)| (80, id, ExclusionReason::OnLoopback(ip.into())));
+    assert_eq!(reasons(&routed), excluded);
 
     let mut router = Router::of_host_at([127, 0, 0, 1].into());
     let routed = router.follow(&snapshot(&services));
@@ -100,12 +119,7 @@ fn loopback_address_is_routed_on_its_own_host_only() {
 
 #[test]
 fn host_internal_address_is_routed_on_its_own_host_only() {
-    let at = |host: &str, id: &str, ip: &str| {
-        let mut service = instance(host, id, "web", 1, &[(80, 8080)]);
-        let ports = service.ports.iter_mut().flatten();
-        ports.for_each(|port| port.ip = ip.into());
-        service
-    };
+    let at = |host, id, ip| at_ip(ip, instance(host, id, "web", 1, &[(80, 8080)]));
     let snapshot = snapshot(&[
         at("here", "1", "172.17.0.1"),
         at("there", "2", "172.17.0.1"),
@@ -137,18 +151,13 @@ fn host_internal_address_is_routed_on_its_own_host_only() {
 
 #[test]
 fn port_used_by_the_host_is_redirected_or_left_alone() {
-    let at = |host: &str, id: &str, ip: &str, ports: &[(u16, u16)]| {
-        let mut service = instance(host, id, id, 1, ports);
-        let ports = service.ports.iter_mut().flatten();
-        ports.for_each(|port| port.ip = ip.into());
-        service
-    };
+    let at = |host, id, ip, ports| at_ip(ip, instance(host, id, id, 1, &[ports]));
     let snapshot = snapshot(&[
-        at("here", "random", "10.0.0.1", &[(80, 8080)]),
-        at("here", "same", "10.0.0.1", &[(81, 81)]),
-        at("here", "own-address", "172.18.0.2", &[(82, 82)]),
-        at("there", "elsewhere", "10.0.0.2", &[(83, 83)]),
-        at("here", "at-bind", "192.168.168.168", &[(84, 84)]),
+        at("here", "random", "10.0.0.1", (80, 8080)),
+        at("here", "same", "10.0.0.1", (81, 81)),
+        at("here", "own-address", "172.18.0.2", (82, 82)),
+        at("there", "elsewhere", "10.0.0.2", (83, 83)),
+        at("here", "at-bind", "192.168.168.168", (84, 84)),
     ]);
     let mut host = LocalHost {
         address: Some([10, 0, 0, 1].into()),
@@ -163,6 +172,7 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
         [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].listen)
     };
     use Listen::{Direct, Never, Redirected};
+    let first_redirected = [Redirected, Redirected, Direct, Redirected, Direct];
     assert_eq!(
         listens(&host),
         [Direct, Redirected, Direct, Redirected, Direct]
@@ -170,16 +180,10 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
     // A stopped container publishes the port.
     host.published.insert((Protocol::Tcp, 80));
     host.published.insert((Protocol::Udp, 82));
-    assert_eq!(
-        listens(&host),
-        [Redirected, Redirected, Direct, Redirected, Direct]
-    );
+    assert_eq!(listens(&host), first_redirected);
     // It is removed, and may return.
     host.published.clear();
-    assert_eq!(
-        listens(&host),
-        [Redirected, Redirected, Direct, Redirected, Direct]
-    );
+    assert_eq!(listens(&host), first_redirected);
     host.published.insert((Protocol::Tcp, 80));
     host.can_redirect = false;
     assert_eq!(listens(&host), [Never, Direct, Direct, Direct, Direct]);
@@ -216,34 +220,22 @@ fn only_alive_instances_are_routed() {
         Status::Draining,
     ] {
         let alive = instance("a", "1", "web", 1, &[(80, 8001)]);
-        let other = Service {
-            status,
-            ..instance("b", "2", "web", 1, &[(80, 8002), (81, 1)])
-        };
+        let other = with_status(status, instance("b", "2", "web", 1, &[(80, 8002), (81, 1)]));
         let routes = routes([&alive, &other]);
         assert_eq!(addresses(&routes, 80), ["10.0.0.1:8001"], "{status}");
-        assert_eq!(
-            routes.by_port.len(),
-            1,
-            "a vacant port in tcp mode is closed"
-        );
+        assert_eq!(routes.by_port.len(), 1, "a vacant tcp port is closed");
         assert!(routes.excluded.is_empty());
     }
 }
 
 #[test]
 fn only_tcp_ports_with_a_service_port_are_routed() {
-    let mut it = instance(
-        "a",
-        "1",
-        "web",
-        1,
-        &[(80, 8001), (0, 8002), (82, 8003), (83, 8004)],
-    );
-    let ports = it.ports.as_mut().unwrap();
+    let ports = [(80, 8001), (0, 8002), (82, 8003), (83, 8004)];
+    let mut service = instance("a", "1", "web", 1, &ports);
+    let ports = service.ports.as_mut().unwrap();
     ports[2].kind = "udp".into();
     ports[3].kind = "sctp".into();
-    let routes = routes([&it]);
+    let routes = routes([&service]);
     assert_eq!(routes.by_port.keys().collect::<Vec<_>>(), [&80]);
     assert!(routes.excluded.is_empty());
 }
@@ -261,11 +253,8 @@ fn contested_port_goes_to_the_oldest_instance() {
     let copy = instance("a", "3", "old", 9, &[(80, 8004)]);
     let routes = routes([&young, &copy, &old]);
     assert_eq!(routes.by_port[&80].service, "old");
-    assert_eq!(
-        addresses(&routes, 80),
-        ["10.0.0.1:8004", "10.0.0.1:8001"],
-        "by host, then ID"
-    );
+    // Sorted by host, then by ID.
+    assert_eq!(addresses(&routes, 80), ["10.0.0.1:8004", "10.0.0.1:8001"]);
     assert_eq!(routes.by_port[&81].service, "a-young");
     let owned = ExclusionReason::PortOwnedBy("old".into());
     assert_eq!(reasons(&routes), [(80, "2", owned)]);
@@ -282,16 +271,9 @@ fn contested_port_tie_goes_to_the_first_name() {
 fn port_stays_with_its_owner_until_the_owner_is_gone() {
     for mode in ["http", "ws", "tcp"] {
         let old = instance("b", "1", "old", 5, &[(80, 8001)]);
-        let young = Service {
-            proxy_mode: mode.into(),
-            ..instance("a", "2", "young", 6, &[(80, 8002)])
-        };
+        let young = in_mode(mode, instance("a", "2", "young", 6, &[(80, 8002)]));
         let with = |status| {
-            let old = Service {
-                status,
-                proxy_mode: mode.into(),
-                ..old.clone()
-            };
+            let old = with_status(status, in_mode(mode, old.clone()));
             routes([&old, &young])
         };
         for status in [Status::Unhealthy, Status::Unknown, Status::Draining] {
@@ -301,7 +283,7 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
             assert_eq!(routes.served().count(), 0);
             let vacant = routes.by_port.get(&80);
             assert_eq!(vacant.is_none(), mode == "tcp", "{status}");
-            assert!(vacant.is_none_or(|it| it.service == "old" && it.is_vacant()));
+            assert!(vacant.is_none_or(|route| route.service == "old" && route.is_vacant()));
         }
         let routes = with(Status::Tombstone);
         assert_eq!(routes.by_port[&80].service, "young");
@@ -312,28 +294,20 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
 #[test]
 fn starting_instance_takes_no_port_from_an_older_one() {
     let serving = instance("a", "1", "serving", 5, &[(80, 8001)]);
-    let starting = Service {
-        status: Status::Unknown,
-        ..instance("b", "2", "a-starting", 6, &[(80, 8002)])
-    };
+    let starting = with_status(
+        Status::Unknown,
+        instance("b", "2", "a-starting", 6, &[(80, 8002)]),
+    );
     let routes = routes([&serving, &starting]);
     assert_eq!(addresses(&routes, 80), ["10.0.0.1:8001"]);
-    assert!(
-        routes.excluded.is_empty(),
-        "only alive instances are excluded"
-    );
+    // Only alive instances are listed as excluded.
+    assert!(routes.excluded.is_empty());
 }
 
 #[test]
 fn mode_is_that_of_the_oldest_instance() {
-    let young = Service {
-        proxy_mode: "http".into(),
-        ..instance("a", "1", "web", 9, &[(80, 1), (81, 2)])
-    };
-    let old = Service {
-        proxy_mode: "ws".into(),
-        ..instance("b", "2", "web", 1, &[(80, 3)])
-    };
+    let young = in_mode("http", instance("a", "1", "web", 9, &[(80, 1), (81, 2)]));
+    let old = in_mode("ws", instance("b", "2", "web", 1, &[(80, 3)]));
     let routes = routes([&young, &old]);
     assert_eq!(routes.by_port[&80].mode, ProxyMode::Ws);
     assert_eq!(addresses(&routes, 80), ["10.0.0.1:3"]);
@@ -346,11 +320,8 @@ fn mode_is_that_of_the_oldest_instance() {
 
 #[test]
 fn mode_does_not_depend_on_health() {
-    let old = Service {
-        proxy_mode: "http".into(),
-        status: Status::Unhealthy,
-        ..instance("b", "1", "web", 1, &[(80, 1)])
-    };
+    let old = in_mode("http", instance("b", "1", "web", 1, &[(80, 1)]));
+    let old = with_status(Status::Unhealthy, old);
     let young = instance("a", "2", "web", 9, &[(80, 2)]);
     let routes = routes([&young, &old]);
     assert_eq!(routes.by_port[&80].mode, ProxyMode::Http);
@@ -361,18 +332,9 @@ fn mode_does_not_depend_on_health() {
 
 #[test]
 fn empty_mode_is_http_and_unknown_mode_is_excluded() {
-    let odd = Service {
-        proxy_mode: "grpc".into(),
-        ..instance("a", "1", "web", 1, &[(80, 1)])
-    };
-    let plain = Service {
-        proxy_mode: String::new(),
-        ..instance("b", "2", "web", 2, &[(80, 2)])
-    };
-    let squatter = Service {
-        proxy_mode: "?".into(),
-        ..instance("a", "3", "odd", 0, &[(80, 3)])
-    };
+    let odd = in_mode("grpc", instance("a", "1", "web", 1, &[(80, 1)]));
+    let plain = in_mode("", instance("b", "2", "web", 2, &[(80, 2)]));
+    let squatter = in_mode("?", instance("a", "3", "odd", 0, &[(80, 3)]));
     let routes = routes([&odd, &plain, &squatter]);
     assert_eq!(routes.by_port[&80].mode, ProxyMode::Http);
     assert_eq!(routes.by_port[&80].service, "web");
@@ -395,9 +357,7 @@ fn invalid_address_or_port_is_excluded() {
         "224.0.0.1",
         "255.255.255.255",
     ] {
-        let mut it = instance("a", "1", "web", 1, &[(80, 8001)]);
-        it.ports.as_mut().unwrap()[0].ip = ip.into();
-        let routes = routes([&it]);
+        let routes = routes([&at_ip(ip, instance("a", "1", "web", 1, &[(80, 8001)]))]);
         assert!(routes.by_port.is_empty(), "{ip:?}");
         assert_eq!(
             reasons(&routes),
@@ -410,59 +370,39 @@ fn invalid_address_or_port_is_excluded() {
 
 #[test]
 fn duplicate_ports_are_merged_and_several_addresses_kept() {
-    let mut it = instance(
-        "a",
-        "1",
-        "web",
-        1,
-        &[(80, 8001), (80, 8001), (80, 8001), (80, 8001)],
-    );
-    let ports = it.ports.as_mut().unwrap();
+    let mut service = instance("a", "1", "web", 1, &[(80, 8001); 4]);
+    let ports = service.ports.as_mut().unwrap();
     ports[1].ip = "fd00::1".into();
     ports[2].ip = "no address".into();
-    let routes = routes([&it]);
+    let routes = routes([&service]);
     assert_eq!(addresses(&routes, 80), ["10.0.0.1:8001", "[fd00::1]:8001"]);
-    assert!(routes.excluded.is_empty(), "it is routed after all");
+    assert!(routes.excluded.is_empty(), "one valid address is enough");
 }
 
 #[test]
 fn udp_ports_are_routed_independently_of_tcp_ports_and_modes() {
-    let udp = |service: Service| {
-        let ports = service.ports.into_iter().flatten();
-        let ports = ports.map(|port| Port {
-            kind: "udp".into(),
-            ..port
-        });
-        Service {
-            ports: Some(ports.collect()),
-            proxy_mode: "http".into(),
-            ..service
+    let udp = |mut service: Service| {
+        for port in service.ports.iter_mut().flatten() {
+            port.kind = "udp".into();
         }
+        in_mode("http", service)
     };
     let resolver = udp(instance("a", "1", "dns", 5, &[(53, 8053)]));
-    let second = Service {
-        proxy_mode: "grpc".into(),
-        ..udp(instance("b", "2", "dns", 6, &[(53, 8054)]))
-    };
+    let second = in_mode("grpc", udp(instance("b", "2", "dns", 6, &[(53, 8054)])));
     let younger = udp(instance("c", "3", "other", 7, &[(53, 8055)]));
     let web = instance("a", "4", "web", 8, &[(53, 8056)]);
     let routed = routes([&resolver, &second, &younger, &web]);
     assert_eq!(routed.by_port[&53].service, "web");
     let route = &routed.udp[&53];
-    assert_eq!(
-        (route.service.as_str(), route.mode),
-        ("dns", ProxyMode::Tcp)
-    );
-    let ports: Vec<u16> = route.endpoints.iter().map(|it| it.address.port()).collect();
+    assert_eq!((&*route.service, route.mode), ("dns", ProxyMode::Tcp));
+    let endpoints = route.endpoints.iter();
+    let ports: Vec<u16> = endpoints.map(|endpoint| endpoint.address.port()).collect();
     assert_eq!(ports, [8053, 8054]);
     let owned = ExclusionReason::PortOwnedBy("dns".into());
     assert_eq!(reasons(&routed), [(53, "3", owned)]);
     assert_eq!(routed.excluded[0].protocol, Protocol::Udp);
 
-    let unhealthy = [resolver, second].map(|service| Service {
-        status: Status::Unhealthy,
-        ..service
-    });
+    let unhealthy = [resolver, second].map(|service| with_status(Status::Unhealthy, service));
     assert!(routes(&unhealthy).udp.is_empty());
 }
 
@@ -515,7 +455,7 @@ proptest! {
     #[test]
     fn order_of_arrival_does_not_matter(
         (services, shuffled) in prop::collection::vec(any_service(), 0..12)
-            .prop_flat_map(|it| (Just(it.clone()), Just(it).prop_shuffle()))
+            .prop_flat_map(|list| (Just(list.clone()), Just(list).prop_shuffle()))
     ) {
         prop_assert_eq!(routes(&services), routes(&shuffled));
     }
@@ -526,7 +466,7 @@ proptest! {
         steps in prop::collection::vec(0..6_usize, 0..8),
     ) {
         let mut state = State::new("here", "test");
-        let now = Now { wall: seconds(1_000), monotonic: Instant::now() };
+        let now = now();
         let mut router = Router::default();
         let mut services = services.into_iter().enumerate();
         for step in steps {
@@ -543,35 +483,30 @@ proptest! {
 
     #[test]
     fn health_does_not_change_port_ownership(services in prop::collection::vec(any_service(), 0..12)) {
-        let key = |it: Service| ((it.hostname.clone(), it.id.clone()), it);
+        let key = |record: Service| ((record.hostname.clone(), record.id.clone()), record);
         let services: BTreeMap<_, _> = services.into_iter().map(key).collect();
         let mut healthy = services.clone();
-        for service in healthy.values_mut().filter(|it| !it.is_tombstone()) {
+        for service in healthy.values_mut().filter(|service| !service.is_tombstone()) {
             service.status = Status::Alive;
         }
         let (now, healthy) = (routes(services.values()), routes(healthy.values()));
         for (port, route) in &healthy.by_port {
-            let owner = |it: &Route| (it.service.clone(), it.mode);
+            let owner = |route: &Route| (route.service.clone(), route.mode);
             match now.by_port.get(port) {
                 Some(now) => prop_assert_eq!(owner(now), owner(route)),
                 None => prop_assert_eq!(route.mode, ProxyMode::Tcp),
             }
         }
         prop_assert!(now.by_port.keys().all(|port| healthy.by_port.contains_key(port)));
-        prop_assert!(now.excluded.iter().all(|it| healthy.excluded.contains(it)));
+        prop_assert!(now.excluded.iter().all(|exclusion| healthy.excluded.contains(exclusion)));
     }
 
     #[test]
     fn route_invariants_hold(services in prop::collection::vec(any_service(), 0..12)) {
-        let mut state = State::new("here", "test");
-        let now = Now { wall: seconds(1_000), monotonic: Instant::now() };
-        for service in services {
-            state.apply(service, Author::Own, now).unwrap();
-        }
-        let snapshot = state.snapshot();
+        let snapshot = &snapshot(&services);
         let routes = Routes::of(snapshot);
-        let tcp = routes.by_port.iter().map(|it| (Protocol::Tcp, it));
-        let udp = routes.udp.iter().map(|it| (Protocol::Udp, it));
+        let tcp = routes.by_port.iter().map(|entry| (Protocol::Tcp, entry));
+        let udp = routes.udp.iter().map(|entry| (Protocol::Udp, entry));
         for (protocol, (service_port, route)) in tcp.chain(udp) {
             prop_assert!(*service_port != 0);
             prop_assert!(!route.is_vacant() || route.mode != ProxyMode::Tcp);
@@ -596,7 +531,7 @@ proptest! {
             }
         }
         // Every alive instance is, for each ServicePort it offers, either routed or excluded.
-        for service in snapshot.services().filter(|it| it.is_alive()) {
+        for service in snapshot.services().filter(|service| service.is_alive()) {
             for port in service.port_list() {
                 let Some(protocol) = port.protocol().filter(|_| port.service_port != 0) else {
                     continue;
@@ -606,13 +541,13 @@ proptest! {
                     Protocol::Udp => &routes.udp,
                 };
                 let route = routes_of_protocol.get(&port.service_port);
-                let routed = route.is_some_and(|route| route.endpoints.iter().any(|it| {
-                    it.hostname == service.hostname && it.id == service.id
+                let routed = route.is_some_and(|route| route.endpoints.iter().any(|endpoint| {
+                    endpoint.hostname == service.hostname && endpoint.id == service.id
                 }));
-                let excluded = routes.excluded.iter().any(|it| {
-                    (it.protocol, it.service_port) == (protocol, port.service_port)
-                        && it.hostname == service.hostname
-                        && it.id == service.id
+                let excluded = routes.excluded.iter().any(|exclusion| {
+                    (exclusion.protocol, exclusion.service_port) == (protocol, port.service_port)
+                        && exclusion.hostname == service.hostname
+                        && exclusion.id == service.id
                 });
                 prop_assert!(routed != excluded, "{service:?}: routed {routed}, excluded {excluded}");
             }

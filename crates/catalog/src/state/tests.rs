@@ -1,6 +1,7 @@
 mod properties;
 
 use super::*;
+use crate::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
 use crate::{Buckets, recent::RecentChange, service::tests::service};
 
 fn now(seconds: u64) -> Now {
@@ -18,86 +19,76 @@ fn at(seconds: u64) -> i128 {
 }
 
 /// Applies a valid record of a peer.
-fn hear(state: &mut State, record: Service, now: Now) -> Applied {
+fn apply(state: &mut State, record: Service, now: Now) -> Applied {
     state.apply(record, Author::Peer, now).unwrap()
 }
 
-fn status_of(state: &State, host: &str, id: &str) -> Option<Status> {
+/// Applies a record of a peer at the time of its stamp.
+fn receive(state: &mut State, host: &str, id: &str, status: Status, seconds: u64) -> Applied {
+    apply(state, service(host, id, at(seconds), status), now(seconds))
+}
+
+/// A state in which the agent `a` is a member, with the instance `1` alive since second 5.
+fn with_member() -> State {
+    let mut state = State::new("me", "c");
+    state.member_up("a", Upkeep::Membership, now(1));
+    receive(&mut state, "a", "1", Alive, 5);
     state
-        .snapshot()
-        .service(host, id)
-        .map(|service| service.status)
+}
+
+fn status_of(state: &State, host: &str, id: &str) -> Option<Status> {
+    Some(state.snapshot().service(host, id)?.status)
 }
 
 #[test]
 fn newer_wins_at_nanosecond_precision() {
     let mut state = State::new("me", "c");
-    let first = hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    let first = receive(&mut state, "a", "1", Alive, 5);
     let Applied::New(Some(change)) = first else {
         panic!("first sight is a change: {first:?}")
     };
-    assert_eq!(change.previous, Status::Unknown);
-    let older = service("a", "1", at(5) - 1, Status::Unhealthy);
+    assert_eq!(change.previous, Unknown);
+    let older = service("a", "1", at(5) - 1, Unhealthy);
     assert_eq!(state.apply(older, Author::Peer, now(5)), Ok(Applied::Known));
-    let newer = service("a", "1", at(5) + 1, Status::Unhealthy);
+    let newer = service("a", "1", at(5) + 1, Unhealthy);
     let Ok(Applied::New(Some(change))) = state.apply(newer, Author::Peer, now(5)) else {
         panic!()
     };
-    assert_eq!(
-        (change.previous, change.service.status),
-        (Status::Alive, Status::Unhealthy)
-    );
+    assert_eq!((change.previous, change.service.status), (Alive, Unhealthy));
     assert!(change.time > Timestamp::from_unix_nanos(at(5)));
 }
 
 #[test]
 fn refresh_is_a_new_record_but_no_change() {
     let mut state = State::new("me", "c");
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    receive(&mut state, "a", "1", Alive, 5);
     let changes = state.snapshot().changes;
-    let refreshed = state.apply(
-        service("a", "1", at(65), Status::Alive),
-        Author::Peer,
-        now(65),
-    );
-    assert_eq!(refreshed, Ok(Applied::New(None)));
+    assert_eq!(receive(&mut state, "a", "1", Alive, 65), Applied::New(None));
     assert_eq!(state.snapshot().changes, changes);
-    assert_eq!(
-        state
-            .snapshot()
-            .service("a", "1")
-            .unwrap()
-            .updated
-            .as_unix_nanos(),
-        at(65)
-    );
+    let refreshed = state.snapshot().service("a", "1").unwrap();
+    assert_eq!(refreshed.updated, now(65).wall);
 }
 
 #[test]
 fn changed_port_is_a_change() {
     let mut state = State::new("me", "c");
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
-    let mut moved = service("a", "1", at(6), Status::Alive);
+    receive(&mut state, "a", "1", Alive, 5);
+    let mut moved = service("a", "1", at(6), Alive);
     moved.ports.as_mut().unwrap()[0].port = 40000;
     let Ok(Applied::New(Some(change))) = state.apply(moved, Author::Peer, now(6)) else {
         panic!()
     };
-    assert_eq!(change.previous, Status::Alive);
+    assert_eq!(change.previous, Alive);
 }
 
 #[test]
 fn only_the_own_host_ends_draining() {
-    for (author, expected) in [
-        (Author::Peer, Status::Draining),
-        (Author::Own, Status::Alive),
-    ] {
+    for (author, expected) in [(Author::Peer, Draining), (Author::Own, Alive)] {
         let mut state = State::new("me", "c");
-        state
-            .apply(service("a", "1", at(5), Status::Draining), author, now(5))
-            .unwrap();
-        state
-            .apply(service("a", "1", at(6), Status::Alive), author, now(6))
-            .unwrap();
+        for (seconds, status) in [(5, Draining), (6, Alive)] {
+            let record = service("a", "1", at(seconds), status);
+            state.apply(record, author, now(seconds)).unwrap();
+        }
         assert_eq!(status_of(&state, "a", "1"), Some(expected));
     }
 }
@@ -105,15 +96,11 @@ fn only_the_own_host_ends_draining() {
 /// Hosts under membership upkeep announce both the start and the end of draining.
 #[test]
 fn draining_is_sticky_only_for_refreshing_hosts() {
-    for (upkeep, expected) in [
-        (Upkeep::Refresh, Status::Draining),
-        (Upkeep::Membership, Status::Alive),
-    ] {
+    for (upkeep, expected) in [(Upkeep::Refresh, Draining), (Upkeep::Membership, Alive)] {
         let mut state = State::new("me", "c");
         state.member_up("a", upkeep, now(1));
-        for (seconds, status) in [(5, Status::Draining), (6, Status::Alive)] {
-            let record = service("a", "1", at(seconds), status);
-            state.apply(record, Author::Peer, now(seconds)).unwrap();
+        for (seconds, status) in [(5, Draining), (6, Alive)] {
+            receive(&mut state, "a", "1", status, seconds);
         }
         assert_eq!(status_of(&state, "a", "1"), Some(expected));
     }
@@ -122,76 +109,54 @@ fn draining_is_sticky_only_for_refreshing_hosts() {
 #[test]
 fn impossible_stamps_are_rejected() {
     let mut state = State::new("me", "c");
-    let stale = service("a", "1", at(0), Status::Alive);
-    assert!(matches!(
-        state.apply(stale, Author::Peer, now(20_000)),
-        Err(Rejected::Stale(_))
-    ));
-    let future = service("a", "1", at(20_601), Status::Alive);
-    assert!(matches!(
-        state.apply(future, Author::Peer, now(20_000)),
-        Err(Rejected::Future(_))
-    ));
+    let stale = service("a", "1", at(0), Alive);
+    let result = state.apply(stale, Author::Peer, now(20_000));
+    assert!(matches!(result, Err(Rejected::Stale(_))));
+    let future = service("a", "1", at(20_601), Alive);
+    let result = state.apply(future, Author::Peer, now(20_000));
+    assert!(matches!(result, Err(Rejected::Future(_))));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
 
 #[test]
 fn dead_host_shows_tombstones_until_it_returns() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
-    hear(
-        &mut state,
-        service("a", "2", at(5), Status::Unhealthy),
-        now(5),
-    );
+    let mut state = with_member();
+    receive(&mut state, "a", "2", Unhealthy, 5);
     let gone = state.member_down("a", now(6));
     assert_eq!(gone.len(), 2);
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
-    assert_eq!(state.record("a", "1").unwrap().status, Status::Alive);
+    assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
+    assert_eq!(state.record("a", "1").unwrap().status, Alive);
     assert!(!state.snapshot().members.contains_key("a"));
     assert!(!crate::json::encode_replica(state.snapshot()).contains("\"a\""));
     let back = state.member_up("a", Upkeep::Membership, now(100));
     assert_eq!(back.len(), 2);
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
-    assert_eq!(status_of(&state, "a", "2"), Some(Status::Unhealthy));
+    assert_eq!(status_of(&state, "a", "1"), Some(Alive));
+    assert_eq!(status_of(&state, "a", "2"), Some(Unhealthy));
 }
 
 #[test]
 fn late_record_of_a_dead_host_stays_hidden() {
     let mut state = State::new("me", "c");
     state.member_down("a", now(1));
-    hear(&mut state, service("a", "1", at(1), Status::Alive), now(2));
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
+    apply(&mut state, service("a", "1", at(1), Alive), now(2));
+    assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
 }
 
 #[test]
 fn records_and_tombstones_expire_by_time_of_receipt() {
     let mut state = State::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
-    hear(
-        &mut state,
-        service("a", "1", at(70), Status::Alive),
-        now(100),
-    );
+    apply(&mut state, service("a", "1", at(70), Alive), now(100));
     assert!(state.expire(now(179)).is_empty());
     assert_eq!(state.next_expiry(), Some(now(180).monotonic));
     assert_eq!(state.expire(now(180)).len(), 1);
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     assert!(state.expire(now(181)).is_empty());
-    hear(
-        &mut state,
-        service("a", "1", at(175), Status::Alive),
-        now(182),
-    );
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
-    hear(
-        &mut state,
-        service("a", "1", at(183), Status::Tombstone),
-        now(183),
-    );
+    apply(&mut state, service("a", "1", at(175), Alive), now(182));
+    assert_eq!(status_of(&state, "a", "1"), Some(Alive));
+    receive(&mut state, "a", "1", Tombstone, 183);
     state.expire(now(183 + 3 * 3600 - 1));
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
+    assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     state.expire(now(183 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
@@ -200,8 +165,7 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
 #[test]
 fn expired_record_is_forgotten_by_time_of_receipt() {
     let mut state = State::new("me", "c");
-    let record = service("a", "1", at(100), Status::Alive);
-    hear(&mut state, record, now(100));
+    receive(&mut state, "a", "1", Alive, 100);
     // A late call expires the record once; the tombstone still counts from the receipt.
     assert_eq!(state.expire(now(1000)).len(), 1);
     assert_eq!(state.next_expiry(), Some(now(100 + 3 * 3600).monotonic));
@@ -211,20 +175,16 @@ fn expired_record_is_forgotten_by_time_of_receipt() {
 
 #[test]
 fn records_of_an_agent_are_valid_while_it_is_a_member() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    let mut state = with_member();
     assert_eq!(state.next_expiry(), None);
     let day = 86_400;
     // Longer ago than the lifespan of a tombstone: a short absence must not cost the records.
     state.member_down("a", now(day));
     assert_eq!(state.next_expiry(), Some(now(day + 3 * 3600).monotonic));
     state.expire(now(day + 1));
-    assert_eq!(
-        state.member_up("a", Upkeep::Membership, now(day + 2)).len(),
-        1
-    );
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Alive));
+    let changes = state.member_up("a", Upkeep::Membership, now(day + 2));
+    assert_eq!(changes.len(), 1);
+    assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     state.member_down("a", now(2 * day));
     state.expire(now(2 * day + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
@@ -235,9 +195,7 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
 
 #[test]
 fn switch_to_refresh_upkeep_starts_the_lifespan() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    let mut state = with_member();
     state.member_up("a", Upkeep::Refresh, now(1000));
     assert_eq!(state.expire(now(1079)), []);
     assert_eq!(state.expire(now(1080)).len(), 1);
@@ -249,12 +207,8 @@ fn down_state_of_a_host_without_records_expires() {
     state.member_up("a", Upkeep::Membership, now(1));
     state.member_down("a", now(5));
     state.expire(now(5 + 3 * 3600 - 1));
-    hear(
-        &mut state,
-        service("a", "1", at(3 * 3600), Status::Alive),
-        now(3 * 3600),
-    );
-    assert_eq!(status_of(&state, "a", "1"), Some(Status::Tombstone));
+    receive(&mut state, "a", "1", Alive, 3 * 3600);
+    assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     state.expire(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.presence("a"), Presence::Down);
@@ -269,32 +223,25 @@ fn digests_exclude_derived_tombstones() {
     for state in [&mut one, &mut other] {
         state.member_up("a", Upkeep::Membership, now(1));
         state.member_up("go", Upkeep::Refresh, now(1));
-        hear(state, service("a", "1", at(5), Status::Alive), now(5));
-        hear(state, service("go", "1", at(5), Status::Alive), now(5));
+        receive(state, "a", "1", Alive, 5);
+        receive(state, "go", "1", Alive, 5);
     }
     let digest = |state: &State| state.snapshot().digest.clone();
     assert_ne!(digest(&one).root(), 0);
     assert_eq!(digest(&one), digest(&other));
 
     // A refresh of a Go host's record makes no difference, one of a host under membership does.
-    hear(&mut one, service("go", "1", at(65), Status::Alive), now(65));
+    receive(&mut one, "go", "1", Alive, 65);
     assert_eq!(digest(&one), digest(&other));
-    hear(&mut one, service("a", "1", at(66), Status::Alive), now(66));
+    receive(&mut one, "a", "1", Alive, 66);
     let buckets = digest(&one).differences(&digest(&other));
     assert_eq!(buckets.len(), 1);
-    let differing: Vec<i128> = one
-        .snapshot()
-        .records_in(&buckets)
-        .map(|record| record.updated.as_unix_nanos())
-        .collect();
-    assert_eq!(differing, [at(66)]);
+    let differing = one.snapshot().records_in(&buckets);
+    let stamps: Vec<_> = differing.map(|record| record.updated).collect();
+    assert_eq!(stamps, [now(66).wall]);
 
     // Tombstones do not count, nor does a host that is down.
-    hear(
-        &mut one,
-        service("a", "1", at(67), Status::Tombstone),
-        now(67),
-    );
+    receive(&mut one, "a", "1", Tombstone, 67);
     other.member_down("a", now(67));
     assert_eq!(digest(&one), digest(&other));
     let buckets: Buckets = (0..crate::BUCKETS).collect();
@@ -309,11 +256,7 @@ fn digests_exclude_derived_tombstones() {
 #[test]
 fn draining_records_live_ten_minutes() {
     let mut state = State::new("me", "c");
-    hear(
-        &mut state,
-        service("a", "1", at(5), Status::Draining),
-        now(5),
-    );
+    receive(&mut state, "a", "1", Draining, 5);
     assert!(state.expire(now(604)).is_empty());
     assert_eq!(state.expire(now(605)).len(), 1);
 }
@@ -321,31 +264,20 @@ fn draining_records_live_ten_minutes() {
 #[test]
 fn last_changed_never_goes_back() {
     let mut state = State::new("me", "c");
-    hear(
-        &mut state,
-        service("a", "1", at(500), Status::Alive),
-        now(500),
-    );
+    receive(&mut state, "a", "1", Alive, 500);
     let before = state.snapshot().last_changed;
-    hear(
-        &mut state,
-        service("b", "1", at(400), Status::Alive),
-        now(500),
-    );
+    apply(&mut state, service("b", "1", at(400), Alive), now(500));
     assert!(state.snapshot().last_changed > before);
 }
 
 #[test]
 fn snapshots_share_untouched_hosts() {
     let mut state = State::new("me", "c");
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    receive(&mut state, "a", "1", Alive, 5);
     let before = state.snapshot().clone();
-    hear(&mut state, service("b", "1", at(5), Status::Alive), now(5));
+    receive(&mut state, "b", "1", Alive, 5);
     let after = state.snapshot();
-    assert!(Arc::ptr_eq(
-        before.hosts.get("a").unwrap(),
-        after.hosts.get("a").unwrap()
-    ));
+    assert!(Arc::ptr_eq(&before.hosts["a"], &after.hosts["a"]));
     assert!(before.hosts.get("b").is_none());
 }
 
@@ -354,14 +286,13 @@ fn forgotten_future_records_leave_no_trace() {
     let mut state = State::new("a", "c");
     for host in ["a", "b"] {
         state.member_up(host, Upkeep::Membership, now(1));
-        let record = service(host, "1", at(5), Status::Alive);
-        hear(&mut state, record, now(5));
+        receive(&mut state, host, "1", Alive, 5);
     }
     let digest = state.snapshot().digest.clone();
     for host in ["a", "b", "c"] {
-        for (id, status) in [("2", Status::Alive), ("3", Status::Tombstone)] {
+        for (id, status) in [("2", Alive), ("3", Tombstone)] {
             let record = service(host, id, at(500), status);
-            hear(&mut state, record, now(5));
+            apply(&mut state, record, now(5));
         }
     }
     // A record of a host that is not a member: it also has a deadline to clear.
@@ -370,36 +301,26 @@ fn forgotten_future_records_leave_no_trace() {
     let last_changed = state.snapshot().last_changed;
 
     let changes = state.forget_newer_than(now(499).wall, now(6));
-    let changed: Vec<_> = changes
-        .iter()
-        .map(|it| (&*it.service.hostname, &*it.service.id, it.previous))
-        .collect();
-    let alive = Status::Alive;
-    assert_eq!(
-        changed,
-        [("a", "2", alive), ("b", "2", alive), ("c", "2", alive)]
-    );
-    assert!(changes.iter().all(|it| it.service.is_tombstone()));
+    assert_eq!(changes.len(), 3);
+    for (change, host) in changes.iter().zip(["a", "b", "c"]) {
+        let record = &change.service;
+        assert_eq!((&*record.hostname, &*record.id), (host, "2"));
+        assert_eq!((change.previous, record.status), (Alive, Tombstone));
+    }
     let snapshot = state.snapshot();
     assert!(changes.windows(2).all(|two| two[0].time < two[1].time));
     assert!(changes[0].time > last_changed);
     assert_eq!(changes[2].time, snapshot.last_changed);
     assert_eq!(snapshot.services().count(), 2);
     assert!(!snapshot.hosts.contains_key("c"));
-    assert_eq!(
-        snapshot.hosts.get("b").unwrap().last_updated,
-        now(5).wall,
-        "the stamp in the future is forgotten, too"
-    );
+    // The stamp in the future is forgotten, too.
+    assert_eq!(snapshot.hosts["b"].last_updated, now(5).wall);
     assert_eq!(snapshot.digest, digest);
     assert_eq!(state.next_expiry(), None);
 
     // No tombstone blocks older records.
-    let older = service("b", "3", at(6), Status::Alive);
-    assert!(matches!(
-        hear(&mut state, older, now(6)),
-        Applied::New(Some(_))
-    ));
+    let older = receive(&mut state, "b", "3", Alive, 6);
+    assert!(matches!(older, Applied::New(Some(_))));
 }
 
 #[test]
@@ -414,38 +335,27 @@ fn forget_others_keeps_own_records_and_membership() {
         state.member_up(host, upkeep, now(1));
     }
     for host in ["me", "peer", "go", "down", "stranger"] {
-        for (id, status) in [("1", Status::Alive), ("2", Status::Tombstone)] {
-            let record = service(host, id, at(5), status);
-            hear(&mut state, record, now(5));
+        for (id, status) in [("1", Alive), ("2", Tombstone)] {
+            receive(&mut state, host, id, status, 5);
         }
     }
     state.member_down("down", now(6));
     let changes = state.forget_others("me", now(7));
-    let changed: Vec<_> = changes.iter().map(|it| &*it.service.hostname).collect();
-    assert_eq!(
-        changed,
-        ["go", "peer", "stranger"],
-        "what was down is not gone twice"
-    );
-    let left: Vec<_> = state
-        .snapshot()
-        .services()
-        .map(|it| &*it.hostname)
-        .collect();
-    assert_eq!(left, ["me", "me"]);
-    let members: Vec<_> = state.snapshot().members.keys().map(|it| &**it).collect();
-    assert_eq!(members, ["go", "me", "peer"]);
+    // The host that was down has no second change.
+    let changed = changes.iter().map(|change| &*change.service.hostname);
+    assert_eq!(Vec::from_iter(changed), ["go", "peer", "stranger"]);
+    let left = state.snapshot().services().map(|record| &*record.hostname);
+    assert_eq!(Vec::from_iter(left), ["me", "me"]);
+    let members = state.snapshot().members.keys().map(|name| &**name);
+    assert_eq!(Vec::from_iter(members), ["go", "me", "peer"]);
     assert_eq!(state.presence("down"), Presence::Unknown);
-    assert_eq!(
-        state.next_expiry(),
-        Some(now(5 + 3 * 3600).monotonic),
-        "the tombstone of this host is all that is left to expire"
-    );
+    // Only the tombstone of this host is left to expire.
+    assert_eq!(state.next_expiry(), Some(now(5 + 3 * 3600).monotonic));
 
     // Records of a member are still valid at any age.
-    let old = service("peer", "1", at(5), Status::Alive);
-    hear(&mut state, old, now(1_000_000));
-    assert_eq!(status_of(&state, "peer", "1"), Some(Status::Alive));
+    let old = service("peer", "1", at(5), Alive);
+    apply(&mut state, old, now(1_000_000));
+    assert_eq!(status_of(&state, "peer", "1"), Some(Alive));
 }
 
 #[test]
@@ -458,24 +368,21 @@ fn forget_others_keeps_the_own_down_state() {
 
 #[test]
 fn live_records_of_agents_have_no_deadline() {
-    let record = |host: &str| service(host, "1", at(5), Status::Alive);
+    let record = |host: &str| service(host, "1", at(5), Alive);
     let (mut one, mut other) = (State::new("me", "c"), State::new("me", "c"));
     one.member_up("a", Upkeep::Membership, now(1));
-    hear(&mut one, record("a"), now(5));
-    hear(&mut other, record("a"), now(50));
+    apply(&mut one, record("a"), now(5));
+    apply(&mut other, record("a"), now(50));
     other.member_up("a", Upkeep::Membership, now(60));
     assert_eq!(one.deadlines, other.deadlines);
     assert_eq!(one.deadlines, Deadlines::default());
-    assert_eq!(
-        one.view.hosts.get("a").unwrap().entries,
-        other.view.hosts.get("a").unwrap().entries
-    );
+    assert_eq!(one.view.hosts["a"].entries, other.view.hosts["a"].entries);
 }
 
 #[test]
 fn applied_record_is_not_copied() {
     let mut state = State::new("me", "c");
-    let record = Arc::new(service("a", "1", at(5), Status::Alive));
+    let record = Arc::new(service("a", "1", at(5), Alive));
     state.apply(record.clone(), Author::Peer, now(5)).unwrap();
     assert!(Arc::ptr_eq(state.record("a", "1").unwrap(), &record));
 }
@@ -485,7 +392,7 @@ fn dead_host_has_one_deadline_for_all_records() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Refresh, now(1));
     for id in ["1", "2", "3"] {
-        hear(&mut state, service("a", id, at(5), Status::Alive), now(5));
+        receive(&mut state, "a", id, Alive, 5);
     }
     state.member_down("a", now(10));
     let forgotten = 10 + 3 * 3600;
@@ -498,7 +405,7 @@ fn dead_host_has_one_deadline_for_all_records() {
 #[test]
 fn clone_for_another_host_shares_all_records() {
     let mut state = State::new("me", "c");
-    hear(&mut state, service("a", "1", at(5), Status::Alive), now(5));
+    receive(&mut state, "a", "1", Alive, 5);
     let other = state.seen_from("you");
     assert_eq!(&*other.snapshot().hostname, "you");
     assert_eq!(&*state.snapshot().hostname, "me");
@@ -510,35 +417,31 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     let mut state = State::new("me", "c");
     state.member_up("a", Upkeep::Membership, now(5));
     let tombstones = i128::try_from(TOMBSTONES_MAX).unwrap();
-    hear(
-        &mut state,
-        service("a", "old", at(5), Status::Alive),
-        now(5),
-    );
+    receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
-        let gone = service("a", &format!("{number}"), at(6) + number, Status::Tombstone);
-        assert!(matches!(hear(&mut state, gone, now(6)), Applied::New(_)));
+        let gone = service("a", &format!("{number}"), at(6) + number, Tombstone);
+        assert!(matches!(apply(&mut state, gone, now(6)), Applied::New(_)));
     }
     let host = &state.snapshot().hosts["a"];
     assert_eq!(host.services().len(), TOMBSTONES_MAX + 1);
-    assert_eq!(status_of(&state, "a", "old"), Some(Status::Alive));
+    assert_eq!(status_of(&state, "a", "old"), Some(Alive));
     let limit = Timestamp::from_unix_nanos(at(6) + 9);
     assert_eq!(state.snapshot().dropped_until("a"), Some(limit));
 
     // The tombstone of this record was dropped.
-    let buried = service("a", "3", at(6) + 2, Status::Alive);
+    let buried = service("a", "3", at(6) + 2, Alive);
     assert_eq!(
         state.apply(buried.clone(), Author::Peer, now(7)),
         Err(Rejected::Unconfirmed(buried.updated))
     );
-    let again = service("a", "3", at(6) + 3, Status::Tombstone);
-    assert_eq!(hear(&mut state, again, now(7)), Applied::Known);
+    let again = service("a", "3", at(6) + 3, Tombstone);
+    assert_eq!(apply(&mut state, again, now(7)), Applied::Known);
     // A newer record of the same instance is valid, and so is an older one that its host confirms.
-    hear(&mut state, service("a", "3", at(7), Status::Alive), now(7));
-    let confirmed = service("a", "4", at(5), Status::Alive);
+    receive(&mut state, "a", "3", Alive, 7);
+    let confirmed = service("a", "4", at(5), Alive);
     state.apply(confirmed, Author::Origin, now(7)).unwrap();
     for id in ["3", "4", "old"] {
-        assert_eq!(status_of(&state, "a", id), Some(Status::Alive));
+        assert_eq!(status_of(&state, "a", id), Some(Alive));
     }
 
     // Once the stamps are known to be wrong, the limit is forgotten, too.
@@ -550,15 +453,10 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
 fn change_is_found_without_comparing_all_records() {
     let mut state = State::new("me", "c");
     for number in 0..1000 {
-        let record = service("a", &format!("{number}"), at(5), Status::Alive);
-        hear(&mut state, record, now(5));
+        receive(&mut state, "a", &number.to_string(), Alive, 5);
     }
     let before = state.snapshot().clone();
-    hear(
-        &mut state,
-        service("a", "7", at(6), Status::Unhealthy),
-        now(6),
-    );
+    receive(&mut state, "a", "7", Unhealthy, 6);
     let after = state.snapshot();
     let changed = RecentChange::between(before.recent.as_ref(), after.recent.as_ref());
     assert_eq!(changed, Some([("a", "7")].into()));

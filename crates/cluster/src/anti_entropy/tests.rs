@@ -1,4 +1,5 @@
 use catalog::Status;
+use catalog::Status::{Alive, Tombstone, Unhealthy};
 use memberlist::Event;
 use proptest::prelude::*;
 
@@ -9,7 +10,10 @@ use super::super::{
     status_update::StatusUpdate,
     testing::{now, service},
 };
-use super::*;
+use super::{
+    TableComparison::{Differ, NotCompared, Same},
+    *,
+};
 
 fn record(host: &str, id: usize, seconds: u64, status: Status) -> Service {
     service(host, &format!("{id:012}"), seconds, status)
@@ -42,6 +46,16 @@ fn receive(replica: &mut Replica, record: Service) {
     assert!(replica.effects.rejected.is_empty());
 }
 
+/// Two agents that hold the same live records of `h0`.
+fn pair_with(records: usize) -> (Replica, Replica) {
+    let (mut one, mut other) = (agent("one"), agent("other"));
+    for id in 0..records {
+        receive(&mut one, record("h0", id, 150, Alive));
+        receive(&mut other, record("h0", id, 150, Alive));
+    }
+    (one, other)
+}
+
 /// Cost of an exchange.
 #[derive(Debug, Default)]
 struct Cost {
@@ -53,7 +67,7 @@ impl Cost {
     fn of(&mut self, messages: Vec<Bytes>) -> Vec<Message> {
         self.messages += messages.len();
         self.bytes += messages.iter().map(Bytes::len).sum::<usize>();
-        let decode = |bytes: &Bytes| Message::decode(bytes).expect("our own message");
+        let decode = |bytes: &Bytes| Message::decode(bytes).expect("valid message");
         let messages = messages.iter().map(decode);
         let read = messages.map(|(head, message)| {
             assert!(["one", "other", "late", "awake", "sleeper"].contains(&&*head.from));
@@ -65,7 +79,7 @@ impl Cost {
 }
 
 fn records_in(list: &[u8]) -> Vec<Service> {
-    let records = json::decode_records(list).expect("our own list");
+    let records = json::decode_records(list).expect("valid list");
     records.into_iter().map(Result::unwrap).collect()
 }
 
@@ -75,14 +89,12 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
     let opening = opening(one.snapshot(), clock(), Some(1));
     cost.of(vec![opening.clone()]);
     let reply = brief_reply(other.snapshot(), &opening, clock(), 1).expect("a brief opening");
-    let (head, _) = Message::decode(&reply).expect("our own message");
+    let (head, _) = Message::decode(&reply).expect("valid message");
     assert_eq!(head.from, other.hostname());
     let digest = match cost.of(vec![reply]).remove(0) {
-        Message::Same {
-            members: TableComparison::Same,
-        } => return cost,
+        Message::Same { members: Same } => return cost,
         Message::Digest {
-            members: TableComparison::Same,
+            members: Same,
             digest,
         } => digest,
         reply => panic!("{reply:?}"),
@@ -91,7 +103,7 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
     let first = respond_to_digest(one.snapshot(), &buckets, clock());
     // The receiver, and the message.
     let mut in_transit: Vec<(bool, Message)> = Vec::new();
-    in_transit.extend(cost.of(first).into_iter().map(|it| (true, it)));
+    in_transit.extend(cost.of(first).into_iter().map(|message| (true, message)));
     while let Some((to_other, message)) = in_transit.pop() {
         if lost() {
             continue;
@@ -114,8 +126,8 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
             message => panic!("{message:?}"),
         };
         let answers = cost.of(answers);
-        in_transit.extend(answers.into_iter().map(|it| (!to_other, it)));
-        assert!(cost.messages < 1000, "it never ends");
+        in_transit.extend(answers.into_iter().map(|message| (!to_other, message)));
+        assert!(cost.messages < 1000, "endless exchange");
     }
     cost
 }
@@ -126,12 +138,7 @@ fn root(replica: &Replica) -> u64 {
 
 #[test]
 fn equal_catalogs_exchange_a_few_dozen_bytes() {
-    let (mut one, mut other) = (agent("one"), agent("other"));
-    for id in 0..1000 {
-        for replica in [&mut one, &mut other] {
-            receive(replica, record("h0", id, 150, Status::Alive));
-        }
-    }
+    let (mut one, mut other) = pair_with(1000);
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!((cost.messages, cost.bytes), (2, 38 + 8 + 1));
 }
@@ -150,10 +157,10 @@ fn records_and_member_tables_are_compared_separately() {
     let (one, mut other) = (agent("one"), agent("other"));
     for same in [true, false] {
         if !same {
-            receive(&mut other, record("h0", 1, 150, Status::Alive));
+            receive(&mut other, record("h0", 1, 150, Alive));
         }
         let ours = other.snapshot();
-        for (members, compared) in [(7, TableComparison::Same), (8, TableComparison::Differ)] {
+        for (members, compared) in [(7, Same), (8, Differ)] {
             let opening = opening(one.snapshot(), clock(), Some(7));
             let reply = brief_reply(ours, &opening, clock(), members).expect("a brief opening");
             assert_eq!(verdict(&reply), (same, compared));
@@ -161,25 +168,18 @@ fn records_and_member_tables_are_compared_separately() {
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
         for members in [None, Some(7)] {
             let opening = opening(one.snapshot(), clock(), members);
-            assert_eq!(
-                verdict(&reply(ours, &opening, clock())),
-                (same, TableComparison::NotCompared)
-            );
+            let response = reply(ours, &opening, clock());
+            assert_eq!(verdict(&response), (same, NotCompared));
         }
-        assert_eq!(
-            brief_reply(ours, &opening(one.snapshot(), clock(), None), clock(), 7),
-            None
-        );
+        let with_table = opening(one.snapshot(), clock(), None);
+        assert_eq!(brief_reply(ours, &with_table, clock(), 7), None);
     }
     let ours = one.snapshot();
     for other in [
         Bytes::new(),
         Bytes::from_static(b"{\"Servers\":{}}"),
         Bytes::from_static(b"\xd1R1234567"),
-        Message::Same {
-            members: TableComparison::Differ,
-        }
-        .encode(&head()),
+        Message::Same { members: Differ }.encode(&head()),
     ] {
         assert_eq!(brief_reply(ours, &other, clock(), 7), None, "{other:?}");
     }
@@ -210,36 +210,24 @@ fn differing_member_tables_are_sent_at_a_limited_rate() {
         members,
         digest: Box::default(),
     };
-    assert_eq!(receive("h0", same(TableComparison::Same), 200), [""; 0]);
-    assert_eq!(receive("h1", digest(TableComparison::Same), 200), [""; 0]);
-    assert_eq!(receive("h0", same(TableComparison::Differ), 200), ["h0"]);
-    assert_eq!(
-        receive("h1", digest(TableComparison::Differ), 200),
-        [""; 0],
-        "a flood of replies"
-    );
-    assert_eq!(receive("h1", digest(TableComparison::Differ), 201), ["h1"]);
+    assert_eq!(receive("h0", same(Same), 200), [""; 0]);
+    assert_eq!(receive("h1", digest(Same), 200), [""; 0]);
+    assert_eq!(receive("h0", same(Differ), 200), ["h0"]);
+    assert_eq!(receive("h1", digest(Differ), 200), [""; 0], "rate limit");
+    assert_eq!(receive("h1", digest(Differ), 201), ["h1"]);
     // The exchange that follows does not compare the tables, which ends the sequence.
     let (one, other) = (agent("one"), agent("h1"));
-    let full = reply(
-        other.snapshot(),
-        &opening(one.snapshot(), clock(), None),
-        clock(),
-    );
-    let (_, full) = Message::decode(&full).expect("our own message");
+    let opening = opening(one.snapshot(), clock(), None);
+    let full = reply(other.snapshot(), &opening, clock());
+    let (_, full) = Message::decode(&full).expect("valid message");
     assert_eq!(receive("h1", full, 210), [""; 0]);
 }
 
 #[test]
 fn one_difference_transfers_one_bucket() {
-    let (mut one, mut other) = (agent("one"), agent("other"));
-    for id in 0..5000 {
-        for replica in [&mut one, &mut other] {
-            receive(replica, record("h0", id, 150, Status::Alive));
-        }
-    }
-    receive(&mut other, record("h1", 7, 150, Status::Alive));
-    receive(&mut one, record("h0", 8, 151, Status::Unhealthy));
+    let (mut one, mut other) = pair_with(5000);
+    receive(&mut other, record("h1", 7, 150, Alive));
+    receive(&mut one, record("h0", 8, 151, Unhealthy));
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!(root(&one), root(&other));
     let whole = json::encode_replica(one.snapshot()).len();
@@ -250,7 +238,7 @@ fn one_difference_transfers_one_bucket() {
 fn empty_host_receives_records_in_batches() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..10_000 {
-        receive(&mut other, record("h0", id, 150, Status::Alive));
+        receive(&mut other, record("h0", id, 150, Alive));
     }
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!(root(&one), root(&other));
@@ -266,10 +254,7 @@ fn reconnecting_hosts_send_only_changed_hosts() {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..4000 {
         for replica in [&mut one, &mut other] {
-            receive(
-                replica,
-                record(&format!("h{}", id % 4), id, 150, Status::Alive),
-            );
+            receive(replica, record(&format!("h{}", id % 4), id, 150, Alive));
         }
     }
     for (replica, gone) in [(&mut one, ["h0", "h1"]), (&mut other, ["h2", "h3"])] {
@@ -277,7 +262,7 @@ fn reconnecting_hosts_send_only_changed_hosts() {
             replica.member_down(name, now(160));
         }
     }
-    receive(&mut one, record("h2", 2, 170, Status::Unhealthy));
+    receive(&mut one, record("h2", 2, 170, Unhealthy));
     let differing = one.snapshot().digest.differences(&other.snapshot().digest);
     assert!(differing.len() > 900);
     let cost = exchange(&mut one, &mut other, || false);
@@ -296,30 +281,20 @@ fn reconnecting_hosts_send_only_changed_hosts() {
 
 #[test]
 fn greeting_is_a_state_for_go_and_a_root_for_agents() {
-    let (mut one, mut other) = (agent("one"), agent("other"));
-    for replica in [&mut one, &mut other] {
-        receive(replica, record("h0", 1, 150, Status::Alive));
-    }
+    let (one, mut other) = pair_with(2);
     let greeting = greeting(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
     let read = |text| json::decode_state(text).map(|records| records.len());
-    assert_eq!(
-        read(text.as_bytes()).ok(),
-        Some(0),
-        "no records of other hosts"
-    );
+    // It contains no records of other hosts.
+    assert_eq!(read(text.as_bytes()).ok(), Some(0));
     let plain = json::encode_replica(one.snapshot());
 
-    assert_eq!(
-        verdict(&reply(other.snapshot(), &greeting, clock())),
-        (true, TableComparison::NotCompared)
-    );
-    receive(&mut other, record("h0", 2, 150, Status::Alive));
-    assert_eq!(
-        verdict(&reply(other.snapshot(), &greeting, clock())),
-        (false, TableComparison::NotCompared)
-    );
-    receive(&mut other, record("other", 1, 150, Status::Alive));
+    let response = reply(other.snapshot(), &greeting, clock());
+    assert_eq!(verdict(&response), (true, NotCompared));
+    receive(&mut other, record("h0", 2, 150, Alive));
+    let response = reply(other.snapshot(), &greeting, clock());
+    assert_eq!(verdict(&response), (false, NotCompared));
+    receive(&mut other, record("other", 1, 150, Alive));
     let with_own = super::greeting(other.snapshot(), clock());
     assert_eq!(read(&with_own).ok(), Some(1));
     for almost in [
@@ -338,9 +313,9 @@ fn exchange_with_stale_host_revives_no_records() {
     for sleeper_begins in [true, false] {
         let (mut awake, mut sleeper) = (agent("awake"), agent("sleeper"));
         for replica in [&mut awake, &mut sleeper] {
-            receive(replica, record("h0", 1, 150, Status::Alive));
+            receive(replica, record("h0", 1, 150, Alive));
         }
-        receive(&mut awake, record("h0", 1, 160, Status::Tombstone));
+        receive(&mut awake, record("h0", 1, 160, Tombstone));
         let (one, other) = if sleeper_begins {
             (&mut sleeper, &mut awake)
         } else {
@@ -349,7 +324,7 @@ fn exchange_with_stale_host_revives_no_records() {
         exchange(one, other, || false);
         for replica in [&awake, &sleeper] {
             let visible = replica.snapshot().service("h0", "000000000001");
-            assert_eq!(visible.map(|it| it.status), Some(Status::Tombstone));
+            assert_eq!(visible.map(|record| record.status), Some(Tombstone));
         }
         assert_eq!(root(&awake), root(&sleeper));
     }
@@ -359,7 +334,7 @@ fn exchange_with_stale_host_revives_no_records() {
 fn many_changes_of_one_exchange_are_not_gossiped() {
     for (count, passed_on) in [(10, 10), (1000, 0)] {
         let mut one = agent("one");
-        let records = (0..count).map(|id| record("h0", id, 150, Status::Alive));
+        let records = (0..count).map(|id| record("h0", id, 150, Alive));
         one.effects = Effects::default();
         let better = one.exchanged(None, records.collect(), now(200));
         let effects = &one.effects;
@@ -372,15 +347,10 @@ fn many_changes_of_one_exchange_are_not_gossiped() {
 #[test]
 fn go_sidecar_receives_the_whole_state() {
     let one = agent("one");
-    let theirs = Bytes::from_static(b"{\"Servers\":{}}");
-    assert_eq!(
-        reply(one.snapshot(), &theirs, clock()),
-        json::encode_replica(one.snapshot())
-    );
-    assert_eq!(
-        reply(one.snapshot(), &Bytes::new(), clock()),
-        json::encode_replica(one.snapshot())
-    );
+    for theirs in [r#"{"Servers":{}}"#, ""] {
+        let response = reply(one.snapshot(), &theirs.into(), clock());
+        assert_eq!(response, json::encode_replica(one.snapshot()));
+    }
 }
 
 #[test]
@@ -389,9 +359,7 @@ fn messages_of_other_programs_are_not_decoded() {
         assert!(!Message::is(&[kind, b'R']), "a message of Serf");
     }
     assert!(!Message::is(b"{\"Servers\":{}}"));
-    let same = Message::Same {
-        members: TableComparison::Same,
-    };
+    let same = Message::Same { members: Same };
     assert!(Message::is(&same.encode(&head())));
 }
 
@@ -399,14 +367,12 @@ fn messages_of_other_programs_are_not_decoded() {
 fn malformed_messages_are_rejected() {
     let digest = Box::new(Digest::default());
     let good = Message::Digest {
-        members: TableComparison::Same,
+        members: Same,
         digest,
     };
     let good = good.encode(&head());
     assert!(Message::decode(&good).is_ok());
-    let same = Message::Same {
-        members: TableComparison::Differ,
-    };
+    let same = Message::Same { members: Differ };
     let same = same.encode(&head());
     for end in 0..same.len() {
         assert!(Message::decode(&same.slice(..end)).is_err(), "{end}");
@@ -457,11 +423,7 @@ fn clocks_are_encoded_to_the_microsecond() {
 }
 
 fn any_records() -> impl Strategy<Value = Vec<Service>> {
-    let status = prop_oneof![
-        Just(Status::Alive),
-        Just(Status::Unhealthy),
-        Just(Status::Tombstone),
-    ];
+    let status = prop_oneof![Just(Alive), Just(Unhealthy), Just(Tombstone),];
     let record = (0..4_u8, 0..6_usize, 150..156_u64, status)
         .prop_map(|(host, id, at, status)| record(&format!("h{host}"), id, at, status));
     proptest::collection::vec(record, 0..24)

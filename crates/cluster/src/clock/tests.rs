@@ -77,7 +77,7 @@ fn majority_of_clocks_wins_in_any_order() {
     for (error, first, second) in [(0, -YEAR, 0), (-YEAR, 0, 0), (0, 0, -YEAR), (YEAR, 0, 0)] {
         let mut host = Host::new(error, 3);
         let early = host.sample("b", first).moved;
-        assert_eq!(early, None, "one voice is no majority of three");
+        assert_eq!(early, None, "one sample is no majority of three");
         assert_eq!(host.clock.needs_more_clocks(), error != first);
         host.sample("c", second);
         assert!(!host.clock.needs_more_clocks());
@@ -91,11 +91,7 @@ fn sampled_clocks_decide_after_the_timeout() {
     let mut host = Host::new(YEAR, 9);
     host.sample("b", 0);
     assert_eq!(host.error_left(), YEAR);
-    let deadline = host
-        .clock
-        .next_deadline()
-        .expect("there is something to decide");
-    assert_eq!(deadline, host.base + QUORUM_TIMEOUT);
+    assert_eq!(host.clock.next_deadline(), Some(host.base + QUORUM_TIMEOUT));
     host.at = QUORUM_TIMEOUT.as_secs();
     assert_eq!(host.error_left(), 0);
     assert!(!host.clock.needs_more_clocks());

@@ -7,8 +7,7 @@ use super::{
     super::{
         anti_entropy::TableComparison,
         route_ack::Routing,
-        testing::{Lab, Sleep},
-        testing::{now, service},
+        testing::{Lab, Sleep, address, agent, checked, member, now, service},
     },
     *,
 };
@@ -24,7 +23,7 @@ fn corrections(lab: &Lab) -> Vec<i64> {
     // Messages have a latency.
     let rounded = |seconds: i64| (seconds + seconds.signum() * 2) / 5 * 5;
     gauges
-        .map(|it| rounded(it.load(Ordering::Relaxed)))
+        .map(|gauge| rounded(gauge.load(Ordering::Relaxed)))
         .collect()
 }
 
@@ -66,10 +65,8 @@ fn wrong_clock_is_logged_with_the_remedy() {
         joined(&[0, 0, 86_400 * 3]).run(5 * SECOND);
     });
     let output = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    let warning = output
-        .lines()
-        .find(|line| line.contains("this host's clock is"));
-    let warning = warning.unwrap_or_else(|| panic!("{output}"));
+    let is_warning = |line: &&str| line.contains("this host's clock is");
+    let warning = output.lines().find(is_warning).expect(&output);
     assert!(
         warning.contains("days ahead of the cluster's time"),
         "{warning}"
@@ -85,23 +82,15 @@ fn resumed_records_are_checked_by_the_first_input() {
     for host in ["us", "other"] {
         state.member_up(host, Upkeep::Membership, now(later));
         let stored = state.apply(record(host, later), Author::Own, now(later));
-        stored.expect("own records are not judged");
+        stored.expect("own records are always accepted");
     }
     let mut core = Core::new(Replica::resumed(state, now(100)), Arc::default(), 1);
-    let update = LocalUpdate::Present {
-        service: record("us", 0),
-        checked: true,
-        can_serve: false,
-    };
-    core.local(update, now(100));
+    core.local(checked(record("us", 0)), now(100));
     assert_eq!(core.snapshot().service("other", "s"), None);
     let ours = core.snapshot().service("us", "s").map(|own| own.updated);
     assert!(ours.is_some_and(|stamp| stamp <= now(101).wall), "{ours:?}");
-    assert!(
-        core.next_deadline()
-            .is_some_and(|at| at <= now(100).monotonic),
-        "it asks"
-    );
+    // An exchange is due at once.
+    assert!(core.next_deadline().unwrap() <= now(100).monotonic);
 }
 
 #[test]
@@ -222,9 +211,9 @@ fn suspended_host_revives_no_deleted_records() {
             lab.stop(0, "s");
             lab.run(240 * MINUTE);
             let stored = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
-            assert_eq!(stored(0), None, "buried and forgotten");
-            assert_eq!(stored(1), None, "buried and forgotten");
-            assert!(stored(2).is_some_and(|it| it.is_alive()));
+            assert_eq!(stored(0), None, "the tombstone has expired");
+            assert_eq!(stored(1), None, "the tombstone has expired");
+            assert!(stored(2).is_some_and(|record| record.is_alive()));
             lab.wake(2);
             for _ in 0..600 {
                 lab.run(SECOND / 10);
@@ -366,19 +355,9 @@ proptest! {
 
 #[test]
 fn state_of_another_program_cancels_no_exchange() {
-    use memberlist::{Member, NodeState, Versions};
-    let member = |name: &str, address: &str, meta: &'static str| Member {
-        name: name.to_owned(),
-        addr: address.parse().expect("an address"),
-        meta: meta.into(),
-        incarnation: 1,
-        state: NodeState::Alive,
-        versions: Versions::OURS,
-    };
     let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
-    let serf = member("serf", "10.0.0.1:7946", "\u{7f}role");
-    let agent = member("agent", "10.0.0.2:7946", "{\"Generation\":1}");
-    let address = agent.addr;
+    let serf = member("serf", 1, "\u{7f}role");
+    let agent = member("agent", 2, "{\"Generation\":1}");
     for event in [
         Event::Joined(serf),
         Event::Joined(agent),
@@ -390,7 +369,7 @@ fn state_of_another_program_cancels_no_exchange() {
         core.gossip(event, now(100));
     }
     core.tick(now(101));
-    assert!(core.actions().contains(&Action::Exchange(address)));
+    assert!(core.actions().contains(&Action::Exchange(address(2))));
 }
 
 #[test]
@@ -411,22 +390,12 @@ fn accepted_record_is_relayed_unchanged() {
 #[test]
 fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
-    let meta = metadata::write("c", &catalog::Locality::default()).expect("short");
-    let newcomer = |number: usize| {
-        Event::Joined(Member {
-            name: format!("m{number}"),
-            addr: format!("10.0.0.{number}:7946").parse().expect("an address"),
-            meta: meta.clone().into(),
-            incarnation: 1,
-            state: NodeState::Alive,
-            versions: memberlist::Versions::OURS,
-        })
-    };
+    let newcomer = |number: usize| Event::Joined(agent(&format!("m{number}"), number));
     let caught_up = |core: &mut Core, at: u64| {
         core.tick(now(at));
         let actions = core.actions().into_iter();
         actions
-            .filter(|it| matches!(it, Action::CatchUp(_)))
+            .filter(|action| matches!(action, Action::CatchUp(_)))
             .count()
     };
     let replied = |core: &mut Core, members: TableComparison, at: u64| {
@@ -442,7 +411,7 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     }
     assert_eq!(caught_up(&mut core, 110), 0);
     core.gossip(newcomer(JOINS_BEFORE_SYNC), now(110));
-    assert_eq!(caught_up(&mut core, 110), 0, "the others are just coming");
+    assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {
         replied(&mut core, TableComparison::Differ, at - 1);
@@ -452,7 +421,7 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     replied(&mut core, TableComparison::Same, 120);
     assert_eq!(caught_up(&mut core, 130), 0);
     replied(&mut core, TableComparison::Differ, 130);
-    assert_eq!(caught_up(&mut core, 140), 0, "one who came or went since");
+    assert_eq!(caught_up(&mut core, 140), 0, "no further exchange");
 }
 
 fn status_at(lab: &Lab, seen_by: usize, id: &str) -> Status {
@@ -460,8 +429,18 @@ fn status_at(lab: &Lab, seen_by: usize, id: &str) -> Status {
     snapshot.service("h0", id).expect("known").status
 }
 
-fn drain(core: &mut Core, timeout: Option<Duration>, now: Now) -> Option<Commanded> {
-    core.order_drain("s", DrainOrder::Drain { timeout }, now)
+const DRAIN: DrainOrder = DrainOrder::Drain { timeout: None };
+
+/// Gives the first host an order for its instance `s`.
+fn order(lab: &mut Lab, order: DrainOrder) -> Commanded {
+    let commanded = lab.command(0, |core, now| core.order_drain("s", order, now));
+    commanded.expect("local instance")
+}
+
+/// Makes the first host request confirmations for its instance `s`.
+fn inquire(lab: &mut Lab, timeout: Duration) {
+    let subject = Subject::OwnRecord("s".into());
+    lab.command(0, |core, now| core.inquire(subject, timeout, now));
 }
 
 /// Returns the latest result of the first host's inquiries.
@@ -474,36 +453,27 @@ fn confirmed(applied: &Applied) -> Vec<String> {
     applied.confirmed_hosts().cloned().collect()
 }
 
-fn names(names: &[&str]) -> Vec<String> {
-    names.iter().map(|name| (*name).to_owned()).collect()
-}
-
 #[test]
 fn drain_is_confirmed_once_all_routes_include_it() {
     let mut lab = joined(&[0; 4]);
     lab.run(5 * SECOND);
     // This host has the record, but its routes do not include it yet.
     lab.hosts[3].routes = false;
-    lab.command(0, |core, now| {
-        drain(core, None, now).expect("here");
-        core.inquire(Subject::OwnRecord("s".into()), 30 * SECOND, now)
-    });
+    order(&mut lab, DRAIN);
+    inquire(&mut lab, 30 * SECOND);
     lab.run(SECOND);
     assert_eq!(status_at(&lab, 3, "s"), Status::Draining);
     assert_eq!(outcome(&lab), None);
     lab.hosts[3].routes = true;
     lab.run(SECOND);
     let applied = outcome(&lab).expect("all have answered");
-    assert_eq!(confirmed(&applied), names(&["h0", "h1", "h2", "h3"]));
+    assert_eq!(confirmed(&applied), ["h0", "h1", "h2", "h3"]);
     assert!(applied.unconfirmed.is_empty() && applied.not_asked.is_empty());
     let kept = lab.hosts[0].kept.as_ref().map(Vec::len);
     assert_eq!(kept, Some(1));
 
-    lab.command(0, |core, now| {
-        core.order_drain("s", DrainOrder::Undrain, now)
-            .expect("here");
-        core.inquire(Subject::OwnRecord("s".into()), 30 * SECOND, now)
-    });
+    order(&mut lab, DrainOrder::Undrain);
+    inquire(&mut lab, 30 * SECOND);
     lab.run(SECOND);
     let number = lab.hosts[0].applied.len();
     assert_eq!(number, 2, "each inquiry has one outcome");
@@ -519,29 +489,25 @@ fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
     lab.run(5 * SECOND);
     lab.sleep(2, Sleep::Stopped);
     lab.hosts[3].cut_off = true;
-    let ask = |lab: &mut Lab| {
-        lab.command(0, |core, now| {
-            drain(core, None, now).expect("here");
-            core.inquire(Subject::OwnRecord("s".into()), 10 * SECOND, now)
-        });
-    };
-    ask(&mut lab);
+    order(&mut lab, DRAIN);
+    inquire(&mut lab, 10 * SECOND);
     lab.run(9 * SECOND);
     assert_eq!(outcome(&lab), None);
     lab.run(2 * SECOND);
-    let applied = outcome(&lab).expect("the time is over");
-    assert_eq!(confirmed(&applied), names(&["h0", "h1"]));
-    assert_eq!(applied.unconfirmed, names(&["h2", "h3"]));
+    let applied = outcome(&lab).expect("timed out");
+    assert_eq!(confirmed(&applied), ["h0", "h1"]);
+    assert_eq!(applied.unconfirmed, ["h2", "h3"]);
 
-    ask(&mut lab);
+    order(&mut lab, DRAIN);
+    inquire(&mut lab, 10 * SECOND);
     lab.run(SECOND);
     lab.declare_dead(2);
     lab.declare_dead(3);
     lab.run(SECOND);
-    assert_eq!(lab.hosts[0].applied.len(), 2, "nobody is left to wait for");
+    assert_eq!(lab.hosts[0].applied.len(), 2, "no host is pending");
     let again = outcome(&lab).expect("another result");
     assert_eq!(confirmed(&again), confirmed(&applied));
-    assert_eq!(again.unconfirmed, names(&[]));
+    assert_eq!(again.unconfirmed, [""; 0]);
 }
 
 /// The request carries the record, and is repeated.
@@ -550,17 +516,15 @@ fn host_that_missed_the_record_confirms_it() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     lab.hosts[2].cut_off = true;
-    lab.command(0, |core, now| drain(core, None, now).expect("here"));
+    order(&mut lab, DRAIN);
     lab.run(SECOND);
     assert_eq!(status_at(&lab, 2, "s"), Status::Alive);
-    lab.command(0, |core, now| {
-        core.inquire(Subject::OwnRecord("s".into()), 10 * SECOND, now)
-    });
+    inquire(&mut lab, 10 * SECOND);
     lab.run(SECOND);
     lab.hosts[2].cut_off = false;
     lab.run(3 * SECOND);
     let applied = outcome(&lab).expect("asked again");
-    assert_eq!(confirmed(&applied), names(&["h0", "h1", "h2"]));
+    assert_eq!(confirmed(&applied), ["h0", "h1", "h2"]);
     assert_eq!(status_at(&lab, 2, "s"), Status::Draining);
 }
 
@@ -568,50 +532,35 @@ fn host_that_missed_the_record_confirms_it() {
 fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
     let mut lab = joined(&[0; 2]);
     lab.run(5 * SECOND);
-    let go = |name: &str, meta: &'static [u8]| {
-        Event::Joined(Member {
-            name: name.to_owned(),
-            addr: "10.0.0.9:7946".parse().expect("an address"),
-            meta: meta.into(),
-            incarnation: 1,
-            state: NodeState::Alive,
-            versions: memberlist::Versions::OURS,
-        })
-    };
+    let go = member("go", 9, r#"{"ClusterName":"c","State":"Running"}"#);
+    let serf = member("serf", 9, &b"\xff\x81\xa4role\xa3web"[..]);
     for host in 0..2 {
         lab.command(host, |core, now| {
-            core.gossip(
-                go("go", b"{\"ClusterName\":\"c\",\"State\":\"Running\"}"),
-                now,
-            );
-            core.gossip(go("serf", b"\xff\x81\xa4role\xa3web"), now);
+            core.gossip(Event::Joined(go.clone()), now);
+            core.gossip(Event::Joined(serf.clone()), now);
         });
     }
-    lab.command(0, |core, now| drain(core, None, now).expect("here"));
+    order(&mut lab, DRAIN);
     lab.run(SECOND);
-    lab.command(0, |core, now| {
-        core.order_drain("s", DrainOrder::Undrain, now)
-            .expect("here");
-        core.inquire(Subject::OwnRecord("s".into()), 10 * SECOND, now)
-    });
+    order(&mut lab, DrainOrder::Undrain);
+    inquire(&mut lab, 10 * SECOND);
     lab.run(SECOND / 2);
     assert_eq!(status_at(&lab, 1, "s"), Status::Unknown);
-    assert_eq!(outcome(&lab), None, "it is not what it is to be yet");
+    assert_eq!(outcome(&lab), None, "the status is not final");
     lab.run(SECOND);
     assert_eq!(status_at(&lab, 1, "s"), Status::Alive);
     let applied = outcome(&lab).expect("all have answered");
-    assert_eq!(confirmed(&applied), names(&["h0", "h1"]));
-    assert_eq!(applied.not_asked, names(&["go", "serf"]));
+    assert_eq!(confirmed(&applied), ["h0", "h1"]);
+    assert_eq!(applied.not_asked, ["go", "serf"]);
 }
 
 #[test]
 fn drain_timeout_reaches_all_hosts() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
-    lab.command(0, |core, now| {
-        let done = drain(core, Some(30 * SECOND), now).expect("here");
-        assert!(done.until.is_some());
-    });
+    let timeout = Some(30 * SECOND);
+    let commanded = order(&mut lab, DrainOrder::Drain { timeout });
+    assert!(commanded.until.is_some());
     lab.run(29 * SECOND);
     for host in 0..3 {
         assert_eq!(status_at(&lab, host, "s"), Status::Draining);
@@ -629,7 +578,7 @@ fn agents_confirm_routing_of_a_remote_instance() {
     lab.run(5 * SECOND);
     let ask = |lab: &mut Lab, is_routed| {
         lab.command(1, |core, now| {
-            let record = core.replica().record("h0", "s").expect("it is known");
+            let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
             let subject = Subject::Routing(Routing { records, is_routed });
             core.inquire(subject, 10 * SECOND, now)
@@ -639,15 +588,15 @@ fn agents_confirm_routing_of_a_remote_instance() {
         let applied = lab.hosts[1].applied.iter();
         applied.map(|(_, applied)| confirmed(applied)).collect()
     };
-    let all = names(&["h0", "h1", "h2"]);
+    let all = ["h0", "h1", "h2"];
     ask(&mut lab, true);
     lab.run(SECOND);
-    assert_eq!(results(&lab), std::slice::from_ref(&all));
+    assert_eq!(results(&lab), [all]);
     // It is drained while the hosts are asked whether they still route to it.
     ask(&mut lab, false);
     lab.run(SECOND);
     assert_eq!(results(&lab).len(), 1);
-    lab.command(0, |core, now| drain(core, None, now).expect("here"));
+    order(&mut lab, DRAIN);
     lab.run(SECOND);
-    assert_eq!(results(&lab), [all.clone(), all]);
+    assert_eq!(results(&lab), [all, all]);
 }

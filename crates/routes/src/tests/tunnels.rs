@@ -32,18 +32,6 @@ fn peer(last: u8, is_private: bool) -> Option<TunnelHost> {
     })
 }
 
-fn state(own: &str, services: &[Service]) -> State {
-    let mut state = State::new(own, "test");
-    let now = Now {
-        wall: seconds(1_000),
-        monotonic: Instant::now(),
-    };
-    for service in services {
-        state.apply(service.clone(), Author::Own, now).unwrap();
-    }
-    state
-}
-
 fn derive(router: &mut Router, state: &State, host: &LocalHost) -> Routes {
     router.set_host(host);
     router.follow(state.snapshot()).clone()
@@ -61,7 +49,7 @@ fn tunnel_use_follows_access_keys_and_privacy() {
     use Access::{Local, Public, Tunnel};
     use ExclusionReason::{NoKey, NoTunnel};
     // One router and one state for each access, so that the changes between the rows are followed, too.
-    let (mut router, mut known) = (Router::default(), None);
+    let (mut router, mut current) = (Router::default(), None);
     for (access, own, other, expected) in [
         (Public, host(true, false), peer(2, false), Ok(CONTAINER)),
         (Public, host(true, false), peer(2, true), Ok(TUNNELED)),
@@ -74,8 +62,8 @@ fn tunnel_use_follows_access_keys_and_privacy() {
         (Tunnel, host(false, false), peer(2, false), Err(NoKey)),
         (Local, host(true, false), None, Err(NoKey)),
     ] {
-        known.take_if(|(of_state, _)| *of_state != access);
-        let (_, state) = known.get_or_insert_with(|| {
+        current.take_if(|(of_state, _)| *of_state != access);
+        let (_, state) = current.get_or_insert_with(|| {
             router = Router::default();
             (access, state("here", &[container("there", "web", access)]))
         });
@@ -85,16 +73,11 @@ fn tunnel_use_follows_access_keys_and_privacy() {
             Ok(destination) => (vec![destination], vec![]),
             Err(reason) => (vec![], vec![(9500, "web", reason)]),
         };
-        assert_eq!(
-            destinations(&routes),
-            routed,
-            "{access:?} {own:?} {other:?}"
-        );
+        let case = format!("{access:?} {own:?} {other:?}");
+        assert_eq!(destinations(&routes), routed, "{case}");
         assert_eq!(reasons(&routes), excluded);
-        assert_eq!(
-            routes.relayed().by_port.len(),
-            usize::from(expected == Ok(TUNNELED))
-        );
+        let relayed = usize::from(expected == Ok(TUNNELED));
+        assert_eq!(routes.relayed().by_port.len(), relayed);
     }
 }
 
@@ -116,48 +99,34 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
 #[test]
 fn tunnel_tag_identifies_host_service_and_port() {
     let web = container("there", "web", Access::Tunnel);
-    let mut sender = state("here", std::slice::from_ref(&web));
+    let mut sender = state("here", [&web]);
     sender.set_tunnel_host("there", peer(2, false));
     let routes = derive(&mut Router::default(), &sender, &host(true, false));
     let tag = routes.by_port[&9500].endpoints[0].tunnel.unwrap().tag;
-    let with_status = |status| Service {
-        status,
-        ..web.clone()
-    };
+    let web_in = |status| with_status(status, web.clone());
+    let database = container("there", "database", Access::Tunnel);
     for (own, service, is_target) in [
         ("there", web.clone(), true),
-        ("there", with_status(Status::Draining), true),
-        ("there", with_status(Status::Tombstone), false),
-        (
-            "there",
-            container("there", "database", Access::Tunnel),
-            false,
-        ),
+        ("there", web_in(Status::Draining), true),
+        ("there", web_in(Status::Tombstone), false),
+        ("there", database, false),
         ("yonder", container("yonder", "web", Access::Tunnel), false),
         ("yonder", web.clone(), false),
     ] {
-        let routes = derive(
-            &mut Router::default(),
-            &state(own, &[service]),
-            &host(true, false),
-        );
-        let address = routes
-            .tunnels
-            .targets
-            .get(&tag)
-            .map(|target| target.address.to_string());
+        let state = state(own, &[service]);
+        let routes = derive(&mut Router::default(), &state, &host(true, false));
+        let target = routes.tunnels.targets.get(&tag);
+        let address = target.map(|target| target.address.to_string());
         assert_eq!(address.as_deref(), is_target.then_some(CONTAINER));
     }
 }
 
 #[test]
 fn public_ports_expect_tunnels_only_from_private_hosts() {
-    let mut hidden = instance("here", "2", "admin", 1, &[(9600, 81)]);
-    hidden
-        .ports
-        .iter_mut()
-        .flatten()
-        .for_each(|port| port.ip = "127.0.0.1".into());
+    let hidden = at_ip(
+        "127.0.0.1",
+        instance("here", "2", "admin", 1, &[(9600, 81)]),
+    );
     let mut state = state("here", &[container("here", "web", Access::Public), hidden]);
     let mut router = Router::default();
     for is_private in [false, true, false] {

@@ -25,12 +25,7 @@ fn host() -> impl Strategy<Value = String> {
 fn record() -> impl Strategy<Value = Service> {
     // Draining is left out: that it persists against Alive depends on the order, by contract with
     // peers that do not gossip their own draining.
-    let status = prop_oneof![
-        Just(Status::Alive),
-        Just(Status::Tombstone),
-        Just(Status::Unhealthy),
-        Just(Status::Unknown)
-    ];
+    let status = prop_oneof![Just(Alive), Just(Tombstone), Just(Unhealthy), Just(Unknown)];
     (host(), 0..3_u8, 0..4_i128, status, 1..3_u16).prop_map(|(host, id, updated, status, port)| {
         let mut record = service(&host, &format!("{id}"), at(10) + updated, status);
         record.ports.as_mut().unwrap()[0].port = port;
@@ -131,7 +126,10 @@ impl Model {
     /// All data that must not depend on the time and order of receipt.
     fn contents(&self) -> (Vec<Service>, Vec<Service>, Digest) {
         let snapshot = self.state.snapshot();
-        let visible = snapshot.services().map(|it| Service::clone(it)).collect();
+        let visible = snapshot
+            .services()
+            .map(|record| Service::clone(record))
+            .collect();
         (
             records(&self.state),
             visible,
@@ -143,7 +141,7 @@ impl Model {
 fn records(state: &State) -> Vec<Service> {
     let hosts = state.snapshot().hosts.keys();
     hosts
-        .flat_map(|host| state.records_of(host).map(|it| Service::clone(it)))
+        .flat_map(|host| state.records_of(host).map(|record| Service::clone(record)))
         .collect()
 }
 
@@ -151,7 +149,7 @@ fn records(state: &State) -> Vec<Service> {
 fn expected_digest(state: &State) -> Digest {
     let mut digest = Digest::default();
     let snapshot = state.snapshot();
-    for visible in snapshot.services().filter(|it| !it.is_tombstone()) {
+    for visible in snapshot.services().filter(|record| !record.is_tombstone()) {
         let needs_no_refresh =
             snapshot.members.get(&*visible.hostname) == Some(&Upkeep::Membership);
         let identity = IdentityHash::of(&visible.hostname, &visible.id);
@@ -241,7 +239,7 @@ proptest! {
             prop_assert_eq!(&*view.digest, &expected_digest(state));
             for older in &views {
                 let differences = [view.changes_since(older), view.all_differences(older)];
-                let [few, all] = differences.map(|it| format!("{it:?}"));
+                let [few, all] = differences.map(|list| format!("{list:?}"));
                 prop_assert_eq!(few, all);
             }
             views.push(view.clone());
@@ -250,7 +248,7 @@ proptest! {
             for change in &changes {
                 let (host, id) = (&change.service.hostname, &change.service.id);
                 let old = before.service(host, id);
-                prop_assert_eq!(old.map_or(Status::Unknown, |old| old.status), change.previous);
+                prop_assert_eq!(old.map_or(Unknown, |old| old.status), change.previous);
                 match view.service(host, id) {
                     Some(visible) => prop_assert_eq!(visible, &change.service),
                     None => prop_assert!(change.service.is_tombstone()),
@@ -261,8 +259,8 @@ proptest! {
                     let seen = snapshot.service(&visible.hostname, &visible.id)?;
                     (!seen.is_tombstone()).then(|| (seen.status, seen.ports.clone()))
                 };
-                let is_reported = changes.iter().any(|it| {
-                    (&it.service.hostname, &it.service.id) == (&visible.hostname, &visible.id)
+                let is_reported = changes.iter().any(|change| {
+                    (&change.service.hostname, &change.service.id) == (&visible.hostname, &visible.id)
                 });
                 prop_assert!(is_reported || seen(&before) == seen(view), "{:?}", visible);
             }

@@ -8,7 +8,7 @@ use health::LocalUpdate;
 
 use super::super::{Effects, Kind, tests::Observed};
 use super::*;
-use crate::testing::{now, service};
+use crate::testing::{checked, now, service};
 
 /// Three replicas that receive all records of each other. The first two are both named `twin`.
 struct Twins {
@@ -53,15 +53,7 @@ impl Twins {
         let mut service = service(name, id, 0, Status::Alive);
         // The twins run different containers, even with the same ID.
         service.image = format!("of-{host}");
-        let checked = true;
-        let effects = self.replicas[host].local(
-            LocalUpdate::Present {
-                service,
-                checked,
-                can_serve: false,
-            },
-            now(self.at),
-        );
+        let effects = self.replicas[host].local(checked(service), now(self.at));
         self.deliver(host, effects);
     }
 
@@ -111,8 +103,8 @@ impl Twins {
     fn expect(&self, instances: &[&str]) {
         for (number, replica) in self.replicas.iter().enumerate() {
             let services = replica.snapshot().services();
-            let alive = services.filter(|it| it.is_alive() && it.hostname == "twin");
-            let alive: Vec<&str> = alive.map(|it| it.id.as_str()).collect();
+            let alive = services.filter(|record| record.is_alive() && record.hostname == "twin");
+            let alive: Vec<&str> = alive.map(|record| record.id.as_str()).collect();
             assert_eq!(alive, instances, "{number}");
         }
     }
@@ -194,13 +186,8 @@ fn records_of_a_conflicting_host_end_with_it() {
     // The host is killed, and restarts under another name.
     twins.replicas[1] = started("renamed", twins.at);
     twins.run(260, false);
-    assert_eq!(
-        twins.replicas[2]
-            .snapshot()
-            .service("twin", "b")
-            .map(|it| it.status),
-        Some(Status::Alive)
-    );
+    let record = twins.replicas[2].snapshot().service("twin", "b");
+    assert!(record.unwrap().is_alive());
     twins.run(100, false);
     twins.expect(&["a"]);
 }
