@@ -178,7 +178,7 @@ impl ReachProber {
     pub async fn run(self) {
         let mut round = 0;
         let mut due = Instant::now();
-        let mut last_tested: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
+        let mut tested: Option<(IpAddr, BTreeSet<AnnouncedEndpoint>)> = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let snapshot = self.view_rx.borrow().catalog.clone();
@@ -191,7 +191,7 @@ impl ReachProber {
                 *self.advertise_rx.borrow(),
                 endpoints(&snapshot, &snapshot.hostname),
             );
-            if Instant::now() < due && last_tested.as_ref() == Some(&facts) {
+            if Instant::now() < due && tested.as_ref() == Some(&facts) {
                 continue;
             }
             let mut peers = self.peers(&snapshot.hostname, round);
@@ -200,8 +200,7 @@ impl ReachProber {
             }
             let others = peers.split_off(1);
             let mut reports = self.request_reports(&snapshot.hostname, peers).await;
-            let is_confirmed =
-                last_tested.as_ref() == Some(&facts) && self.confirms_result(&reports);
+            let is_confirmed = tested.as_ref() == Some(&facts) && self.confirms_result(&reports);
             if !is_confirmed {
                 reports.extend(self.request_reports(&snapshot.hostname, others).await);
             }
@@ -213,7 +212,7 @@ impl ReachProber {
                 } else {
                     RETRY_INTERVAL
                 };
-            last_tested = Some(facts);
+            tested = Some(facts);
             round += 1;
         }
     }
@@ -302,7 +301,7 @@ fn unreachable_instances(reports: &[(String, ReachReport)]) -> Vec<UnreachableIn
         for refusal in &report.instances {
             if instances
                 .iter()
-                .all(|instance| instance.endpoint != refusal.endpoint)
+                .all(|seen| seen.endpoint != refusal.endpoint)
             {
                 instances.push(UnreachableInstance {
                     id: refusal.id.clone(),

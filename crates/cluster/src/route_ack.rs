@@ -285,10 +285,8 @@ impl RouteAcks {
     ) {
         let until = now + PENDING_ACK_LIFESPAN;
         let mut pending_acks = self.pending_acks.iter_mut();
-        if let Some(pending) =
-            pending_acks.find(|pending| pending.number == number && pending.to == to)
-        {
-            pending.until = until;
+        if let Some(ack) = pending_acks.find(|ack| ack.number == number && ack.to == to) {
+            ack.until = until;
             return;
         }
         if self.pending_acks.len() >= PENDING_ACKS_MAX {
@@ -437,11 +435,10 @@ impl RouteAcks {
     /// Time of the next [`RouteAcks::poll`] without an event.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let inquiries = self.inquiries.values().flat_map(|inquiry| {
-            let next_request = inquiry.unanswered.values().map(|request| request.0).min();
-            let next_request = next_request.filter(|_| inquiry.is_asked);
-            let next_request =
-                next_request.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
-            [Some(inquiry.until), next_request]
+            let due = inquiry.unanswered.values().map(|request| request.0).min();
+            let due = due.filter(|_| inquiry.is_asked);
+            let due = due.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
+            [Some(inquiry.until), due]
         });
         let pending = self.pending_acks.iter().map(|pending| pending.until).min();
         inquiries.chain([pending]).flatten().min()

@@ -361,10 +361,7 @@ impl Router {
             self.surroundings = None;
             return Vec::new();
         }
-        let topology = self
-            .surroundings
-            .as_ref()
-            .map(|surroundings| surroundings.topology);
+        let topology = self.surroundings.as_ref().map(|around| around.topology);
         let is_changed = topology != Some(snapshot.topology);
         if is_changed {
             self.surroundings = Some(Surroundings::of(snapshot));

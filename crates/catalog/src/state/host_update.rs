@@ -72,10 +72,10 @@ impl HostUpdate<'_> {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
-        let visible = old.shown();
-        if !visible.is_tombstone() {
+        let record = old.shown();
+        if !record.is_tombstone() {
             self.changed
-                .push((as_tombstone(visible, None), visible.status));
+                .push((as_tombstone(record, None), record.status));
         }
         self.update_digests(&old.record, Some(&old), None);
         self.deadlines.set(&self.host.name, Some(id), None);
