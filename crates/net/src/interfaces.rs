@@ -96,14 +96,18 @@ fn default_route_interface() -> Vec<Interface> {
     vec![interface]
 }
 
+/// Local address for a socket that sends to `destination`: any address of its family, and any port.
+pub fn any_source(destination: IpAddr) -> SocketAddr {
+    match destination {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
 /// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket only looks
 /// up the route and sends nothing.
 pub fn source_towards(destination: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = match destination {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let socket = UdpSocket::bind(any_source(destination)).ok()?;
     // Any port will do; 9 is `discard`.
     socket.connect(SocketAddr::new(destination, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(|ip| !ip.is_unspecified())

@@ -51,7 +51,8 @@ pub fn socket<S>(
     Ok((inside(process, inode, || create(address))?, address))
 }
 
-/// Calls `create` inside the network namespace of `process`, if that still has this `inode`. `create` must not block.
+/// Calls `create` inside the network namespace of `process`, if that still has this `inode`. It runs on the calling
+/// thread, so in a task it must not block.
 ///
 /// # Errors
 /// If the process has ended, if this one lacks the privileges, or if `create` fails.

@@ -74,14 +74,14 @@ impl CertPaths {
         }
     }
 
-    fn load(&self) -> CertificateResult {
-        let mut loaded = load_certs_from_paths(self.file.as_deref(), None);
-        for directory in &self.directories {
-            let more = load_certs_from_paths(None, Some(directory));
+    fn load_into(&self, loaded: &mut CertificateResult) {
+        let file = load_certs_from_paths(self.file.as_deref(), None);
+        let directories = self.directories.iter();
+        let directories = directories.map(|path| load_certs_from_paths(None, Some(path)));
+        for more in iter::once(file).chain(directories) {
             loaded.certs.extend(more.certs);
             loaded.errors.extend(more.errors);
         }
-        loaded
     }
 }
 
@@ -97,7 +97,8 @@ pub fn system() -> io::Result<Vec<CertificateDer<'static>>> {
 
 fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<CertificateDer<'static>>> {
     let is_named = named.file.is_some() || !named.directories.is_empty();
-    let mut loaded = named.load();
+    let mut loaded = CertificateResult::default();
+    named.load_into(&mut loaded);
     if !is_named || !loaded.certs.is_empty() {
         if named.file.is_some() {
             default.file = None;
@@ -105,9 +106,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
         if !named.directories.is_empty() {
             default.directories.clear();
         }
-        let more = default.load();
-        loaded.certs.extend(more.certs);
-        loaded.errors.extend(more.errors);
+        default.load_into(&mut loaded);
     }
     // Without a free file descriptor some certificates would be missing until the end of this process.
     let is_short = |error: &rustls_native_certs::Error| is_caused_by_shortage(error);

@@ -3,10 +3,9 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use net::netlink::{
-    ACK, DUMP, IPV4, IPV6, NetlinkError, attributes::AttributeReader, exchange, ip_bytes,
-    protocols::NETLINK_SOCK_DIAG, read_ip,
-};
+use net::netlink::NetlinkError;
+
+use crate::kernel::sock_diag::{self, Selection};
 
 /// Interval between checks of one connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -16,22 +15,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// take at least 12 s, as the first follows after 0.2 s and the pause doubles each time.
 const RETRANSMISSIONS_MIN: u8 = 6;
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const TCP: u8 = 6;
-/// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as bits.
-const OPEN: u32 = 1 << 1 | 1 << 8;
-/// `struct inet_diag_req_v2`, and its members for the two ports and addresses, and for any cookie.
-const REQUEST_BYTES: usize = 56;
-const PORTS: usize = 8;
-const SOURCE: usize = 12;
-const DESTINATION: usize = 28;
-const COOKIE: usize = 48;
-/// `struct inet_diag_msg`, and its members for the port and address of the peer. Attributes follow it.
-const ANSWER_BYTES: usize = 72;
-const PEER_PORT: usize = 6;
-const PEER: usize = 24;
 /// `INET_DIAG_INFO`, an attribute with a `struct tcp_info`.
 const INFO: u16 = 2;
+/// TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with that attribute.
+const OPEN: Selection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of a connection of this network namespace does not acknowledge data.
 pub(crate) async fn wait_for_loss(local: SocketAddr, peer: SocketAddr) {
@@ -51,52 +38,19 @@ pub(crate) async fn wait_for_loss(local: SocketAddr, peer: SocketAddr) {
 /// When the sock_diag query fails.
 pub(crate) fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     let mut lost = BTreeSet::new();
-    for family in [IPV4, IPV6] {
-        let mut request = request(family);
-        request[4..8].copy_from_slice(&OPEN.to_ne_bytes());
-        query(&request, DUMP, |answer| {
-            if Acknowledgements::of(answer).is_some_and(Acknowledgements::are_missing) {
-                lost.extend(peer(answer));
-            }
-        })?;
-    }
+    sock_diag::list(OPEN, &[], |message| {
+        if Acknowledgements::of(message).is_some_and(Acknowledgements::are_missing) {
+            lost.extend(sock_diag::peer(message));
+        }
+    })?;
     Ok(lost)
 }
 
 fn read(local: SocketAddr, peer: SocketAddr) -> Result<Option<Acknowledgements>, NetlinkError> {
-    let mut request = request(if local.is_ipv4() { IPV4 } else { IPV6 });
-    request[PORTS..PORTS + 2].copy_from_slice(&local.port().to_be_bytes());
-    request[PORTS + 2..SOURCE].copy_from_slice(&peer.port().to_be_bytes());
-    for (at, address) in [(SOURCE, local), (DESTINATION, peer)] {
-        let ip = ip_bytes(address.ip());
-        request[at..at + ip.len()].copy_from_slice(&ip);
-    }
-    request[COOKIE..].fill(0xff);
     let mut seen = None;
-    query(&request, ACK, |answer| seen = Acknowledgements::of(answer))?;
+    let take = |message: &[u8]| seen = Acknowledgements::of(message);
+    sock_diag::describe(OPEN, (local, peer), take)?;
     Ok(seen)
-}
-
-fn request(family: u8) -> [u8; REQUEST_BYTES] {
-    let mut request = [0; REQUEST_BYTES];
-    (request[0], request[1], request[2]) = (family, TCP, 1 << (INFO - 1));
-    request
-}
-
-fn query(request: &[u8], flags: u16, take: impl FnMut(&[u8])) -> Result<(), NetlinkError> {
-    exchange(
-        NETLINK_SOCK_DIAG,
-        (SOCK_DIAG_BY_FAMILY, flags),
-        request,
-        take,
-    )
-}
-
-fn peer(answer: &[u8]) -> Option<SocketAddr> {
-    let port = u16::from_be_bytes(answer[PEER_PORT..PEER_PORT + 2].try_into().ok()?);
-    let bytes = if answer[0] == IPV4 { 4 } else { 16 };
-    let ip = read_ip(answer.get(PEER..PEER + bytes)?)?;
-    Some(SocketAddr::new(ip.to_canonical(), port))
 }
 
 /// Acknowledgements of one connection.
@@ -110,8 +64,8 @@ struct Acknowledgements {
 
 impl Acknowledgements {
     /// Reads `tcpi_retransmits`, `tcpi_probes` and `tcpi_last_ack_recv`.
-    fn of(answer: &[u8]) -> Option<Self> {
-        let info = AttributeReader::new(answer.get(ANSWER_BYTES..)?).value(INFO)?;
+    fn of(message: &[u8]) -> Option<Self> {
+        let info = sock_diag::attributes(message)?.value(INFO)?;
         let silence = u32::from_ne_bytes(info.get(56..60)?.try_into().ok()?);
         Some(Self {
             retransmissions: info[2].max(info[3]),

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::SocketAddr,
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::settings::ResolvConf;
-use crate::descriptors;
+use crate::{descriptors, interfaces::any_source};
 
 /// Time for each server in the first round. A dead first server must not use up the time of a health check;
 /// slow servers have their full time in the rounds that follow.
@@ -151,11 +151,7 @@ async fn exchange(server: SocketAddr, query: &Message, is_tcp_only: bool) -> io:
 }
 
 async fn exchange_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Result<Message> {
-    let any: SocketAddr = match server {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any).await?;
+    let socket = UdpSocket::bind(any_source(server.ip())).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];

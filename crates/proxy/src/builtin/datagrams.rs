@@ -10,7 +10,7 @@ use std::{
     cell::RefCell,
     collections::HashMap,
     io::{self, IoSliceMut},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::{
         Arc, Mutex, Weak,
@@ -19,6 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use net::interfaces::any_source;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket, sync::watch};
@@ -29,6 +30,7 @@ use super::{
     balance::SelectedEndpoint,
     connection::ConnectionGuard,
     copy::byte_counters,
+    link::is_blocked,
     listener::{OpenSocket, Port},
     lock,
     meters::Meter,
@@ -453,9 +455,10 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
         Some(error) => Err(error),
         None => Err(io::ErrorKind::WouldBlock.into()),
     });
-    match checked {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
-        checked => checked,
+    if is_blocked(&checked) {
+        Ok(())
+    } else {
+        checked
     }
 }
 
@@ -475,17 +478,9 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 
 /// Opens a socket to an instance.
 pub(super) fn connect(instance: SocketAddr, shared: &Shared) -> io::Result<UdpSocket> {
-    let (socket, instance) = net::namespace::socket(
-        instance,
-        shared.tunnels.entrance(instance.ip()),
-        |instance| {
-            let any: IpAddr = match instance {
-                SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-                SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-            };
-            std::net::UdpSocket::bind((any, 0))
-        },
-    )?;
+    let bind = |instance: SocketAddr| std::net::UdpSocket::bind(any_source(instance.ip()));
+    let entrance = shared.tunnels.entrance(instance.ip());
+    let (socket, instance) = net::namespace::socket(instance, entrance, bind)?;
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;

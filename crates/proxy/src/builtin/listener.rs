@@ -20,7 +20,7 @@ use catalog::ProxyMode;
 use hyper::StatusCode;
 use socket2::SockRef;
 use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpListener, TcpStream},
     sync::{Notify, OwnedSemaphorePermit},
 };
 
@@ -299,10 +299,7 @@ impl PortSocket for TcpListener {
     const PROTOCOL: catalog::Protocol = catalog::Protocol::Tcp;
 
     fn open(address: SocketAddr) -> io::Result<Self> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
+        let (socket, _) = net::namespace::tcp_socket(address, None)?;
         // Otherwise connections of a former process in TIME_WAIT keep the port for a minute.
         socket.set_reuseaddr(true)?;
         if address.is_ipv6() && address.ip().is_unspecified() {

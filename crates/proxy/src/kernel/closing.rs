@@ -7,36 +7,30 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
-    os::fd::{AsFd as _, AsRawFd as _},
-    path::PathBuf,
-    thread,
+    fs, io,
+    net::{Ipv4Addr, TcpListener},
+    os::{
+        fd::{AsFd as _, AsRawFd as _},
+        unix::fs::MetadataExt as _,
+    },
 };
 
 use aya::maps::MapData;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tracing::{debug, warn};
 
 use super::{
     departures::ServiceEndpoint,
-    sock_diag::{self, ANSWER_BYTES, Identity, Selection},
+    sock_diag::{self, Identity, Selection},
     tables::decode_endpoint,
 };
 use net::{
-    netlink::{
-        IPV4, NetlinkError,
-        attributes::{AttributeReader, AttributeWriter},
-        read_ip,
-    },
+    namespace,
+    netlink::{NetlinkError, attributes::AttributeWriter},
     port_owner::processes,
 };
 
 /// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
-const CONNECTED: Selection = (6, 0xfff & !(1 << 10) & !(1 << 6));
-/// Place of the socket's identity in `struct inet_diag_msg`.
-const ANSWER_IDENTITY: usize = 4;
+const CONNECTED: Selection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
 /// `INET_DIAG_REQ_SK_BPF_STORAGES` and `SK_DIAG_BPF_STORAGE_REQ_MAP_FD`.
 const REQUEST_STORAGES: u16 = 2;
 const REQUEST_MAP: u16 = 1;
@@ -63,14 +57,14 @@ fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
 pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
     let mut closed = 0;
-    let outcome = in_each_namespace(&mut || {
-        let mut found = Vec::new();
+    let outcome = in_each_namespace(|| {
+        let mut to_close = Vec::new();
         list(sockets, |endpoint, socket| {
             if dead.contains(&endpoint) {
-                found.push(socket);
+                to_close.push(socket);
             }
         })?;
-        for (family, identity) in found {
+        for (family, identity) in to_close {
             // It may be closed already.
             closed += usize::from(sock_diag::destroy(family, &identity).is_ok());
         }
@@ -85,7 +79,7 @@ pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
 /// Returns the endpoints with open connections. Blocks for some milliseconds.
 pub(super) fn connected(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
     let mut endpoints = BTreeSet::new();
-    let outcome = in_each_namespace(&mut || {
+    let outcome = in_each_namespace(|| {
         list(sockets, |endpoint, _| {
             endpoints.insert(endpoint);
         })
@@ -100,37 +94,20 @@ pub(super) fn connected(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
 ///
 /// # Errors
 /// That of this namespace.
-fn in_each_namespace(act: &mut (dyn FnMut() -> io::Result<()> + Send)) -> io::Result<()> {
+fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let outcome = act();
-    let own = fs::read_link("/proc/self/ns/net");
-    let mut seen: BTreeSet<PathBuf> = own.into_iter().collect();
+    let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
+    let mut seen = BTreeSet::from_iter(inode("thread-self"));
     for process in processes() {
-        let path = format!("/proc/{process}/ns/net");
         // The process may have ended, or belong to another user.
-        let Ok(namespace) = fs::read_link(&path) else {
-            continue;
-        };
-        if !seen.insert(namespace) {
-            continue;
-        }
-        if let Err(error) = File::open(path).and_then(|it| within(&it, act)) {
+        if let Some(inode) = inode(&process.to_string())
+            && seen.insert(inode)
+            && let Err(error) = namespace::inside(process, inode, &mut act)
+        {
             debug!(process, %error, "cannot list the connections of a namespace");
         }
     }
     outcome
-}
-
-/// Runs `act` in another network namespace. A namespace belongs to a thread, so this takes a new one.
-fn within(namespace: &File, act: &mut (dyn FnMut() -> io::Result<()> + Send)) -> io::Result<()> {
-    thread::scope(|scope| {
-        let acting = scope.spawn(|| {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            act()
-        });
-        acting
-            .join()
-            .unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
-    })
 }
 
 /// Family and identity of a socket.
@@ -146,33 +123,22 @@ fn list(
     AttributeWriter::new(&mut attributes).nested(REQUEST_STORAGES, |storages| {
         storages.bytes(REQUEST_MAP, &map.to_ne_bytes());
     });
-    let listed = sock_diag::list(CONNECTED, &attributes, |answer| {
-        if let Some((endpoint, socket)) = redirected(answer) {
+    let listed = sock_diag::list(CONNECTED, &attributes, |message| {
+        if let Some((endpoint, socket)) = redirected(message) {
             take(endpoint, socket);
         }
     });
     listed.map_err(io::Error::other)
 }
 
-/// Endpoint and identity of the socket in an answer, if the programs have connected it.
-fn redirected(answer: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
-    let identity = *answer.get(ANSWER_IDENTITY..)?.first_chunk()?;
-    let family = answer[0];
-    let peer = peer(family, &identity)?;
-    let attributes = AttributeReader::new(answer.get(ANSWER_BYTES..)?);
+/// Endpoint and identity of the socket in an `inet_diag_msg`, if the programs have connected it.
+fn redirected(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
+    let (peer, attributes) = (sock_diag::peer(message)?, sock_diag::attributes(message)?);
     let stored = attributes.within(STORAGES)?.within(STORAGE)?;
     let (flows, _) = stored.value(STORAGE_VALUE)?.as_chunks();
     let mut flows = flows.iter().map(decode_endpoint);
     let endpoint = flows.find(|(_, address)| *address == peer)?;
-    Some((endpoint, (family, identity)))
-}
-
-/// Peer in a `struct inet_diag_sockid`: two ports, two addresses, and more.
-fn peer(family: u8, identity: &Identity) -> Option<SocketAddr> {
-    let port = u16::from_be_bytes([identity[2], identity[3]]);
-    let bytes = if family == IPV4 { 4 } else { 16 };
-    let ip = read_ip(identity.get(20..20 + bytes)?)?;
-    Some(SocketAddr::new(ip.to_canonical(), port))
+    Some((endpoint, sock_diag::identity(message)?))
 }
 
 #[cfg(test)]

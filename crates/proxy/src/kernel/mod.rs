@@ -43,7 +43,7 @@ mod old_rules;
 #[cfg(target_os = "linux")]
 mod round_robin;
 #[cfg(target_os = "linux")]
-mod sock_diag;
+pub(crate) mod sock_diag;
 mod status;
 #[cfg(target_os = "linux")]
 mod tables;

@@ -24,19 +24,21 @@ use tracing::debug;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// Protocol number, and states of sockets as bits.
-pub(super) type Selection = (u8, u32);
+/// Protocol number, requested extensions as bits, and states of sockets as bits.
+pub(crate) type Selection = (u8, u8, u32);
 /// Sockets that accept connections or datagrams from anyone.
-const TCP_LISTEN: Selection = (6, 1 << 10);
-const UDP_UNCONNECTED: Selection = (17, 1 << 7);
+const TCP_LISTEN: Selection = (6, 0, 1 << 10);
+const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub(super) type Identity = [u8; 48];
 /// Its members for the addresses of the socket and its peer, and for the cookie.
 const SOURCE: usize = 4;
 const DESTINATION: usize = 20;
 const COOKIE: usize = 40;
-/// Length of `struct inet_diag_msg`.
-pub(super) const ANSWER_BYTES: usize = 72;
+/// `struct inet_diag_msg`, and its members for the identity and the inode. Attributes follow it.
+const MESSAGE_BYTES: usize = 72;
+const IDENTITY: usize = 4;
+const INODE: usize = 68;
 /// `INET_DIAG_CGROUP_ID`, since Linux 5.8.
 const CONTROL_GROUP: u16 = 21;
 /// Size of the buffer for the description of one socket, which has about 150 bytes.
@@ -66,20 +68,20 @@ pub(super) fn unaccepted(
         ips.find_map(|ip| listening.get(&SocketAddr::new(ip, address.port())))
     };
     let accepted = accepted(addresses.iter().filter_map(inode).copied().collect());
-    addresses.retain(|it| inode(it).is_none_or(|it| !accepted.contains(it)));
+    addresses.retain(|address| inode(address).is_none_or(|inode| !accepted.contains(inode)));
     Ok(addresses)
 }
 
 /// Returns those of the sockets that belong to a process other than [`DOCKERD`].
 fn accepted(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
-    let mut found = BTreeSet::new();
-    for process in processes().filter(|it| process_name(*it) != DOCKERD) {
-        found.extend(socket_inodes(process).filter(|it| wanted.remove(it)));
+    let mut owned = BTreeSet::new();
+    for process in processes().filter(|process| process_name(*process) != DOCKERD) {
+        owned.extend(socket_inodes(process).filter(|inode| wanted.remove(inode)));
         if wanted.is_empty() {
             break;
         }
     }
-    found
+    owned
 }
 
 /// Closes the sockets of any process that listen at exactly this address, so that another process can listen there. The
@@ -119,7 +121,7 @@ pub(crate) fn control_group_of(
     };
     let mut message = Vec::with_capacity(DESCRIPTION_BYTES_MAX);
     write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
-        bytes.extend(request(family, (number, u32::MAX), &identity));
+        bytes.extend(request(family, (number, 0, u32::MAX), &identity));
     });
     SOCKET.with_borrow_mut(|kept| {
         // After a failure the socket is closed, so that no later request gets this answer.
@@ -130,15 +132,13 @@ pub(crate) fn control_group_of(
         *kept = Some(socket);
         Some(())
     })?;
-    let answer = Messages(&message).find(|answer| answer.kind == SOCK_DIAG_BY_FAMILY)?;
+    let response = Messages(&message).find(|response| response.kind == SOCK_DIAG_BY_FAMILY)?;
     // Without the connection, the kernel describes a listener at the client's port. The second byte is the state.
-    if 1_u32.checked_shl((*answer.content.get(1)?).into()) == Some(TCP_LISTEN.1) {
+    if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(TCP_LISTEN.2) {
         return None;
     }
-    let attributes = AttributeReader::new(answer.content.get(ANSWER_BYTES..)?);
-    Some(u64::from_ne_bytes(
-        attributes.value(CONTROL_GROUP)?.try_into().ok()?,
-    ))
+    let id = attributes(response.content)?.value(CONTROL_GROUP)?;
+    Some(u64::from_ne_bytes(id.try_into().ok()?))
 }
 
 /// Returns the family of a socket, and its identity with any cookie.
@@ -160,13 +160,13 @@ fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>, Ne
         Protocol::Tcp => TCP_LISTEN,
         Protocol::Udp => UDP_UNCONNECTED,
     };
-    let mut found = BTreeMap::new();
-    list(selection, &[], |socket| found.extend(listener(socket)))?;
-    Ok(found)
+    let mut inodes = BTreeMap::new();
+    list(selection, &[], |socket| inodes.extend(listener(socket)))?;
+    Ok(inodes)
 }
 
 /// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
-pub(super) fn list(
+pub(crate) fn list(
     selection: Selection,
     attributes: &[u8],
     mut take: impl FnMut(&[u8]),
@@ -179,30 +179,59 @@ pub(super) fn list(
     Ok(())
 }
 
+/// Passes the `inet_diag_msg` of one connection to `take`.
+pub(crate) fn describe(
+    selection: Selection,
+    (local, peer): (SocketAddr, SocketAddr),
+    take: impl FnMut(&[u8]),
+) -> Result<(), NetlinkError> {
+    let (family, identity) = identify(local, peer);
+    let (kind, request) = (
+        (SOCK_DIAG_BY_FAMILY, ACK),
+        request(family, selection, &identity),
+    );
+    exchange(NETLINK_SOCK_DIAG, kind, &request, take)
+}
+
 /// Closes a TCP socket of any process, in any state.
 pub(super) fn destroy(family: u8, identity: &Identity) -> Result<(), NetlinkError> {
-    let request = request(family, (TCP_LISTEN.0, u32::MAX), identity);
+    let request = request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
     exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {})
 }
 
 /// Encodes a `struct inet_diag_req_v2`.
-fn request(family: u8, (protocol, states): Selection, identity: &Identity) -> Vec<u8> {
-    let head = [family, protocol, 0, 0];
+fn request(family: u8, (protocol, extensions, states): Selection, identity: &Identity) -> Vec<u8> {
+    let head = [family, protocol, extensions, 0];
     [&head[..], &states.to_ne_bytes(), identity].concat()
 }
 
-/// Parses an `inet_diag_msg`: family, three bytes, the two ports, the two addresses, interface, cookie,
-/// four numbers, the inode.
-fn listener(answer: &[u8]) -> Option<(SocketAddr, u64)> {
-    let port = u16::from_be_bytes([*answer.get(4)?, *answer.get(5)?]);
-    let ip_end = if answer.first() == Some(&IPV4) {
-        12
-    } else {
-        24
-    };
-    let ip = read_ip(answer.get(8..ip_end)?)?;
-    let inode = u32::from_ne_bytes(answer.get(68..72)?.try_into().ok()?);
-    Some((SocketAddr::new(ip, port), inode.into()))
+/// Attributes of an `inet_diag_msg`.
+pub(crate) fn attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
+    message.get(MESSAGE_BYTES..).map(AttributeReader::new)
+}
+
+/// Family and identity of the socket in an `inet_diag_msg`.
+pub(super) fn identity(message: &[u8]) -> Option<(u8, Identity)> {
+    Some((*message.first()?, *message.get(IDENTITY..)?.first_chunk()?))
+}
+
+/// Peer of the socket in an `inet_diag_msg`.
+pub(crate) fn peer(message: &[u8]) -> Option<SocketAddr> {
+    let peer = address(message, 2, DESTINATION)?;
+    Some(SocketAddr::new(peer.ip().to_canonical(), peer.port()))
+}
+
+/// Address and inode of the socket in an `inet_diag_msg`.
+fn listener(message: &[u8]) -> Option<(SocketAddr, u64)> {
+    let inode = u32::from_ne_bytes(*message.get(INODE..)?.first_chunk()?);
+    Some((address(message, 0, SOURCE)?, inode.into()))
+}
+
+/// Reads a port and an IP address at these offsets in the identity of an `inet_diag_msg`.
+fn address(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
+    let (family, identity) = identity(message)?;
+    let ip = read_ip(&identity[ip..ip + if family == IPV4 { 4 } else { 16 }])?;
+    Some((ip, u16::from_be_bytes(*identity[port..].first_chunk()?)).into())
 }
 
 #[cfg(test)]

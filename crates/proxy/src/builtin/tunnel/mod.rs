@@ -69,7 +69,7 @@ enum Verdict {
 }
 
 /// Tunnels of one proxy, in both directions.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tunnels {
     /// Source address of connections to other hosts, if gossip is bound to one.
     source: Option<IpAddr>,
@@ -118,16 +118,7 @@ impl Tunnels {
             source: options.gossip_ip,
             gossip_port: options.gossip_port,
             idle_max,
-            settings: Mutex::default(),
-            keyring_tx: watch::Sender::default(),
-            targets: Mutex::default(),
-            pools: Mutex::default(),
-            channels: Mutex::default(),
-            handshakes: Handshakes::default(),
-            idle_inbound: AtomicU64::new(0),
-            counts: PortCounters::default(),
-            handshakes_total: AtomicU64::new(0),
-            rejected_total: AtomicU64::new(0),
+            ..Self::default()
         }
     }
 
