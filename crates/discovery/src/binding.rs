@@ -47,7 +47,9 @@ impl HostAddress {
 
 /// The text of an address without the brackets that some engines put around IPv6.
 pub fn without_brackets(listed: &str) -> &str {
-    let inner = listed.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let inner = listed
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
     inner.unwrap_or(listed)
 }
 
@@ -82,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_covers_its_own_family() {
+    fn wildcard_covers_its_own_family() {
         for (listed, ipv4, ipv6) in [
             ("", true, true),
             ("0.0.0.0", true, false),

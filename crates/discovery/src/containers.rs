@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_an_unknown_holder_get_no_name_of_a_neighbour_in_time() {
+    fn address_has_no_name_between_two_holders() {
         let mut containers = Containers::default();
         containers.update(&running("before", 7, 10), false, at(10));
         containers.end("before", at(11));

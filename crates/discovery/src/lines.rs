@@ -42,7 +42,7 @@ impl LineBuffer {
         loop {
             let Some(at) = self.buffer[self.scanned..]
                 .iter()
-                .position(|it| *it == b'\n')
+                .position(|byte| *byte == b'\n')
             else {
                 self.scanned = self.buffer.len();
                 let too_long = self.scanned > self.bytes_max;
@@ -77,22 +77,22 @@ mod tests {
 
     fn split(text: &[u8], cuts: &[usize], bytes_max: usize) -> Vec<Line> {
         let mut lines = LineBuffer::new(bytes_max);
-        let mut found = Vec::new();
+        let mut popped = Vec::new();
         let mut rest = text;
         for cut in cuts {
             let (piece, after) = rest.split_at(*cut.min(&rest.len()));
             rest = after;
             lines.push(piece);
-            found.extend(std::iter::from_fn(|| lines.pop()));
+            popped.extend(std::iter::from_fn(|| lines.pop()));
         }
         lines.push(rest);
-        found.extend(std::iter::from_fn(|| lines.pop()));
-        found
+        popped.extend(std::iter::from_fn(|| lines.pop()));
+        popped
     }
 
     proptest! {
         #[test]
-        fn where_the_stream_is_cut_does_not_matter(
+        fn chunk_boundaries_do_not_matter(
             text in "[a-c\n]{0,60}",
             cuts in prop::collection::vec(0..9_usize, 0..12),
         ) {
@@ -104,17 +104,17 @@ mod tests {
                     _ => Line::TooLong,
                 })
                 .collect();
-            let mut found = split(text.as_bytes(), &cuts, 5);
+            let mut popped = split(text.as_bytes(), &cuts, 5);
             // A tail that is too long already is reported before its line feed comes.
             if text.rsplit('\n').next().is_some_and(|tail| tail.len() > 5) {
-                prop_assert_eq!(found.pop(), Some(Line::TooLong));
+                prop_assert_eq!(popped.pop(), Some(Line::TooLong));
             }
-            prop_assert_eq!(found, whole);
+            prop_assert_eq!(popped, whole);
         }
     }
 
     #[test]
-    fn an_endless_line_holds_no_memory() {
+    fn endless_line_is_not_buffered() {
         let mut lines = LineBuffer::new(10);
         lines.push(&[b'x'; 11]);
         assert_eq!(lines.pop(), Some(Line::TooLong));

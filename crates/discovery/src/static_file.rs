@@ -324,8 +324,8 @@ impl StaticFileWatcher {
                     if let StaticError::Read { .. } = error {
                         watcher.retry();
                     }
-                    let (problem, held) = (error.problem(&self.config.path), self.announced.len());
-                    self.reporter.lost(error.state(), problem, held, None);
+                    let (problem, count) = (error.problem(&self.config.path), self.announced.len());
+                    self.reporter.lost(error.state(), problem, count, None);
                 }
             }
         }
@@ -335,8 +335,8 @@ impl StaticFileWatcher {
     async fn announce(&mut self, content: StaticServices) -> Result<(), ()> {
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
-            if let Some(known) = self.announced.get(&instance.service.id) {
-                instance.service.created = known.service.created;
+            if let Some(previous) = self.announced.get(&instance.service.id) {
+                instance.service.created = previous.service.created;
             }
             now.insert(instance.service.id.clone(), instance);
         }
@@ -351,7 +351,7 @@ impl StaticFileWatcher {
             .count();
         let changed = now
             .iter()
-            .filter(|(id, it)| self.announced.get(*id).is_some_and(|held| held != *it));
+            .filter(|(id, new)| self.announced.get(*id).is_some_and(|old| old != *new));
         tracing::info!(
             path = %self.config.path.display(),
             services = now.len(),

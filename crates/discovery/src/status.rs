@@ -73,7 +73,9 @@ impl Sources {
     /// The part of `/api/v2/local` about the sources.
     pub(crate) fn document(&self) -> serde_json::Value {
         let sources = self.sources.iter();
-        let sources: BTreeMap<_, _> = sources.map(|(name, it)| (name.as_str(), it)).collect();
+        let sources: BTreeMap<_, _> = sources
+            .map(|(name, status)| (name.as_str(), status))
+            .collect();
         serde_json::json!({ "sources": sources, "remarks": self.remarks() })
     }
 }
@@ -147,17 +149,17 @@ impl StatusReporter {
         self.update(|status| status.trouble = Some(problem.to_string()));
         self.enter(state);
         self.update(|status| {
-            let known = status.held_until.take();
+            let previous = status.held_until.take();
             let held_for = held_for.filter(|_| instances > 0);
-            status.held_until = held_for.map(|left| known.unwrap_or_else(|| wall_clock(left)));
+            status.held_until = held_for.map(|left| previous.unwrap_or_else(|| wall_clock(left)));
             status.instances = instances;
             if instances > 0 {
                 let until = status.held_until.as_deref().unwrap_or("it is corrected");
-                let held = format!(
+                let cause = format!(
                     "{}; its {instances} known instances stay until {until}",
                     problem.cause
                 );
-                problem.cause = held.trim_start_matches("; ").to_owned();
+                problem.cause = cause.trim_start_matches("; ").to_owned();
             }
         });
         self.outage.set([problem]);
@@ -181,8 +183,8 @@ impl StatusReporter {
         state: Option<String>,
         problems: Vec<Problem>,
     ) {
-        let shown = problems.iter().take(REMARKS_MAX);
-        let mut remarks = Vec::from_iter(state.into_iter().chain(shown.map(Problem::to_string)));
+        let first = problems.iter().take(REMARKS_MAX);
+        let mut remarks = Vec::from_iter(state.into_iter().chain(first.map(Problem::to_string)));
         if problems.len() > REMARKS_MAX {
             remarks.push(format!("and {} more", problems.len() - REMARKS_MAX));
         }
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_one_problem_with_one_end_of_the_hold() {
+    fn outage_is_one_problem_with_a_fixed_hold_deadline() {
         let (mut reporter, sources_rx) = reporter();
         let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
         let outage = |cause| Problem::failed("docker", "down").because(cause);

@@ -86,11 +86,11 @@ fn execute<'a>(
         let (missing, named) = (&missing, &named);
         move |arguments: &[Value]| {
             let number = arguments[0].as_int();
-            let found = number
+            let matched = number
                 .and_then(|number| u16::try_from(number).ok())
                 .and_then(|number| service.port_for_service_port(number, protocol));
-            named.borrow_mut().extend(found);
-            if let (None, Some(number)) = (found, number) {
+            named.borrow_mut().extend(matched);
+            if let (None, Some(number)) = (matched, number) {
                 let call = PortCall { protocol, number };
                 let mut missing = missing.borrow_mut();
                 if missing.len() < MISSING_MAX && !missing.contains(&call) {
@@ -147,7 +147,7 @@ mod tests {
         }
     }
 
-    fn text(source: &str) -> Result<String, String> {
+    fn render(source: &str) -> Result<String, String> {
         let evaluated = evaluate(source, &record(), "10.20.0.11".parse().unwrap());
         evaluated
             .map(|it| it.text)
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_see_what_go_showed_them() {
+    fn templates_have_the_fields_and_functions_of_go() {
         for (source, output) in [
             ("no template", "no template"),
             (
@@ -218,18 +218,18 @@ mod tests {
               {tcp 32792 0 10.20.0.11}] 2026-02-03 09:16:00.123456789 +0000 UTC http 0}",
             ),
         ] {
-            assert_eq!(text(source).as_deref(), Ok(output), "{source}");
+            assert_eq!(render(source).as_deref(), Ok(output), "{source}");
         }
     }
 
     #[test]
-    fn every_template_gives_what_go_gave() {
+    fn templates_match_go_vectors() {
         let file = include_str!("../../gotemplate/tests/vectors/check-args.json");
         let file: serde_json::Value = serde_json::from_str(file).unwrap();
         let cases = file["cases"].as_array().unwrap();
         assert_eq!(cases.len(), 73);
         for case in cases {
-            let ours = text(case["template"].as_str().unwrap());
+            let ours = render(case["template"].as_str().unwrap());
             match case.get("error") {
                 // An empty output is left out of the file.
                 None => {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_templates_say_what_and_where() {
+    fn template_errors_name_the_fault() {
         for (source, error) in [
             ("{{ host", "unclosed action"),
             ("{{ nope }}", "function \"nope\" not defined"),
@@ -258,7 +258,7 @@ mod tests {
             ),
             ("{{ .Version 1 }}", "want 0 got 1"),
         ] {
-            let text = text(source).unwrap_err();
+            let text = render(source).unwrap_err();
             assert!(text.contains(error), "{source}: {text}");
         }
     }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_without_ports_has_an_empty_list() {
+    fn instance_without_ports_has_an_empty_list() {
         let service = Service {
             ports: None,
             ..record()
@@ -299,13 +299,13 @@ mod tests {
         assert_eq!(evaluate("{{ host }}", &service, ip).unwrap().text, "::1");
     }
     #[test]
-    fn calls_without_a_port_are_kept_once() {
+    fn missing_ports_are_deduplicated_and_bounded() {
         let source = "{{ tcp 80 }}{{ tcp 80 }}{{ udp 10100 }}{{ tcp 9000 }}";
-        let found = evaluate(source, &record(), "::1".parse().unwrap()).unwrap();
-        let calls: Vec<String> = found.missing.iter().map(ToString::to_string).collect();
+        let evaluated = evaluate(source, &record(), "::1".parse().unwrap()).unwrap();
+        let calls: Vec<String> = evaluated.missing.iter().map(ToString::to_string).collect();
         assert_eq!(calls, ["{{ tcp 80 }}", "{{ udp 10100 }}"]);
         let many: String = (1..100).map(|it| format!("{{{{ tcp {it} }}}}")).collect();
-        let found = evaluate(&many, &record(), "::1".parse().unwrap()).unwrap();
-        assert_eq!(found.missing.len(), MISSING_MAX);
+        let evaluated = evaluate(&many, &record(), "::1".parse().unwrap()).unwrap();
+        assert_eq!(evaluated.missing.len(), MISSING_MAX);
     }
 }

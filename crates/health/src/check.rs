@@ -309,9 +309,9 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         _ => None,
     };
     if let Some(reason) = unread.filter(|_| !args.trim().is_empty()) {
-        let shown = without_credentials(args);
+        let redacted = without_credentials(args);
         let notice = Remark::new(format!(
-            "health check arguments {shown:?} are ignored because {reason}"
+            "health check arguments {redacted:?} are ignored because {reason}"
         ));
         plan.notices.push(match word {
             None => notice.set(KIND, kind_for(args)),
@@ -365,9 +365,9 @@ impl CheckPlan {
             .filter_map(|((label, _), value)| value.as_ref().and(Some(*label)))
             .collect();
         if !labels.is_empty() && !matches!(self.check, Check::Unusable { .. }) {
-            let (what, kind) = (labels.join(", "), self.kind.as_str());
+            let (names, kind) = (labels.join(", "), self.kind.as_str());
             let notice = Remark::new(format!(
-                "{what} of the health check is ignored because {kind} is not repeated"
+                "{names} of the health check is ignored because {kind} is not repeated"
             ));
             self.notices
                 .push(labels.into_iter().fold(notice, Remark::remove));

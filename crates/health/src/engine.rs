@@ -160,7 +160,7 @@ impl<P: Probe> HealthChecker<P> {
                 Ok(()) = advertise_rx.changed() => {
                     self.defaults = check_defaults(&self.config);
                     let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
-                    instances.into_iter().filter_map(|it| self.monitor(it, None)).collect()
+                    instances.into_iter().filter_map(|instance| self.monitor(instance, None)).collect()
                 }
                 () = sleep_until(release.unwrap_or_else(Instant::now)), if release.is_some() => {
                     self.release_damped(Instant::now())
@@ -208,11 +208,11 @@ impl<P: Probe> HealthChecker<P> {
             self.listeners.insert(id.to_owned(), name.clone());
         }
         self.config.listeners_tx.send_if_modified(|all| {
-            let is_other = |name: &String| listener.as_ref().is_none_or(|it| it.0 != *name);
+            let is_other = |name: &String| listener.as_ref().is_none_or(|new| new.0 != *name);
             let gone = before.filter(is_other).and_then(|name| all.remove(&name));
             let is_news = listener.is_some_and(|(name, url)| {
-                let known = all.insert(name, url.clone());
-                known != Some(url)
+                let previous = all.insert(name, url.clone());
+                previous != Some(url)
             });
             gone.is_some() || is_news
         });
@@ -224,42 +224,45 @@ impl<P: Probe> HealthChecker<P> {
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
         let plan = check::plan(&instance, &self.defaults);
         let (service, is_leaving) = (instance.service, instance.is_leaving);
-        let known = self.monitored.remove(&service.id);
-        let known = match known {
+        let previous = self.monitored.remove(&service.id);
+        let previous = match previous {
             // The change does not affect the check.
-            Some(mut known) if known.plan == plan && known.service == service => {
-                let differs = std::mem::replace(&mut known.is_leaving, is_leaving) != is_leaving;
-                let update = differs.then(|| known.update());
-                known.guidance = instance.guidance;
-                known.report();
-                self.monitored.insert(service.id.clone(), known);
+            Some(mut previous) if previous.plan == plan && previous.service == service => {
+                let differs = std::mem::replace(&mut previous.is_leaving, is_leaving) != is_leaving;
+                let update = differs.then(|| previous.update());
+                previous.guidance = instance.guidance;
+                previous.report();
+                self.monitored.insert(service.id.clone(), previous);
                 return update;
             }
             // A container that crashes or starts again is another process: its results start over.
-            known => known.filter(|known| known.plan.crash().is_some() == plan.crash().is_some()),
+            previous => previous
+                .filter(|previous| previous.plan.crash().is_some() == plan.crash().is_some()),
         };
-        let former = known.as_ref().or_else(|| self.monitored.get(predecessor?));
+        let former = previous
+            .as_ref()
+            .or_else(|| self.monitored.get(predecessor?));
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
-        if known.is_none() {
+        if previous.is_none() {
             // The falls of the predecessor may be the reason for the change.
             state.clear_penalty();
         }
-        if known
+        if previous
             .as_ref()
-            .is_none_or(|known| !known.plan.is_same_check(&plan))
+            .is_none_or(|previous| !previous.plan.is_same_check(&plan))
         {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
             tracing::debug!(service = %name, %instance, kind, %check, "checking instance");
             state.restart();
         }
-        let findings = known
+        let findings = previous
             .as_ref()
-            .filter(|known| known.plan.check == plan.check)
-            .map_or_else(Findings::default, |known| known.findings.clone());
+            .filter(|previous| previous.plan.check == plan.check)
+            .map_or_else(Findings::default, |previous| previous.findings.clone());
         self.generation += 1;
-        let (last, reporter) = known
-            .map(|known| (known.last, known.reporter))
+        let (last, reporter) = previous
+            .map(|previous| (previous.last, previous.reporter))
             .unwrap_or_default();
         let mut monitored = MonitoredInstance {
             task: self.start(&service.id, &plan),
@@ -336,12 +339,14 @@ impl<P: Probe> HealthChecker<P> {
             && reason.is_shortage()
         {
             if self.shortage.begins(now.into_std()) {
-                let what =
+                let summary =
                     "no file descriptor is free for health checks: instances keep their status";
                 let remedy =
                     "raise the limit of open files (LimitNOFILE=, docker run --ulimit nofile=)";
                 self.shortage_reporter
-                    .set([Problem::warning("check", what).because(reason).fix(remedy)]);
+                    .set([Problem::warning("check", summary)
+                        .because(reason)
+                        .fix(remedy)]);
             }
             return None;
         }
@@ -462,8 +467,8 @@ impl MonitoredInstance {
     /// Stores the findings of a result; returns `false` if nothing changed.
     fn record_findings(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
-            Ok(answer) => Findings {
-                notice: answer.notice.clone(),
+            Ok(success) => Findings {
+                notice: success.notice.clone(),
                 ..Findings::default()
             },
             Err(failure) => Findings {
@@ -513,7 +518,7 @@ impl MonitoredInstance {
 /// Evidence of one result. `cause` is a known reason for the check to fail.
 fn evidence(outcome: &CheckOutcome, cause: Option<&Remark>, now: Instant) -> CheckEvidence {
     let (summary, output) = match (&outcome.result, cause) {
-        (Ok(answer), _) => (answer.summary.clone(), answer.output.as_str()),
+        (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
         (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
     };

@@ -141,25 +141,25 @@ mod tests {
     fn play(policy: CheckPolicy, step: Duration, results: &str) -> (String, CheckState, Instant) {
         let mut state = CheckState::new();
         let mut now = Instant::now();
-        let mut told = String::new();
+        let mut statuses = String::new();
         for result in results.chars() {
             now += step;
             let before = state.status;
             let news = state.record(result == '+', &policy, now);
             assert_eq!(news, before != state.status);
-            told.push(match state.status {
+            statuses.push(match state.status {
                 Status::Alive => 'A',
                 Status::Unhealthy => 'U',
                 _ => '?',
             });
         }
-        (told, state, now)
+        (statuses, state, now)
     }
 
     #[test]
-    fn so_many_results_in_a_row_make_a_change() {
+    fn status_changes_after_rise_or_fall_results() {
         let slowly = Duration::from_secs(60);
-        for (rise, fall, results, told) in [
+        for (rise, fall, results, statuses) in [
             (1, 1, "+-+-", "AUAU"),
             (1, 1, "-+", "UA"),
             (2, 1, "++-+++", "?AUUAA"),
@@ -168,30 +168,30 @@ mod tests {
             (2, 2, "+-+-+-", "??????"),
             (2, 3, "---++", "??UUA"),
         ] {
-            let (are, ..) = play(policy(rise, fall), slowly, results);
-            assert_eq!(are, told, "rise {rise}, fall {fall}, {results}");
+            let (actual, ..) = play(policy(rise, fall), slowly, results);
+            assert_eq!(actual, statuses, "rise {rise}, fall {fall}, {results}");
         }
     }
 
     #[test]
-    fn what_falls_seldom_is_never_held_back() {
-        let (told, ..) = play(policy(1, 1), Duration::from_secs(16), &"+-".repeat(200));
-        assert_eq!(told, "AU".repeat(200));
+    fn rare_failures_are_not_damped() {
+        let (statuses, ..) = play(policy(1, 1), Duration::from_secs(16), &"+-".repeat(200));
+        assert_eq!(statuses, "AU".repeat(200));
     }
 
     #[test]
-    fn the_third_fall_in_short_order_holds_the_return_back() {
-        let (told, state, now) = play(policy(1, 1), Duration::from_secs(3), "+-+-+-++");
-        assert_eq!(told, "AUAUAUUU");
+    fn third_quick_failure_delays_the_recovery() {
+        let (statuses, state, now) = play(policy(1, 1), Duration::from_secs(3), "+-+-+-++");
+        assert_eq!(statuses, "AUAUAUUU");
         // 1, then 1 + 2^-0.2, then 1 + 2^-0.2 + 2^-0.4 points at the third fall, 6 s ago.
         let penalty: f64 = 1.0 + 2.0_f64.powf(-0.2) + 2.0_f64.powf(-0.4);
         let until = now - Duration::from_secs(6) + HALF_LIFE.mul_f64(penalty.log2());
-        let held = state.damped_until().unwrap();
-        assert!(held.max(until) - held.min(until) < Duration::from_millis(1));
+        let actual = state.damped_until().unwrap();
+        assert!(actual.max(until) - actual.min(until) < Duration::from_millis(1));
     }
 
     #[test]
-    fn it_is_released_when_its_time_is_over_and_not_before() {
+    fn damping_ends_exactly_at_its_deadline() {
         let (_, mut state, _) = play(policy(1, 1), Duration::from_secs(3), "+-+-+-+");
         let until = state.damped_until().unwrap();
         assert!(!state.update_status(until - Duration::from_millis(1)));
@@ -203,9 +203,9 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_fails_is_held_by_its_failures_alone() {
-        let (told, mut state, now) = play(policy(1, 1), Duration::from_secs(3), "+-+-+--");
-        assert_eq!((told.as_str(), state.damped_until()), ("AUAUAUU", None));
+    fn failing_instance_is_not_marked_as_damped() {
+        let (statuses, mut state, now) = play(policy(1, 1), Duration::from_secs(3), "+-+-+--");
+        assert_eq!((statuses.as_str(), state.damped_until()), ("AUAUAUU", None));
         let later = now + Duration::from_secs(600);
         assert!(!state.update_status(later));
         assert!(state.record(true, &policy(1, 1), later));
@@ -213,18 +213,19 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_held_longer_than_ninety_seconds() {
-        let (told, state, now) = play(policy(1, 1), Duration::from_millis(10), &"+-".repeat(500));
-        assert_eq!(told[..6], *"AUAUAU");
-        assert!(!told[6..].contains('A'));
+    fn damping_lasts_at_most_ninety_seconds() {
+        let (statuses, state, now) =
+            play(policy(1, 1), Duration::from_millis(10), &"+-".repeat(500));
+        assert_eq!(statuses[..6], *"AUAUAU");
+        assert!(!statuses[6..].contains('A'));
         let mut state = state;
         state.record(true, &policy(1, 1), now);
-        let held = state.damped_until().unwrap() - now;
-        assert!(held > Duration::from_secs(89) && held <= Duration::from_secs(90));
+        let delay = state.damped_until().unwrap() - now;
+        assert!(delay > Duration::from_secs(89) && delay <= Duration::from_secs(90));
     }
 
     #[test]
-    fn a_new_check_counts_from_the_beginning() {
+    fn restart_resets_the_count() {
         let (_, mut state, now) = play(policy(1, 2), Duration::from_secs(3), "+-");
         state.restart();
         assert!(!state.record(false, &policy(1, 2), now));

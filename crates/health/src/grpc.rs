@@ -114,7 +114,7 @@ where
         let reason = format!("its content type is {kind:?}, not application/grpc");
         return Err(GrpcError::Answer { reason });
     }
-    let (answer, trailers) = deadline
+    let (message, trailers) = deadline
         .within(waiting, read(response.into_body()))
         .await??;
     match status_of(&trailers) {
@@ -124,7 +124,7 @@ where
             return Err(GrpcError::Answer { reason });
         }
     }
-    match serving_status(&answer)? {
+    match serving_status(&message)? {
         "SERVING" => Ok(()),
         status => Err(GrpcError::NotServing { status }),
     }
@@ -172,19 +172,19 @@ fn put_varint(to: &mut BytesMut, mut number: usize) {
 /// Reads the whole response, up to a limit, and its trailers.
 async fn read(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcError> {
     let broken = |reason: String| GrpcError::Answer { reason };
-    let (mut answer, mut trailers) = (BytesMut::new(), HeaderMap::new());
+    let (mut message, mut trailers) = (BytesMut::new(), HeaderMap::new());
     while let Some(frame) = body.frame().await {
         match frame.map_err(|error| broken(describe(&error)))?.into_data() {
-            Ok(data) if answer.len() + data.len() > ANSWER_BYTES_MAX => {
+            Ok(data) if message.len() + data.len() > ANSWER_BYTES_MAX => {
                 return Err(broken(format!(
                     "it is longer than {ANSWER_BYTES_MAX} bytes"
                 )));
             }
-            Ok(data) => answer.extend_from_slice(&data),
+            Ok(data) => message.extend_from_slice(&data),
             Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
         }
     }
-    Ok((answer.freeze(), trailers))
+    Ok((message.freeze(), trailers))
 }
 
 /// Status of the call, if these headers or trailers contain one.
@@ -195,7 +195,7 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), GrpcError>> {
     }
     let message = headers
         .get("grpc-message")
-        .map_or(&b""[..], |it| it.as_bytes());
+        .map_or(&b""[..], |value| value.as_bytes());
     let message = String::from_utf8_lossy(message);
     let name = match number {
         "1" => "1 CANCELLED",
@@ -244,12 +244,12 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
 
 /// The last varint of field 1, 0 when there is none; other fields are skipped as protobuf requires.
 fn enum_field(mut message: &[u8]) -> Option<u64> {
-    let mut found = 0;
+    let mut status = 0;
     while !message.is_empty() {
         let key = varint(&mut message)?;
         match (key >> 3, key & 7) {
             (0, _) => return None,
-            (1, 0) => found = varint(&mut message)?,
+            (1, 0) => status = varint(&mut message)?,
             (1, _) => return None,
             (_, 0) => drop(varint(&mut message)?),
             (_, 1) => message = message.get(8..)?,
@@ -261,7 +261,7 @@ fn enum_field(mut message: &[u8]) -> Option<u64> {
             _ => return None,
         }
     }
-    Some(found)
+    Some(status)
 }
 
 fn varint(from: &mut &[u8]) -> Option<u64> {

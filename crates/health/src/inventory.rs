@@ -142,24 +142,24 @@ impl Inventory {
         complete: &BTreeMap<String, Instance>,
         gone: &[String],
     ) -> BTreeMap<String, String> {
-        let known = |id: &String| self.by_id.get(id)?.get(&SourceName::Static);
+        let static_entry = |id: &String| self.by_id.get(id)?.get(&SourceName::Static);
         let mut old: Vec<&Service> = gone
             .iter()
-            .filter_map(known)
-            .map(|it| &it.service)
+            .filter_map(static_entry)
+            .map(|instance| &instance.service)
             .collect();
-        let mut found = BTreeMap::new();
+        let mut predecessors = BTreeMap::new();
         for is_same in [is_same_service, has_common_port, has_same_name] {
             for (id, new) in complete {
-                if self.by_id.contains_key(id) || found.contains_key(id) {
+                if self.by_id.contains_key(id) || predecessors.contains_key(id) {
                     continue;
                 }
                 if let Some(at) = old.iter().position(|old| is_same(&new.service, old)) {
-                    found.insert(id.clone(), old.remove(at).id.clone());
+                    predecessors.insert(id.clone(), old.remove(at).id.clone());
                 }
             }
         }
-        found
+        predecessors
     }
 
     fn insert(&mut self, source: SourceName, instance: Instance) -> Option<InventoryChange> {
@@ -211,9 +211,9 @@ mod tests {
     use discovery::CheckSpec;
 
     /// `a` is instance `a`, `a2` is instance `a` with another image.
-    fn instance(text: &str) -> Instance {
-        let mut service = service(&text[..1]);
-        service.image = text.to_owned();
+    fn instance(image: &str) -> Instance {
+        let mut service = service(&image[..1]);
+        service.image = image.to_owned();
         Instance {
             service,
             check: CheckSpec::default(),
@@ -226,12 +226,12 @@ mod tests {
         }
     }
 
-    fn listed(text: &str) -> SourceEvent {
-        SourceEvent::InitApply(instance(text))
+    fn listed(image: &str) -> SourceEvent {
+        SourceEvent::InitApply(instance(image))
     }
 
-    fn apply(text: &str) -> SourceEvent {
-        SourceEvent::Apply(instance(text))
+    fn apply(image: &str) -> SourceEvent {
+        SourceEvent::Apply(instance(image))
     }
 
     fn delete(id: &str) -> SourceEvent {
@@ -241,9 +241,9 @@ mod tests {
     /// Applies events and prints the changes: `+a` is present, `-a` is removed, `!` is listed.
     fn play(events: impl IntoIterator<Item = (SourceName, SourceEvent)>) -> String {
         let mut inventory = Inventory::default();
-        let mut told = Vec::new();
+        let mut changes = Vec::new();
         for (source, event) in events {
-            told.extend(
+            changes.extend(
                 inventory
                     .apply(source, event)
                     .into_iter()
@@ -261,13 +261,13 @@ mod tests {
                     }),
             );
         }
-        told.join(" ")
+        changes.join(" ")
     }
 
     #[test]
-    fn a_listing_takes_effect_when_it_is_complete() {
+    fn listing_takes_effect_when_complete() {
         let docker = |events: Vec<SourceEvent>| play(events.into_iter().map(|it| (Docker, it)));
-        for (events, told) in [
+        for (events, expected) in [
             (vec![Init, listed("a"), listed("b")], ""),
             (vec![Init, InitDone], "!Docker"),
             (
@@ -318,12 +318,12 @@ mod tests {
             ),
         ] {
             let script = format!("{events:?}");
-            assert_eq!(docker(events), told, "{script}");
+            assert_eq!(docker(events), expected, "{script}");
         }
     }
 
     #[test]
-    fn an_edited_entry_of_the_static_file_replaces_one_instance() {
+    fn edited_static_entry_replaces_one_instance() {
         let edit = [
             Init,
             listed("a"),
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edited_entry_replaces_the_one_with_its_port_and_then_the_one_with_its_name() {
+    fn predecessor_is_matched_by_port_then_by_name() {
         let entry = |id: &str, name: &str, port: u16| {
             let mut instance = instance(id);
             instance.service.id = id.to_owned();
@@ -371,9 +371,9 @@ mod tests {
     }
 
     #[test]
-    fn changes_in_between_take_effect_at_once() {
+    fn single_events_take_effect_at_once() {
         let docker = |events: Vec<SourceEvent>| play(events.into_iter().map(|it| (Docker, it)));
-        for (events, told) in [
+        for (events, expected) in [
             (
                 vec![
                     apply("a"),
@@ -396,7 +396,7 @@ mod tests {
             ),
         ] {
             let script = format!("{events:?}");
-            assert_eq!(docker(events), told, "{script}");
+            assert_eq!(docker(events), expected, "{script}");
         }
     }
 
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_two_sources_lives_as_long_as_one_of_them_names_it() {
+    fn shared_id_lasts_until_both_sources_remove_it() {
         let events = [
             (Static, apply("a")),
             (Docker, apply("a2")),

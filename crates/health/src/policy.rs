@@ -76,7 +76,7 @@ pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Re
 
 /// The parsed value; `None` without a text, or with a remark for an invalid one.
 fn setting<T>(
-    (label, what): (&str, &str),
+    (label, description): (&str, &str),
     text: &Option<String>,
     parse: impl Fn(&str) -> Option<T>,
     expected: &str,
@@ -88,7 +88,9 @@ fn setting<T>(
         .filter(|text| !text.is_empty())?;
     parse(text).or_else(|| {
         let value: String = text.chars().take(VALUE_CHARS_MAX).collect();
-        let remark = Remark::new(format!("{what} ({label}) {value:?} is not {expected}"));
+        let remark = Remark::new(format!(
+            "{description} ({label}) {value:?} is not {expected}"
+        ));
         let seconds = format!("{text}s");
         bad.push(match parse(&seconds) {
             Some(_) => remark.set(label, seconds),
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_wins_over_the_agents() {
+    fn instance_settings_override_agent_defaults() {
         assert_eq!(read(&CheckSpec::default(), AGENT), (AGENT, Vec::new()));
         assert_eq!(read(&spec("", " ", "", ""), AGENT), (AGENT, Vec::new()));
         let policy = CheckPolicy {
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_named_and_the_agents_is_used() {
+    fn invalid_setting_is_reported_and_the_default_used() {
         for (spec, label, value, instead) in [
             (spec("3", "", "", ""), "HealthCheckInterval", "\"3\"", "3s"),
             (
@@ -179,11 +181,11 @@ mod tests {
             let [bad] = &bad[..] else {
                 panic!("one is bad: {bad:?}")
             };
-            let text = bad.to_string();
+            let notice = bad.to_string();
             assert!(
-                text.contains(&format!("({label}) {value} is not "))
-                    && text.ends_with(&format!("; using {instead}")),
-                "{text}"
+                notice.contains(&format!("({label}) {value} is not "))
+                    && notice.ends_with(&format!("; using {instead}")),
+                "{notice}"
             );
         }
         let (_, bad) = read(&spec("soon", "", "", ""), AGENT);
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_wrong_is_told_at_once() {
+    fn all_invalid_settings_are_reported() {
         assert_eq!(read(&spec("a", "b", "c", "d"), AGENT).1.len(), 4);
     }
 }

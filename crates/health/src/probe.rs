@@ -168,12 +168,12 @@ impl Prober {
 
 impl Probe for Prober {
     async fn run(&mut self, check: &Check, limit: Duration) -> Result<ProbeSuccess, ProbeFailure> {
-        let said = |summary: &str| ProbeSuccess {
+        let passed = |summary: &str| ProbeSuccess {
             summary: summary.to_owned(),
             ..ProbeSuccess::default()
         };
         match check {
-            Check::AlwaysSuccessful => Ok(said("not checked")),
+            Check::AlwaysSuccessful => Ok(passed("not checked")),
             Check::Crashed(crash) => Err(ProbeFailure::Crashed(crash.clone())),
             Check::Unusable { reason } => Err(ProbeFailure::Unusable {
                 reason: reason.clone(),
@@ -190,16 +190,16 @@ impl Probe for Prober {
             }
             Check::Grpc { target } => {
                 // Boxed, because this future is three times as large as those of the other checks.
-                let asked = Box::pin(grpc::check_serving(
+                let call = Box::pin(grpc::check_serving(
                     &self.dialer,
                     target,
                     Deadline::after(limit),
                 ));
-                asked.await.map_err(|cause| ProbeFailure::Grpc {
+                call.await.map_err(|cause| ProbeFailure::Grpc {
                     target: target.to_string(),
                     cause,
                 })?;
-                Ok(said("SERVING"))
+                Ok(passed("SERVING"))
             }
             Check::Docker { health } if health.healthy == Some(true) => Ok(ProbeSuccess {
                 summary: "the engine reports that its HEALTHCHECK passes".to_owned(),
@@ -210,7 +210,7 @@ impl Probe for Prober {
                 output: health.output.clone(),
             }),
             Check::Kubernetes { readiness } if readiness.healthy == Some(true) => {
-                Ok(said("Kubernetes reports that the pod is ready"))
+                Ok(passed("Kubernetes reports that the pod is ready"))
             }
             Check::Kubernetes { readiness } => Err(ProbeFailure::Kubernetes {
                 output: readiness.output.clone(),
@@ -233,19 +233,19 @@ impl Prober {
             cause,
         };
         let published = tested.map_err(fail)?;
-        let mut answer = ProbeSuccess {
+        let mut success = ProbeSuccess {
             summary: "accepts connections".to_owned(),
             ..ProbeSuccess::default()
         };
         if endpoints.is_empty() {
-            return Ok(answer);
+            return Ok(success);
         }
-        let found = tcp::listener(published, endpoints, deadline, &mut self.is_foreign).await;
-        let found = found.map_err(|cause| {
+        let state = tcp::listener(published, endpoints, deadline, &mut self.is_foreign).await;
+        let state = state.map_err(|cause| {
             let address = endpoints[0];
             fail(DialError::Connect { address, cause })
         })?;
-        match found {
+        match state {
             ListenerState::Present => {}
             ListenerState::Absent(endpoint) => {
                 return Err(ProbeFailure::NoListener {
@@ -253,9 +253,9 @@ impl Prober {
                     endpoint,
                 });
             }
-            ListenerState::Unreached(reason) => answer.notice = Some(unreached(&reason)),
+            ListenerState::Unreached(reason) => success.notice = Some(unreached(&reason)),
         }
-        Ok(answer)
+        Ok(success)
     }
 
     async fn http_get(
@@ -307,8 +307,9 @@ mod tests {
             while !head.ends_with(b"\r\n\r\n") {
                 head.push(stream.read_u8().await.unwrap());
             }
-            let answer = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 19\r\n\r\nunknown token: s3cr";
-            stream.write_all(answer).await.unwrap();
+            let response =
+                b"HTTP/1.1 403 Forbidden\r\ncontent-length: 19\r\n\r\nunknown token: s3cr";
+            stream.write_all(response).await.unwrap();
         };
         let mut prober = Prober::new(Dialer::new(Resolver::default()), ProcessReaper::default());
         let check = Check::HttpGet { url, headers };
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_check_with_header_fields_has_no_output() {
+    async fn check_with_headers_has_no_output() {
         let mut headers = HeaderMap::new();
         assert_eq!(output(headers.clone()).await, "unknown token: s3cr");
         headers.insert("authorization", "Bearer s3cr3t".parse().unwrap());

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_instance_is_checked_often_until_it_works() {
+    fn new_instance_is_checked_often_until_it_passes() {
         let waits = waits("a", [false, false, false, true, false, true]);
         assert_eq!(waits[..3], [50, 100, 200]);
         assert!((1500..3000).contains(&waits[3]), "{waits:?}");
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_never_works_is_not_new_for_ever() {
+    fn fast_retries_of_a_new_instance_are_bounded() {
         let waits = waits("a", [false; 9]);
         assert_eq!(waits[..6], [50, 100, 200, 400, 800, 1600]);
         assert!((1500..3000).contains(&waits[6]), "{waits:?}");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_checks_keep_the_pace_and_leave_a_break() {
+    fn slow_checks_keep_the_interval_and_the_retry_pause() {
         let start = Instant::now();
         let slow = Duration::from_millis(2999);
         let mut schedule = Schedule::new(INTERVAL, "a");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_interval_has_no_longer_pauses() {
+    fn retry_pause_never_exceeds_the_interval() {
         let interval = Duration::from_millis(20);
         let mut schedule = Schedule::new(interval, "a");
         let now = Instant::now();

@@ -188,17 +188,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_check_is_shown_with_its_evidence_until_its_instance_is_gone() {
+    async fn status_has_evidence_until_the_instance_is_gone() {
         let mut checks = Checks::default();
         checks.by_instance.insert("abc".into(), check("HttpGet"));
         checks.record_result("abc", evidence(false), 3);
         checks.set_status("abc", Status::Unhealthy, None);
         tokio::time::advance(Duration::from_millis(1500)).await;
-        let shown = serde_json::to_value(&checks.by_instance["abc"]).unwrap();
-        assert_eq!(shown["status"], "Unhealthy");
-        assert_eq!(shown["in_a_row"], 3);
-        assert_eq!(shown["last"]["age_ms"], 1500);
-        assert_eq!(shown["last"]["output"], "busy");
+        let status = serde_json::to_value(&checks.by_instance["abc"]).unwrap();
+        assert_eq!(status["status"], "Unhealthy");
+        assert_eq!(status["in_a_row"], 3);
+        assert_eq!(status["last"]["age_ms"], 1500);
+        assert_eq!(status["last"]["output"], "busy");
         checks.by_instance.clear();
         // A late result is dropped.
         checks.record_result("abc", evidence(false), 4);

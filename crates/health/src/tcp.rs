@@ -103,7 +103,7 @@ mod tests {
         Greets,
     }
 
-    async fn found(published: Published, endpoints: &[SocketAddr]) -> ListenerState {
+    async fn state_of(published: Published, endpoints: &[SocketAddr]) -> ListenerState {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap();
         let mut accepted = Vec::new();
@@ -119,27 +119,27 @@ mod tests {
             }
         };
         let mut is_foreign = false;
-        let look = async {
-            let mut looks = Vec::new();
+        let probe = async {
+            let mut states = Vec::new();
             for _ in 0..2 {
                 let deadline = Deadline::after(Duration::from_secs(30));
-                let found = listener(address, endpoints, deadline, &mut is_foreign).await;
-                looks.push(found.unwrap());
+                let state = listener(address, endpoints, deadline, &mut is_foreign).await;
+                states.push(state.unwrap());
             }
-            looks
+            states
         };
-        let looks: Vec<ListenerState> = tokio::select! {
-            looks = look => looks,
+        let states: Vec<ListenerState> = tokio::select! {
+            states = probe => states,
             () = serve => unreachable!("it serves without end"),
         };
-        assert_eq!(looks[0], looks[1]);
+        assert_eq!(states[0], states[1]);
         // The server behind the port gets no connection for each check.
         assert_eq!(accepted.len(), usize::from(is_foreign));
-        looks[0].clone()
+        states[0].clone()
     }
 
     #[tokio::test]
-    async fn a_container_that_refuses_has_no_listener_if_the_published_port_closes() {
+    async fn listener_is_absent_if_refused_and_published_port_closes() {
         let open = TcpListener::bind("127.0.0.2:0").await.unwrap();
         let open = open.local_addr().map(|address| (open, address)).unwrap();
         // Bound and not listening: refuses connections, and keeps the port reserved.
@@ -168,20 +168,20 @@ mod tests {
             (Published::Holds, &[refusing], None),
             (Published::Greets, &[refusing], None),
         ] {
-            let found = found(published, endpoints).await;
-            let found = Some(found).filter(|it| !matches!(it, ListenerState::Unreached(_)));
-            assert_eq!(found, expected, "{published:?} {endpoints:?}");
+            let state = state_of(published, endpoints).await;
+            let state = Some(state).filter(|state| !matches!(state, ListenerState::Unreached(_)));
+            assert_eq!(state, expected, "{published:?} {endpoints:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_container_out_of_reach_is_unreached() {
+    async fn unroutable_container_is_unreached() {
         // No socket can connect to the broadcast address.
         let nowhere = "255.255.255.255:80".parse().unwrap();
-        let found = found(Published::Closes, &[nowhere]).await;
+        let state = state_of(Published::Closes, &[nowhere]).await;
         assert!(
-            matches!(&found, ListenerState::Unreached(reason) if reason.starts_with("255.255.255.255:80: ")),
-            "{found:?}"
+            matches!(&state, ListenerState::Unreached(reason) if reason.starts_with("255.255.255.255:80: ")),
+            "{state:?}"
         );
     }
 }

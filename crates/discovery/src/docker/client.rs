@@ -189,7 +189,7 @@ impl DockerClient {
         };
         self.software = response.software();
         let version = response.version();
-        self.version_prefix = version.map_or_else(String::new, |it| format!("/v{it}"));
+        self.version_prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
         Ok(())
     }
 
@@ -263,8 +263,10 @@ impl DockerClient {
         let path = format!("/containers/json?filters={}", percent_encoded(&filter));
         let mut listing = self.listing(&path).await?;
         // The filter also matches longer IDs with this prefix.
-        listing.containers.retain(|it| it.id == id);
-        listing.unreadable.retain(|it| it.id.as_deref() == Some(id));
+        listing.containers.retain(|container| container.id == id);
+        listing
+            .unreadable
+            .retain(|skipped| skipped.id.as_deref() == Some(id));
         Ok(listing)
     }
 
@@ -517,7 +519,8 @@ impl EventStream {
 
 /// Whether a text is digits, a dot and digits, and so may become part of a path.
 fn is_version(text: &str) -> bool {
-    let number = |it: &str| (1..=4).contains(&it.len()) && it.bytes().all(|b| b.is_ascii_digit());
+    let number =
+        |part: &str| (1..=4).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
     text.split_once('.')
         .is_some_and(|(major, minor)| number(major) && number(minor))
 }
@@ -525,11 +528,13 @@ fn is_version(text: &str) -> bool {
 /// The `message` of an error body, or the body itself, in one readable line.
 fn message(body: &[u8]) -> String {
     let value: Option<Value> = serde_json::from_slice(body).ok();
-    let said = value.as_ref().and_then(|it| it.get("message")?.as_str());
+    let message = value
+        .as_ref()
+        .and_then(|json| json.get("message")?.as_str());
     let whole = String::from_utf8_lossy(body);
-    let line = said.unwrap_or(&whole).lines().next().unwrap_or_default();
+    let line = message.unwrap_or(&whole).lines().next().unwrap_or_default();
     line.chars()
-        .filter(|it| !it.is_control())
+        .filter(|char| !char.is_control())
         .take(200)
         .collect()
 }
@@ -539,11 +544,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_versions_go_into_paths() {
-        for it in ["1.24", "1.41", "1.5", "2.0"] {
-            assert!(is_version(it), "{it}");
+    fn only_valid_versions_are_used_in_paths() {
+        for version in ["1.24", "1.41", "1.5", "2.0"] {
+            assert!(is_version(version), "{version}");
         }
-        for it in [
+        for version in [
             "",
             "1",
             "1.",
@@ -553,7 +558,7 @@ mod tests {
             "99999.1",
             "1.2.3",
         ] {
-            assert!(!is_version(it), "{it}");
+            assert!(!is_version(version), "{version}");
         }
     }
 

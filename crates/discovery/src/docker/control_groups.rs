@@ -28,15 +28,15 @@ pub(super) fn find(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
 /// Parses the mount points of version 2 from the text of `mounts`, see fstab(5).
 fn mount_points(mounts: &str) -> Vec<PathBuf> {
     let points = mounts.lines().filter_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        let (path, kind) = (words.next()?, words.next()?);
+        let mut fields = line.split(' ').skip(1);
+        let (path, kind) = (fields.next()?, fields.next()?);
         (kind == "cgroup2").then(|| path.into())
     });
     points.collect()
 }
 
 fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
-    let mut found = BTreeMap::<String, Vec<u64>>::new();
+    let mut by_container = BTreeMap::<String, Vec<u64>>::new();
     let mut parents: Vec<(PathBuf, Option<&String>)> =
         roots.iter().map(|root| (root.clone(), None)).collect();
     let mut visited = 0;
@@ -57,7 +57,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
                 continue;
             };
             if let Some(owner) = owner {
-                let groups = found.entry(owner.clone()).or_default();
+                let groups = by_container.entry(owner.clone()).or_default();
                 if groups.len() == GROUPS_MAX {
                     continue;
                 }
@@ -69,7 +69,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
             }
         }
     }
-    found
+    by_container
 }
 
 /// Returns the container's ID in the name of a group. Podman's monitor, `libpod-conmon-<ID>.scope`, is no container.
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_of_all_drivers_are_found_with_those_inside() {
+    fn finds_nested_groups_of_all_drivers() {
         let root = tempfile::tempdir().unwrap();
         let make = |path: String| {
             let path = root.path().join(path);

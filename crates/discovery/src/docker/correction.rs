@@ -38,9 +38,9 @@ impl Correction {
         container: &Container,
         context: MappingContext<'_>,
         health: Option<&EngineHealth>,
-        known: Vec<Edit>,
+        initial: Vec<Edit>,
     ) -> Self {
-        let (mut copy, mut edits, mut correction) = (container.clone(), known, Self::default());
+        let (mut copy, mut edits, mut correction) = (container.clone(), initial, Self::default());
         for _ in 0..STEPS_MAX {
             for edit in edits {
                 copy.apply(&edit);

@@ -175,8 +175,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_forms_of_the_docker_command_line() {
-        for (text, printed) in [
+    fn parses_docker_host_forms() {
+        for (url, printed) in [
             ("unix:///var/run/docker.sock", "unix:///var/run/docker.sock"),
             ("tcp://10.0.0.1:2376", "tcp://10.0.0.1:2376"),
             ("http://engine.local:80/", "tcp://engine.local:80"),
@@ -184,11 +184,7 @@ mod tests {
             ("TCP://[fd00::1]:2375", "tcp://[fd00::1]:2375"),
             ("tcp://[::1]", "tcp://[::1]:2375"),
         ] {
-            assert_eq!(
-                Endpoint::parse(text).unwrap().to_string(),
-                printed,
-                "{text}"
-            );
+            assert_eq!(Endpoint::parse(url).unwrap().to_string(), printed, "{url}");
         }
         assert_eq!(
             Endpoint::parse("tcp://[::1]:1").unwrap(),
@@ -201,17 +197,17 @@ mod tests {
     }
 
     #[test]
-    fn encryption_is_for_tcp_and_https() {
+    fn tls_applies_to_tcp_and_https_only() {
         let tls = Encryption::Tls {
             certificates: Some("/certificates".into()),
         };
-        for (text, given, printed, certificates) in [
+        for (url, given, printed, certificates) in [
             ("https://a", &Encryption::None, "https://a:2376", None),
             ("https://a:1", &tls, "https://a:1", Some("/certificates")),
             ("tcp://a", &tls, "https://a:2376", Some("/certificates")),
         ] {
-            let endpoint = Endpoint::with_encryption(text, given).unwrap();
-            assert_eq!(endpoint.to_string(), printed, "{text}");
+            let endpoint = Endpoint::with_encryption(url, given).unwrap();
+            assert_eq!(endpoint.to_string(), printed, "{url}");
             let wanted = Encryption::Tls {
                 certificates: certificates.map(Into::into),
             };
@@ -220,15 +216,15 @@ mod tests {
                 "{endpoint:?}"
             );
         }
-        for (text, printed) in [("http://a", "tcp://a:2375"), ("unix:///a", "unix:///a")] {
-            let endpoint = Endpoint::with_encryption(text, &tls).unwrap();
+        for (url, printed) in [("http://a", "tcp://a:2375"), ("unix:///a", "unix:///a")] {
+            let endpoint = Endpoint::with_encryption(url, &tls).unwrap();
             assert_eq!(endpoint.to_string(), printed);
         }
     }
 
     #[test]
-    fn says_what_is_wrong_and_what_was_expected() {
-        for (text, reason) in [
+    fn errors_name_the_fault_and_the_expected_form() {
+        for (url, reason) in [
             ("", "no scheme"),
             ("/var/run/docker.sock", "no scheme"),
             ("unix://", "not absolute"),
@@ -246,9 +242,9 @@ mod tests {
             ("tcp://a:1/v1.40", "only host and port"),
             ("ssh://a", "unknown"),
         ] {
-            let error = Endpoint::parse(text).unwrap_err().to_string();
-            assert!(error.contains(reason), "{text}: {error}");
-            assert!(error.contains(&format!("{text:?}")), "{error}");
+            let error = Endpoint::parse(url).unwrap_err().to_string();
+            assert!(error.contains(reason), "{url}: {error}");
+            assert!(error.contains(&format!("{url:?}")), "{error}");
             assert!(error.contains("unix:///var/run/docker.sock"), "{error}");
         }
     }

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn words_stand_until_a_listing_knows_more() {
+    async fn override_lasts_until_a_listing_settles_it() {
         let now = Instant::now();
         let mut overrides = EventOverrides::default();
         overrides.set("a", EventOverride::Ended, now);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_leaves_is_withheld_until_its_time_is_over() {
+    async fn stopping_override_lasts_for_the_grace_period() {
         let now = Instant::now();
         let until = now + Duration::from_secs(15);
         let mut overrides = EventOverrides::default();

@@ -247,7 +247,7 @@ fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
 }
 
 fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
-    let value = container.label(WEIGHT).filter(|it| !it.is_empty())?;
+    let value = container.label(WEIGHT).filter(|value| !value.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
         warnings.push(ignored(
@@ -329,7 +329,8 @@ fn listener(
     let reason = match value.parse::<u16>() {
         Err(_) => "it is not a port from 1 to 65535",
         Ok(port) => {
-            let wanted = |it: &&Port| it.service_port == port && it.kind == "tcp" && port != 0;
+            let wanted =
+                |entry: &&Port| entry.service_port == port && entry.kind == "tcp" && port != 0;
             if let Some(port) = ports.find(wanted) {
                 return Some(listener_url(&port.ip, port.port));
             }

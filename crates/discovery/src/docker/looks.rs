@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_later_event_starts_the_looks_anew() {
+    async fn later_event_restarts_the_rechecks() {
         let now = Instant::now();
         let mut rechecks = Rechecks::default();
         assert_eq!(rechecks.next_deadline(), None);

@@ -63,9 +63,9 @@ impl Naming {
                 .label(label)
                 .map_or_else(|| container.image(), invisible::trim),
             Self::Pattern(regex) => {
-                let found = regex.captures(container.full_name());
-                let group = found.and_then(|it| it.get(1));
-                group.map_or_else(|| container.image(), |it| it.as_str())
+                let captures = regex.captures(container.full_name());
+                let group = captures.and_then(|captures| captures.get(1));
+                group.map_or_else(|| container.image(), |group| group.as_str())
             }
         }
     }
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn regex_namer_with_leading_slash_and_group_and_image_fallback() {
+    fn pattern_takes_its_group_or_falls_back_to_the_image() {
         let naming = Naming::pattern("^/(.+)(-[0-9a-z]{7,14})$").unwrap();
         let container =
             |name: &str| json!({"Id": "a", "Names": [name], "Image": "acme/checkout:1.8.2"});
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_label_may_have_another_name() {
+    fn name_label_is_configurable() {
         let naming = Naming::Label("app".to_owned());
         let labels = |labels| json!({"Id": "a", "Image": "i:1", "Labels": labels});
         assert_eq!(named(&naming, labels(json!({"app": "web"}))), "web");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_name_nothing_are_refused() {
+    fn invalid_patterns_are_rejected() {
         for (pattern, reason) in [
             ("^/.+$", "no group"),
             ("", "no group"),

@@ -16,7 +16,7 @@ const SHORT_ID_DIGITS: usize = 12;
 /// Whether a socket that refuses connections is a mount of a deleted file, or lies in the mount of a deleted directory.
 /// Only through a mount can a path lead to a file without a directory entry.
 pub(super) fn is_old_mount(socket: &Path) -> bool {
-    let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|it| it.nlink() == 0);
+    let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|file| file.nlink() == 0);
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)
 }
 
@@ -33,8 +33,9 @@ fn container_of(mounts: &str) -> Option<&str> {
         if !ENGINES_FILES.contains(&mount_point) {
             return None;
         }
-        let is_id =
-            |it: &&str| it.len() == ID_DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit());
+        let is_id = |part: &&str| {
+            part.len() == ID_DIGITS && part.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
         root.split('/').find(is_id)?.get(..SHORT_ID_DIGITS)
     })
 }
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_container_is_known_by_the_files_that_the_engine_mounts() {
+    fn own_container_is_found_from_its_mounts() {
         let id = "3eadbec0201bd48e4a77e771d133e04a7343611d94af90eadc4906a84140d741";
         let other = id.replace('3', "4");
         for (mounts, expected) in [
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_is_no_old_mount() {
+    fn existing_file_is_no_old_mount() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker.sock");
         assert!(!is_old_mount(&socket));
@@ -81,7 +82,7 @@ mod tests {
     /// A file descriptor leads to a deleted directory as a mount does.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_deleted_directory_is_an_old_mount() {
+    fn deleted_directory_is_an_old_mount() {
         use std::os::fd::AsRawFd;
 
         let directory = tempfile::tempdir().unwrap();

@@ -14,8 +14,8 @@ const GROUP_ACCESS: u32 = 0o060;
 impl EngineError {
     /// The problem of this process with the engine at `endpoint`.
     pub fn problem(&self, endpoint: &Endpoint) -> Problem {
-        let what = format!("docker engine unreachable at {endpoint}");
-        let problem = Problem::failed("docker", what).because(self);
+        let summary = format!("docker engine unreachable at {endpoint}");
+        let problem = Problem::failed("docker", summary).because(self);
         let remedy = match (self, endpoint) {
             (Self::Connect(error), Endpoint::Unix(socket)) => {
                 return match error.kind() {

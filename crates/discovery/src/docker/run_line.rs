@@ -133,11 +133,11 @@ impl<'a> RunLine<'a> {
             _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
         };
         let setting = format!("{key}={}", plain(value));
-        let mut known = DERIVED.split(' ').chain(DEFAULTS.split(' '));
-        if is_implied || known.any(|known| known == key || known == setting) {
+        let mut ignored = DERIVED.split(' ').chain(DEFAULTS.split(' '));
+        if is_implied || ignored.any(|name| name == key || name == setting) {
             return Ok(());
         }
-        if let Some((_, option)) = OPTIONS.iter().find(|(known, _)| *known == pointer) {
+        if let Some((_, option)) = OPTIONS.iter().find(|(path, _)| *path == pointer) {
             let values = value
                 .as_array()
                 .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
@@ -148,7 +148,7 @@ impl<'a> RunLine<'a> {
             self.words.push(format!("--health-cmd {check}"));
         } else {
             // The keys of other maps are data, such as the paths of `--tmpfs`.
-            let is_group = |(known, _): &(&str, _)| known.starts_with(&format!("{pointer}/"));
+            let is_group = |(path, _): &(&str, _)| path.starts_with(&format!("{pointer}/"));
             let settings = value.as_object().filter(|_| OPTIONS.iter().any(is_group));
             for (key, value) in settings.ok_or(key)? {
                 self.add_setting(&format!("{pointer}/{key}"), value)?;

@@ -28,8 +28,8 @@ pub(super) fn resolve_network<'a>(
     let mut owners = Vec::new();
     let mut user = container;
     while let Some(id) = user.network_owner() {
-        let owner = listed.iter().find(|it| it.id == id);
-        let Some(owner) = owner.filter(|it| !it.is_restarting()) else {
+        let owner = listed.iter().find(|other| other.id == id);
+        let Some(owner) = owner.filter(|owner| !owner.is_restarting()) else {
             return ContainerNetwork::Absent(id);
         };
         if owners.len() == CHAIN_MAX {
@@ -58,7 +58,7 @@ mod tests {
         listing.containers
     }
 
-    fn found(listed: &[Container]) -> String {
+    fn owners_of(listed: &[Container]) -> String {
         match resolve_network(&listed[0], listed) {
             ContainerNetwork::Own => "own".to_owned(),
             ContainerNetwork::Shared(owners) => {
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_is_found_over_other_users_of_its_network() {
+    fn owner_is_resolved_through_a_chain() {
         let user = |id: &str, mode: &str| json!({"Id": id, "HostConfig": {"NetworkMode": mode}});
         for (containers, expected) in [
             (json!([user("a", "bridge"), user("b", "bridge")]), "own"),
@@ -94,12 +94,12 @@ mod tests {
             // No engine allows this.
             (json!([user("a", "container:a")]), "own"),
         ] {
-            assert_eq!(found(&listed(&containers)), expected, "{containers}");
+            assert_eq!(owners_of(&listed(&containers)), expected, "{containers}");
         }
     }
 
     #[test]
-    fn a_user_has_the_networks_of_the_owner_and_those_of_its_ports_that_its_labels_name() {
+    fn user_gets_the_networks_and_labelled_ports_of_the_owner() {
         let port =
             |private, public| json!({"PrivatePort": private, "PublicPort": public, "Type": "tcp"});
         let listed = listed(&json!([

@@ -50,7 +50,7 @@ pub(super) fn parse_signal(text: &str) -> Option<u8> {
         return (1..=RTMAX).contains(&number).then_some(number);
     }
     let name = text.strip_prefix("SIG").unwrap_or(&text);
-    if let Some((_, number)) = SIGNAL_NUMBERS.iter().find(|(known, _)| *known == name) {
+    if let Some((_, number)) = SIGNAL_NUMBERS.iter().find(|(signal, _)| *signal == name) {
         return Some(*number);
     }
     let number = |text: &str, default| match text {
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_by_number_and_by_name() {
-        for (text, number) in [
+    fn parses_signals_by_number_and_name() {
+        for (signal, number) in [
             ("15", Some(15)),
             ("SIGTERM", Some(15)),
             ("term", Some(15)),
@@ -111,22 +111,22 @@ mod tests {
             ("RTMIN+é", None),
             ("nonsense", None),
         ] {
-            assert_eq!(parse_signal(text), number, "{text}");
+            assert_eq!(parse_signal(signal), number, "{signal}");
         }
     }
 
     #[test]
-    fn signals_for_reloading_and_for_logs_end_nothing() {
-        for text in ["HUP", "USR1", "USR2", "WINCH", "CONT", "STOP", "RTMIN+3"] {
-            assert!(!is_stop_signal(parse_signal(text).unwrap()), "{text}");
+    fn reload_and_log_signals_are_no_stop_signals() {
+        for signal in ["HUP", "USR1", "USR2", "WINCH", "CONT", "STOP", "RTMIN+3"] {
+            assert!(!is_stop_signal(parse_signal(signal).unwrap()), "{signal}");
         }
-        for text in ["TERM", "INT", "QUIT", "KILL"] {
-            assert!(is_stop_signal(parse_signal(text).unwrap()), "{text}");
+        for signal in ["TERM", "INT", "QUIT", "KILL"] {
+            assert!(is_stop_signal(parse_signal(signal).unwrap()), "{signal}");
         }
     }
 
     #[test]
-    fn the_grace_is_the_containers_within_bounds() {
+    fn grace_period_follows_stop_timeout_within_bounds() {
         for (stop_timeout, seconds) in [
             (None, 15),
             (Some(1), 15),

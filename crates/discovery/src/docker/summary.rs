@@ -28,19 +28,19 @@ pub(super) fn describe_containers(
         })
         .collect();
     let reached = containers.len() - unreached.len();
-    let mut text = format!(
+    let mut summary = format!(
         "{} containers, {reached} of them with a reachable ServicePort",
         containers.len()
     );
     for reason in unreached.iter().take(NAMED_MAX) {
-        text.push_str("; ");
-        text.push_str(reason);
+        summary.push_str("; ");
+        summary.push_str(reason);
     }
     if unreached.len() > NAMED_MAX {
         let more = unreached.len() - NAMED_MAX;
-        text.push_str(&format!("; and {more} more, see `sidecar explain NAME`"));
+        summary.push_str(&format!("; and {more} more, see `sidecar explain NAME`"));
     }
-    text
+    summary
 }
 
 /// Reason why clients do not reach a container by a well-known port; `None` if they do.
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::docker::{labels, names::Naming, types};
 
-    fn told(containers: &Value) -> String {
+    fn summarize(containers: &Value) -> String {
         let listing = types::listing(containers.to_string().as_bytes()).unwrap();
         let context = labels::MappingContext {
             hostname: "node-a",
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_not_reached_is_named_with_the_reason() {
+    fn lists_unreachable_containers_with_reason() {
         let port = json!({ "ServicePort_80": "9500" });
         let containers = json!([
             container("web", &port, Some(8080)),
@@ -110,17 +110,20 @@ mod tests {
             container("shy", &json!({ "SidecarDiscover": "false" }), Some(8082)),
         ]);
         assert_eq!(
-            told(&containers),
+            summarize(&containers),
             "4 containers, 2 of them with a reachable ServicePort; \
              plain: it has no label ServicePort_80; shy: its label SidecarDiscover=false \
              hides it"
         );
         let many = (0..20).map(|number| container(&format!("c{number}"), &json!({}), None));
-        let text = told(&many.collect());
-        assert!(text.contains("c5: ") && !text.contains("c6: "), "{text}");
-        assert!(text.contains("and 14 more"), "{text}");
+        let summary = summarize(&many.collect());
+        assert!(
+            summary.contains("c5: ") && !summary.contains("c6: "),
+            "{summary}"
+        );
+        assert!(summary.contains("and 14 more"), "{summary}");
         assert_eq!(
-            told(&json!([])),
+            summarize(&json!([])),
             "0 containers, 0 of them with a reachable ServicePort"
         );
     }

@@ -16,7 +16,7 @@ use self::fake_engine::*;
 use super::{types::short_id, *};
 
 #[tokio::test]
-async fn lists_then_follows_starts_and_ends() {
+async fn lists_containers_then_follows_events() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [32768]"]);
@@ -57,7 +57,7 @@ async fn lists_then_follows_starts_and_ends() {
 }
 
 #[tokio::test]
-async fn events_may_be_cut_anywhere() {
+async fn events_may_span_chunks() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -99,7 +99,7 @@ async fn an_event_that_cannot_be_read_asks_for_a_listing() {
 }
 
 #[tokio::test]
-async fn a_container_that_cannot_be_read_hides_no_other_and_keeps_what_was_known_of_it() {
+async fn malformed_container_keeps_its_last_instance() {
     let bad = |id: &str| json!({"Id": id, "Names": ["/odd"], "Created": "yesterday"});
     let containers = vec![bad(B), container(A, "web", 32768)];
     let mut engine = FakeEngine::start(containers);
@@ -118,7 +118,7 @@ async fn a_container_that_cannot_be_read_hides_no_other_and_keeps_what_was_known
 }
 
 #[tokio::test]
-async fn a_service_keeps_the_name_of_its_image_when_a_newer_one_takes_the_tag() {
+async fn service_keeps_its_image_name_when_the_tag_moves() {
     let old = |image: &str| {
         let mut container = container(A, "web", 32768);
         container["Labels"] = json!({});
@@ -161,7 +161,7 @@ async fn a_hidden_container_is_never_announced() {
 }
 
 #[tokio::test]
-async fn who_looks_for_a_container_is_told_why_it_is_not_announced() {
+async fn diagnosis_explains_unannounced_containers() {
     let mut hidden = container(A, "web", 32768);
     hidden["Labels"]["SidecarDiscover"] = json!("false");
     let with = |state: &str, status: &str| {
@@ -204,7 +204,7 @@ async fn who_looks_for_a_container_is_told_why_it_is_not_announced() {
 }
 
 #[tokio::test]
-async fn it_ends_with_the_shutdown_and_when_nobody_listens() {
+async fn stops_on_shutdown_or_closed_receiver() {
     let engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let source = Source::start(engine.endpoint());
     source.shutdown.cancel();

@@ -107,14 +107,14 @@ mod tests {
         });
         let stream = TcpStream::connect(address).await.unwrap();
         let mut stream = encrypt(stream, "127.0.0.1", Some(directory)).await?;
-        let mut said = String::new();
-        stream.read_to_string(&mut said).await.unwrap();
+        let mut greeting = String::new();
+        stream.read_to_string(&mut greeting).await.unwrap();
         server.await.unwrap();
-        Ok(said)
+        Ok(greeting)
     }
 
     #[tokio::test]
-    async fn the_files_of_the_command_line_decide_whom_to_trust() {
+    async fn reads_ca_and_client_certificate_from_cert_path() {
         let root = include_bytes!("../../../net/tests/vectors/tls/root.der");
         let other = include_bytes!("../../../net/tests/vectors/tls/localhost.der");
         let key = include_bytes!("../../../net/tests/vectors/tls/localhost.key.der");

@@ -229,8 +229,8 @@ impl Container {
 
     /// `Exited (1) 3 minutes ago`, or at least `exited`.
     pub(super) fn state_for_people(&self) -> &str {
-        let words = self.status.as_deref().filter(|it| !it.is_empty());
-        words.or(self.state.as_deref()).unwrap_or("unknown")
+        let status = self.status.as_deref().filter(|status| !status.is_empty());
+        status.or(self.state.as_deref()).unwrap_or("unknown")
     }
 
     /// The same container without its state: an event has reported that the pause is over.
@@ -289,11 +289,13 @@ impl Container {
     /// Its networks, by name; the address is `None` where it has none of its own.
     pub(super) fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let networks = self.network_settings.iter();
-        let networks = networks.flat_map(|it| it.networks.iter().flatten());
+        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
         networks.map(|(name, attachment)| {
-            let addresses = attachment.iter().flat_map(|it| [&it.ipv4, &it.ipv6]);
+            let addresses = attachment
+                .iter()
+                .flat_map(|attachment| [&attachment.ipv4, &attachment.ipv6]);
             let mut addresses = addresses.flatten().map(String::as_str);
-            (name.as_str(), addresses.find(|it| !it.is_empty()))
+            (name.as_str(), addresses.find(|ip| !ip.is_empty()))
         })
     }
 
@@ -783,7 +785,7 @@ impl RawHealth {
             Some("starting") => None,
             _ => return None,
         };
-        let output = self.log.and_then(|mut it| it.pop()?.output);
+        let output = self.log.and_then(|mut log| log.pop()?.output);
         let output = output.unwrap_or_default();
         let output = output.trim().chars().take(HEALTH_OUTPUT_CHARS_MAX);
         Some(EngineHealth {

@@ -184,8 +184,8 @@ impl DockerWatcher {
             {
                 return;
             }
-            let held = hold.filter(|_| !self.is_expired);
-            let left = held.map(|hold| hold.saturating_sub(lost_at.elapsed()));
+            let running_hold = hold.filter(|_| !self.is_expired);
+            let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
             if self.retries_at_once(&error) {
                 backoff.reset();
             }
@@ -317,8 +317,8 @@ impl DockerWatcher {
             }
             EventAction::Network(_) => {}
             EventAction::OutOfMemory(id) => {
-                let known = self.announced.get(short_id(&id));
-                let service = known.map_or("", |it| &it.service.name);
+                let announced = self.announced.get(short_id(&id));
+                let service = announced.map_or("", |instance| &instance.service.name);
                 tracing::warn!(
                     service,
                     instance = short_id(&id),
@@ -453,8 +453,13 @@ impl DockerWatcher {
             containers.into_iter().partition(Container::is_stopped);
         self.note_stopped(&stopped);
         self.note_callers(&containers, true).await;
-        let unread = unreadable.iter().filter_map(|it| it.id.as_deref());
-        let listed = containers.iter().map(|it| it.id.as_str()).chain(unread);
+        let unread = unreadable
+            .iter()
+            .filter_map(|skipped| skipped.id.as_deref());
+        let listed = containers
+            .iter()
+            .map(|container| container.id.as_str())
+            .chain(unread);
         let listed: BTreeSet<&str> = listed.map(short_id).collect();
         if self.overrides.is_contradicted(&listed, self.latest_listing) {
             // On a busy host the engine lists a container for seconds after its end.
@@ -473,43 +478,45 @@ impl DockerWatcher {
         self.advice.retain(|id, _| listed.contains(short_id(id)));
         self.describe_until = now + DESCRIBE_WITHIN;
         // For containers with health only in the inspection, an event may have been missed.
-        let unsaid = containers.iter().filter(|it| it.health().is_none());
-        let unsaid: BTreeSet<&str> = unsaid.map(|it| short_id(&it.id)).collect();
+        let unlisted = containers
+            .iter()
+            .filter(|container| container.health().is_none());
+        let unlisted: BTreeSet<&str> = unlisted.map(|container| short_id(&container.id)).collect();
         self.health
-            .retain(|id, _| listed.contains(id.as_str()) && !unsaid.contains(id.as_str()));
+            .retain(|id, _| listed.contains(id.as_str()) && !unlisted.contains(id.as_str()));
         self.network_users
             .retain(|id, _| listed.contains(short_id(id)));
         self.drivers.clear();
-        let mut found = BTreeMap::new();
+        let mut instances = BTreeMap::new();
         for container in &containers {
             if let Some(instance) = self.map_container(container, &containers).await {
-                found.insert(instance.service.id.clone(), instance);
+                instances.insert(instance.service.id.clone(), instance);
             }
         }
         for container in &stopped {
             if let Some(instance) = self.find_crash(container).await {
-                found.insert(instance.service.id.clone(), instance);
+                instances.insert(instance.service.id.clone(), instance);
             }
         }
         for skipped in unreadable {
             // The container still exists, so its last known instance stays.
             if let Some(instance) = self.skip_unreadable(&skipped) {
-                found.insert(instance.service.id.clone(), instance);
+                instances.insert(instance.service.id.clone(), instance);
             }
         }
         if !std::mem::replace(&mut self.is_summary_logged, true) {
-            let (software, found) = (
+            let (software, instances) = (
                 self.client.software(),
-                summary::describe_containers(&containers, &found),
+                summary::describe_containers(&containers, &instances),
             );
-            tracing::info!(endpoint = %self.config.endpoint, "{software} runs {found}");
+            tracing::info!(endpoint = %self.config.endpoint, "{software} runs {instances}");
         }
         self.send(SourceEvent::Init).await?;
-        for instance in found.values() {
+        for instance in instances.values() {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
         }
         self.send(SourceEvent::InitDone).await?;
-        self.announced = found;
+        self.announced = instances;
         self.publish();
         Ok(())
     }
@@ -530,7 +537,7 @@ impl DockerWatcher {
             return Ok(());
         }
         let container = listing.containers.first();
-        if container.is_some_and(|it| it.network_owner().is_some()) {
+        if container.is_some_and(|container| container.network_owner().is_some()) {
             // Its ports are listed with another container.
             return self.resync().await;
         }
@@ -547,8 +554,8 @@ impl DockerWatcher {
                 None => self.delete(short_id(id)).await,
             };
         };
-        let known = &mut self.announced;
-        let before = known.insert(instance.service.id.clone(), instance.clone());
+        let announced = &mut self.announced;
+        let before = announced.insert(instance.service.id.clone(), instance.clone());
         if before.as_ref() == Some(&instance) {
             return Ok(());
         }

@@ -83,11 +83,11 @@ pub(super) struct Tls {
 /// The credentials of one cluster, shared by all its clients.
 pub(super) struct CredentialCache {
     pub(super) access: Access,
-    held: Mutex<HeldCredentials>,
+    cached: Mutex<CachedCredentials>,
     _reaper: AbortOnDropHandle<()>,
 }
 
-struct HeldCredentials {
+struct CachedCredentials {
     /// The credentials, and the time at which they were read.
     current: Option<(Instant, Arc<ClusterCredentials>)>,
     plugins: PluginRunner,
@@ -99,7 +99,7 @@ impl CredentialCache {
         let reaper = tokio::spawn(plugins.orphans.clone().run(CancellationToken::new()));
         Self {
             access,
-            held: Mutex::new(HeldCredentials {
+            cached: Mutex::new(CachedCredentials {
                 current: None,
                 plugins,
             }),
@@ -112,8 +112,8 @@ impl CredentialCache {
     /// # Errors
     /// Returns the problem with the files, and a remedy.
     pub(super) async fn current(&self) -> Result<Arc<ClusterCredentials>, String> {
-        let mut held = self.held.lock().await;
-        if let Some((read_at, credentials)) = &held.current
+        let mut cached = self.cached.lock().await;
+        if let Some((read_at, credentials)) = &cached.current
             && read_at.elapsed() < CREDENTIALS_RELOAD_INTERVAL
         {
             return Ok(credentials.clone());
@@ -125,25 +125,25 @@ impl CredentialCache {
                 has_tls,
                 directory,
             } => account(server, *has_tls, directory).await?,
-            Access::Kubeconfig(path) => kubeconfig::read(path, &mut held.plugins).await?,
+            Access::Kubeconfig(path) => kubeconfig::read(path, &mut cached.plugins).await?,
         };
         // Like kubectl, sends no credentials in plain text. This host is an exception, for `kubectl proxy`.
         if credentials.tls.is_none() && !is_this_host(&credentials.server.host) {
             credentials.headers.clear();
         }
         let credentials = Arc::new(credentials);
-        held.current = Some((read_at, credentials.clone()));
+        cached.current = Some((read_at, credentials.clone()));
         Ok(credentials)
     }
 
     /// Discards credentials that led to an error, as the files may be the cause: they are read again before the next
     /// request. With `is_rejected`, a credential plug-in runs again, too.
     pub(super) async fn discard(&self, credentials: &Arc<ClusterCredentials>, is_rejected: bool) {
-        let mut held = self.held.lock().await;
+        let mut cached = self.cached.lock().await;
         // Another client may have replaced them.
-        let is_current = |it: &mut (_, Arc<_>)| Arc::ptr_eq(&it.1, credentials);
-        if held.current.take_if(is_current).is_some() && is_rejected {
-            held.plugins.forget();
+        let is_current = |entry: &mut (_, Arc<_>)| Arc::ptr_eq(&entry.1, credentials);
+        if cached.current.take_if(is_current).is_some() && is_rejected {
+            cached.plugins.forget();
         }
     }
 }
@@ -185,7 +185,10 @@ async fn account(
         server: server.clone(),
         path: String::new(),
         tls,
-        headers: token.map(|it| (AUTHORIZATION, it)).into_iter().collect(),
+        headers: token
+            .map(|token| (AUTHORIZATION, token))
+            .into_iter()
+            .collect(),
     })
 }
 
@@ -208,8 +211,8 @@ fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
     match user_file::read_pem(authority, FILE_BYTES_MAX) {
         Ok(text) => {
-            let found = pem::authorities(text.as_bytes());
-            certificates.extend(found.map_err(|error| fail(&error))?);
+            let parsed = pem::authorities(text.as_bytes());
+            certificates.extend(parsed.map_err(|error| fail(&error))?);
         }
         Err(error) if certificates.is_empty() || error.kind() == io::ErrorKind::InvalidData => {
             return Err(fail(&error));

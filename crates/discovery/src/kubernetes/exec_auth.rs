@@ -60,7 +60,7 @@ pub(super) struct Credential {
 impl Credential {
     fn is_valid(&self) -> bool {
         let text = self.expiration_timestamp.as_ref();
-        let Some(end) = text.and_then(|it| it.parse::<jiff::Timestamp>().ok()) else {
+        let Some(end) = text.and_then(|time| time.parse::<jiff::Timestamp>().ok()) else {
             return true;
         };
         SystemTime::now() + RENEW_BEFORE_EXPIRY < SystemTime::from(end)
@@ -73,13 +73,13 @@ pub(super) struct PluginRunner {
     /// Orphaned processes of the programs.
     pub(super) orphans: ProcessReaper,
     /// The credential, with the plug-in and its input.
-    held: Option<(Plugin, String, Credential)>,
+    cached: Option<(Plugin, String, Credential)>,
 }
 
 impl PluginRunner {
     /// Discards the credential.
     pub(super) fn forget(&mut self) {
-        self.held = None;
+        self.cached = None;
     }
 
     /// The credential of a plug-in. The path of the program is relative to `directory`. `cluster` is passed to programs
@@ -94,15 +94,15 @@ impl PluginRunner {
         cluster: &Value,
     ) -> Result<Credential, String> {
         let info = plugin.info(cluster);
-        if let Some((known, input, credential)) = &self.held
-            && (known, input) == (plugin, &info)
+        if let Some((cached, input, credential)) = &self.cached
+            && (cached, input) == (plugin, &info)
             && credential.is_valid()
         {
             return Ok(credential.clone());
         }
         let ran = plugin.execute(directory, &info, &self.orphans).await;
         let credential = ran.map_err(|error| format!("exec: the program {error}"))?;
-        self.held = Some((plugin.clone(), info, credential.clone()));
+        self.cached = Some((plugin.clone(), info, credential.clone()));
         Ok(credential)
     }
 }
@@ -133,7 +133,12 @@ impl Plugin {
         let mut command = Command::new(program);
         command
             .args(self.args.iter().flatten())
-            .envs(self.env.iter().flatten().map(|it| (&it.name, &it.value)))
+            .envs(
+                self.env
+                    .iter()
+                    .flatten()
+                    .map(|entry| (&entry.name, &entry.value)),
+            )
             .env("KUBERNETES_EXEC_INFO", info)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());

@@ -205,7 +205,7 @@ async fn identity(
     let mut key = content(directory, "client-key", data, file).await?;
     let token_file = content(directory, "tokenFile", &None, &user.token_file).await;
     let token_file = token_file.and_then(|token| {
-        let token = token.map(|it| bearer(&"tokenFile", &String::from_utf8_lossy(&it)));
+        let token = token.map(|file| bearer(&"tokenFile", &String::from_utf8_lossy(&file)));
         token.transpose()
     });
     // Like kubectl, prefers the file, which may be newer, and uses `token` if the file has none.
@@ -222,20 +222,20 @@ async fn identity(
         Some(header("username", &format!("Basic {both}"))?)
     } else if let Some(plugin) = &user.exec {
         let credential = plugins.credential(plugin, directory, cluster).await?;
-        let pem = |text: Option<String>| text.map(|it| Zeroizing::new(it.into_bytes()));
+        let pem = |text: Option<String>| text.map(|key| Zeroizing::new(key.into_bytes()));
         certificate = pem(credential.client_certificate_data).or(certificate);
         key = pem(credential.client_key_data).or(key);
         let token = given(&credential.token);
-        token.map(|it| bearer(&"exec", it)).transpose()?
+        token.map(|token| bearer(&"exec", token)).transpose()?
     } else {
         None
     };
     let mut headers = HeaderMap::new();
-    headers.extend(authorization.map(|it| (AUTHORIZATION, it)));
+    headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
     let groups = user.as_groups.iter().flatten();
-    let groups = groups.map(|it| ("impersonate-group", it));
-    let acts_as = user.as_user.iter().map(|it| ("impersonate-user", it));
-    let uid = user.as_uid.iter().map(|it| ("impersonate-uid", it));
+    let groups = groups.map(|group| ("impersonate-group", group));
+    let acts_as = user.as_user.iter().map(|user| ("impersonate-user", user));
+    let uid = user.as_uid.iter().map(|uid| ("impersonate-uid", uid));
     for (name, value) in acts_as.chain(uid).chain(groups) {
         headers.append(HeaderName::from_static(name), header("as", value)?);
     }
@@ -251,12 +251,12 @@ impl Cluster {
     /// Description of the cluster for credential plug-ins.
     fn exec_cluster_info(&self, authority: Option<&Vec<u8>>) -> Value {
         let mut extensions = self.extensions.iter().flatten();
-        let config = extensions.find(|it| it.name == "client.authentication.k8s.io/exec");
+        let config = extensions.find(|entry| entry.name == "client.authentication.k8s.io/exec");
         json!({
             "server": self.server,
             "tls-server-name": self.tls_server_name,
-            "certificate-authority-data": authority.map(|it| BASE64.encode(it)),
-            "config": config.map(|it| &it.extension),
+            "certificate-authority-data": authority.map(|pem| BASE64.encode(pem)),
+            "config": config.map(|entry| &entry.extension),
         })
     }
 }
@@ -278,12 +278,12 @@ fn header(key: &str, text: &str) -> Result<HeaderValue, String> {
 /// The entry with this name. Its value may be missing.
 fn named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
     let mut list = list.iter().flatten();
-    Some(list.find(|it| it.name == name)?.what.as_ref())
+    Some(list.find(|entry| entry.name == name)?.what.as_ref())
 }
 
 /// An empty text counts as not set.
 fn given(text: &Option<String>) -> Option<&str> {
-    text.as_deref().filter(|it| !it.is_empty())
+    text.as_deref().filter(|text| !text.is_empty())
 }
 
 /// Content of `{key}-data`, or of the file that the key names, relative to `directory`.

@@ -47,7 +47,7 @@ impl<T: KubernetesObject> Object<T> {
 
 impl<'de, T: KubernetesObject> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(|it| Self::read(&it))
+        Value::deserialize(deserializer).map(|json| Self::read(&json))
     }
 }
 
@@ -88,7 +88,7 @@ impl KubernetesObject for Pod {
         let (meta, spec) = (&object["metadata"], &object["spec"]);
         let main = &meta["annotations"][CONTAINER_ANNOTATION];
         let mut containers = spec["containers"].as_array().into_iter().flatten();
-        let container = containers.find(|it| it["name"] == *main);
+        let container = containers.find(|container| container["name"] == *main);
         let pod = Self {
             namespace: text(&meta["namespace"]),
             name: text(&meta["name"]),
@@ -114,15 +114,15 @@ fn state(pod: &Value) -> PodState {
         return PodState::Ended;
     }
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
-    let Some(ready) = conditions.find(|it| it["type"] == "Ready") else {
+    let Some(ready) = conditions.find(|condition| condition["type"] == "Ready") else {
         return PodState::NotReady(phase);
     };
     if ready["status"] == "True" {
         return PodState::Ready;
     }
-    let words = [&ready["reason"], &ready["message"]];
-    let words = words.into_iter().filter_map(Value::as_str);
-    PodState::NotReady(words.collect::<Vec<_>>().join(": "))
+    let reasons = [&ready["reason"], &ready["message"]];
+    let reasons = reasons.into_iter().filter_map(Value::as_str);
+    PodState::NotReady(reasons.collect::<Vec<_>>().join(": "))
 }
 
 impl Pod {
@@ -188,7 +188,7 @@ fn node_port(port: &Value) -> Option<NodePort> {
             Some(word) => Protocol::parse(&word.to_ascii_lowercase()),
         },
         port: number("port")?,
-        node_port: number("nodePort").filter(|it| *it > 0)?,
+        node_port: number("nodePort").filter(|port| *port > 0)?,
     })
 }
 
@@ -206,8 +206,8 @@ impl KubernetesObject for Node {
         let listed = object["status"]["addresses"].as_array();
         let addresses = ["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| {
             let listed = listed.into_iter().flatten();
-            let listed = listed.filter(move |it| it["type"] == kind);
-            listed.filter_map(|it| it["address"].as_str()?.parse().ok())
+            let listed = listed.filter(move |entry| entry["type"] == kind);
+            listed.filter_map(|entry| entry["address"].as_str()?.parse().ok())
         });
         let node = Self {
             addresses: addresses.collect(),
@@ -223,7 +223,7 @@ impl Node {
         if families.is_empty() {
             return self.addresses.first().copied();
         }
-        let of = |wanted: &String| self.addresses.iter().find(|it| family(it) == wanted);
+        let of = |wanted: &String| self.addresses.iter().find(|ip| family(ip) == wanted);
         families.iter().find_map(of).copied()
     }
 }
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_what_its_status_says() {
+    fn pod_state_follows_its_status() {
         for (metadata, status, state) in [
             (
                 json!({}),
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ports_that_nodes_open_are_kept() {
+    fn only_node_ports_are_kept() {
         let (key, service) = read::<KubeService>(json!({
             "metadata": {"namespace": "shop", "name": "web", "labels": {"ServiceName": "web"}},
             "spec": {"ports": [
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_objects_are_read_as_far_as_they_can_be() {
+    fn malformed_objects_are_read_leniently() {
         for odd in [
             json!(null),
             json!([]),

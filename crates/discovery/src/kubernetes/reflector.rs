@@ -153,7 +153,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         self.next_at = now + jittered(self.backoff.next_pause()).max(pause);
         // The time without a server does not count for its first answers.
         let has_answered = matches!(error, ReflectorError::Watch(_));
-        self.failing_since.take_if(|it| it.1 != has_answered);
+        self.failing_since
+            .take_if(|failure| failure.1 != has_answered);
         let (failing_since, _) = *self.failing_since.get_or_insert((now, has_answered));
         // A server that has just started refuses all requests for a moment, as it has not read the permissions yet. One
         // that is overloaded or about to stop refuses some. One with many changes does not keep the pages of a listing.
@@ -207,7 +208,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     self.watch = None;
                     // A server ends watches early when it stops, or when its store was replaced.
                     let lasted = self.opened_at.map(|at| at.elapsed().as_secs());
-                    if lasted.is_some_and(|it| it + 1 < WATCH_SECONDS) {
+                    if lasted.is_some_and(|seconds| seconds + 1 < WATCH_SECONDS) {
                         self.list_watch.relist();
                     }
                 }
@@ -258,7 +259,7 @@ fn describe_error(error: &ReflectorError) -> String {
     let text = error.to_string();
     let line = text
         .chars()
-        .map(|it| if it.is_control() { ' ' } else { it });
+        .map(|char| if char.is_control() { ' ' } else { char });
     line.take(400).collect()
 }
 
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_has_time_to_read_the_permissions_after_it_was_away() {
+    async fn forbidden_is_tolerated_briefly_after_an_outage() {
         let mut task = task();
         let away = ReflectorError::Api(ApiError::Late(Duration::ZERO));
         for _ in 0..8 {
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_names_the_setting_or_the_file_that_helps() {
+    async fn remedy_names_the_setting_or_rbac_file() {
         let advice = |code| task().problem(&refused(code)).advice();
         // Go's answer to plain text at a port with TLS.
         assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_listing_that_expires_begins_again_after_a_pause() {
+    async fn expired_listing_is_retried_after_a_pause() {
         let mut task = task();
         assert!(task.handle_error(&refused(410)).is_none());
         assert!(task.next_at > Instant::now());

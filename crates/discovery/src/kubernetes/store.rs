@@ -106,7 +106,7 @@ impl KubernetesStore {
             ..StoreUpdate::default()
         };
         let mut services = BTreeMap::<_, Vec<_>>::new();
-        for service in self.services.held.values() {
+        for service in self.services.current.values() {
             services
                 .entry(service.service_key())
                 .or_default()
@@ -114,7 +114,7 @@ impl KubernetesStore {
         }
         let mut announced = BTreeSet::new();
         update.events.push(SourceEvent::Init);
-        for (key, pod) in &self.pods.held {
+        for (key, pod) in &self.pods.current {
             let services = services
                 .get(&pod.service_key())
                 .map_or(&[][..], Vec::as_slice);
@@ -129,15 +129,15 @@ impl KubernetesStore {
         }
         update.events.push(SourceEvent::InitDone);
         self.announced = announced;
-        let is_known = |node: &&String| self.nodes.held.contains_key(*node);
-        if let Some(node) = self.node.as_ref().filter(|it| !is_known(it)) {
+        let is_known = |node: &&String| self.nodes.current.contains_key(*node);
+        if let Some(node) = self.node.as_ref().filter(|node| !is_known(node)) {
             let remark = format!(
                 "the cluster has no node {node:?}, so no pod is announced: set SIDECAR_NODE_NAME to the name \
                  that kubectl get nodes shows for this host, or K8S_ANNOUNCE_ALL_NODES"
             );
             update.remarks.push((format!("node {node}"), vec![remark]));
         }
-        if self.pods.held.len() >= OBJECTS_MAX {
+        if self.pods.current.len() >= OBJECTS_MAX {
             let remark = format!("there are more than {OBJECTS_MAX} pods; the others are ignored");
             update.remarks.push(("cluster".to_owned(), vec![remark]));
         }
@@ -155,11 +155,11 @@ impl KubernetesStore {
 
     fn update_pod(&mut self, before: Option<Pod>, key: &str) -> StoreUpdate {
         let mut update = StoreUpdate::default();
-        let pod = self.pods.held.get(key);
+        let pod = self.pods.current.get(key);
         let (instance, remarks) = pod.map_or_else(Default::default, |pod| {
-            let services = self.services.held.values();
+            let services = self.services.current.values();
             let services: Vec<_> = services
-                .filter(|it| it.service_key() == pod.service_key())
+                .filter(|service| service.service_key() == pod.service_key())
                 .collect();
             self.map_pod(key, pod, &services)
         });
@@ -187,9 +187,9 @@ impl KubernetesStore {
     ) -> (Option<Instance>, Vec<String>) {
         let is_elsewhere = self.node.as_ref().is_some_and(|node| *node != pod.node);
         let name = pod.label(NAME_LABEL);
-        let is_nobodys = key.is_empty() || name.is_empty() || pod.node.is_empty();
+        let is_incomplete = key.is_empty() || name.is_empty() || pod.node.is_empty();
         let is_hidden = parse_discover(pod.label(DISCOVER_LABEL)) == Some(false);
-        if is_elsewhere || is_nobodys || is_hidden || pod.state == PodState::Ended {
+        if is_elsewhere || is_incomplete || is_hidden || pod.state == PodState::Ended {
             return (None, Vec::new());
         }
         let mut remarks = Vec::new();
@@ -197,7 +197,7 @@ impl KubernetesStore {
             remarks.push(TERMINATING.to_owned());
             return (None, remarks);
         }
-        let Some(node) = self.nodes.held.get(&pod.node) else {
+        let Some(node) = self.nodes.current.get(&pod.node) else {
             remarks.push(format!(
                 "it is not announced: its node {:?} is unknown",
                 pod.node
@@ -219,7 +219,7 @@ impl KubernetesStore {
             created: pod.created,
             hostname: pod.node.clone(),
             // Go Sidecar's value for no ports.
-            ports: Some(ports).filter(|it| !it.is_empty()),
+            ports: Some(ports).filter(|ports| !ports.is_empty()),
             updated: Timestamp::EPOCH,
             proxy_mode: mode.unwrap_or_default().as_str().to_owned(),
             status: Status::Unknown,
@@ -237,7 +237,7 @@ impl KubernetesStore {
             return (None, remarks);
         }
         let (healthy, output) = match &pod.state {
-            PodState::NotReady(words) => (false, words.chars().take(REASON_CHARS_MAX).collect()),
+            PodState::NotReady(reason) => (false, reason.chars().take(REASON_CHARS_MAX).collect()),
             _ => (true, String::new()),
         };
         let instance = Instance {
@@ -294,7 +294,7 @@ fn open_ports(
     remarks: &mut Vec<String>,
 ) -> Vec<Port> {
     let label = format!("with the label ServiceName={}", pod.label(NAME_LABEL));
-    let open = services.iter().filter(|it| !it.ports.is_empty());
+    let open = services.iter().filter(|service| !service.ports.is_empty());
     if open.clone().next().is_none() {
         remarks.push(format!(
             "it is not reachable from outside the cluster: namespace {} has no Service of type NodePort {label}",
@@ -342,7 +342,7 @@ fn open_ports(
 /// The objects of one kind, as last listed and changed since.
 #[derive(Debug)]
 struct ObjectStore<T> {
-    held: BTreeMap<String, T>,
+    current: BTreeMap<String, T>,
     /// The incomplete listing.
     pending: BTreeMap<String, T>,
     is_listed: bool,
@@ -359,7 +359,7 @@ enum ObjectChange<T> {
 impl<T: KubernetesObject> ObjectStore<T> {
     fn new() -> Self {
         Self {
-            held: BTreeMap::new(),
+            current: BTreeMap::new(),
             pending: BTreeMap::new(),
             is_listed: false,
         }
@@ -376,23 +376,23 @@ impl<T: KubernetesObject> ObjectStore<T> {
             Event::InitDone => {
                 let listed = std::mem::take(&mut self.pending);
                 let was_listed = std::mem::replace(&mut self.is_listed, true);
-                if !was_listed || listed != self.held {
-                    self.held = listed;
+                if !was_listed || listed != self.current {
+                    self.current = listed;
                     return ObjectChange::All;
                 }
             }
             Event::Apply(object) => {
-                let is_new = !self.held.contains_key(&object.key);
-                if is_new && self.held.len() >= OBJECTS_MAX {
+                let is_new = !self.current.contains_key(&object.key);
+                if is_new && self.current.len() >= OBJECTS_MAX {
                     return ObjectChange::Nothing;
                 }
-                let before = self.held.insert(object.key.clone(), object.value);
-                if before.as_ref() != self.held.get(&object.key) {
+                let before = self.current.insert(object.key.clone(), object.value);
+                if before.as_ref() != self.current.get(&object.key) {
                     return ObjectChange::One(before, object.key);
                 }
             }
             Event::Delete(object) => {
-                if let Some(before) = self.held.remove(&object.key) {
+                if let Some(before) = self.current.remove(&object.key) {
                     return ObjectChange::One(Some(before), object.key);
                 }
             }

@@ -10,8 +10,8 @@ pub(crate) fn answer(name: &str) -> Vec<u8> {
     let file = format!("crates/discovery/tests/vectors/kubernetes/{name}.http");
     let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let path = directories
-        .map(|it| it.join(&file))
-        .find(|it| it.exists())
+        .map(|directory| directory.join(&file))
+        .find(|path| path.exists())
         .unwrap_or_else(|| panic!("there is no {file}"));
     fs::read(path).expect("recordings are readable")
 }

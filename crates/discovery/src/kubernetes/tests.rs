@@ -106,7 +106,7 @@ fn write(directory: &Path, name: &str, text: &str) -> std::path::PathBuf {
 }
 
 #[tokio::test]
-async fn a_kubeconfig_says_where_whom_to_trust_and_who_we_are() {
+async fn reads_server_ca_and_credentials() {
     let directory = tempfile::tempdir().unwrap();
     let root = include_bytes!("../../../net/tests/vectors/tls/root.der");
     let root = data_encoding::BASE64.encode(root);
@@ -163,7 +163,7 @@ async fn a_kubeconfig_says_where_whom_to_trust_and_who_we_are() {
 }
 
 #[tokio::test]
-async fn a_token_is_read_without_blanks_and_never_repeated_in_an_error() {
+async fn account_token_is_trimmed_and_kept_out_of_errors() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::new("authorization: Bearer secret\r\n");
     let port = server.start(false).await;
@@ -192,7 +192,7 @@ async fn a_token_is_read_without_blanks_and_never_repeated_in_an_error() {
 }
 
 #[tokio::test]
-async fn a_token_leaves_this_host_only_encrypted() {
+async fn token_is_sent_only_over_tls_or_loopback() {
     let directory = tempfile::tempdir().unwrap();
     write(directory.path(), "token", "secret");
     for (host, has_tls, is_sent) in [
@@ -220,7 +220,7 @@ async fn a_token_leaves_this_host_only_encrypted() {
 proptest! {
     /// Any JSON in place of any part of a pod, a Service or a node.
     #[test]
-    fn whatever_the_api_says_is_read(parts in proptest::collection::vec(("[a-zA-Z]{1,8}", ".{0,12}", 0..7_u8), 0..6)) {
+    fn arbitrary_objects_never_panic(parts in proptest::collection::vec(("[a-zA-Z]{1,8}", ".{0,12}", 0..7_u8), 0..6)) {
         let mut value = json!({ "metadata": { "uid": "a", "labels": { "ServiceName": "web" } } });
         for (name, text, shape) in parts {
             let names = ["metadata", "spec", "status", "labels", "ports", "conditions", &name];

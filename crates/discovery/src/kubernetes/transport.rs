@@ -97,7 +97,8 @@ impl Transport {
                 .await
                 .map_err(ApiError::Credentials)?;
             let response = self.exchange(api_request, &credentials).await;
-            let is_unknown = matches!(&response, Ok(it) if it.status == StatusCode::UNAUTHORIZED);
+            let is_unknown =
+                matches!(&response, Ok(response) if response.status == StatusCode::UNAUTHORIZED);
             let is_rejected = is_unknown && is_first;
             if is_rejected || response.is_err() {
                 credential_cache.discard(&credentials, is_rejected).await;
@@ -116,8 +117,8 @@ impl Transport {
     ) -> Result<ApiResponse, ApiError> {
         let limit = self.connector.timeout;
         let request = request(api_request, credentials).map_err(ApiError::Credentials)?;
-        let asked = timeout(limit, self.send(request, credentials)).await;
-        let (head, body, connection) = asked.map_err(|_| ApiError::Late(limit))??;
+        let sent = timeout(limit, self.send(request, credentials)).await;
+        let (head, body, connection) = sent.map_err(|_| ApiError::Late(limit))??;
         let status = head.status;
         let is_stream = api_request.is_watch && status.is_success();
         if !is_stream {
@@ -137,8 +138,8 @@ impl Transport {
         request: Request<Full<Bytes>>,
         credentials: &Arc<ClusterCredentials>,
     ) -> Result<(Parts, Body, HttpConnection), ApiError> {
-        if let Some((known, mut connection)) = self.idle.take()
-            && Arc::ptr_eq(&known, credentials)
+        if let Some((used, mut connection)) = self.idle.take()
+            && Arc::ptr_eq(&used, credentials)
             && connection.is_open().await
             && let Ok((head, body)) = connection.send(request.clone()).await
         {

@@ -144,7 +144,7 @@ impl<T: KubernetesObject> ListWatch<T> {
         };
         let part = |before: &str, value: &Option<String>, after: &str| {
             let value = value.as_deref().map(percent_encoded);
-            value.map_or_else(String::new, |it| format!("{before}{it}{after}"))
+            value.map_or_else(String::new, |value| format!("{before}{value}{after}"))
         };
         let namespace = part("namespaces/", &self.selection.namespace, "/");
         let labels = part("&labelSelector=", &self.selection.labels, "");
@@ -167,8 +167,8 @@ impl<T: KubernetesObject> ListWatch<T> {
         }
         let items = items.into_iter().flatten();
         self.events.extend(items.map(Event::InitApply));
-        let token = metadata.token.filter(|it| !it.is_empty());
-        let version = metadata.version.filter(|it| !it.is_empty());
+        let token = metadata.token.filter(|token| !token.is_empty());
+        let version = metadata.version.filter(|version| !version.is_empty());
         self.position = match (token, version) {
             (Some(token), _) => ListPosition::Page(token),
             (None, Some(version)) => {
@@ -199,15 +199,16 @@ impl<T: KubernetesObject> ListWatch<T> {
             };
             let Change { kind, object } = serde_json::from_slice(&line)?;
             let version = object["metadata"]["resourceVersion"].as_str();
-            let version = version.filter(|it| !it.is_empty());
-            self.position = version.map_or(position, |it| ListPosition::After(it.to_owned()));
+            let version = version.filter(|version| !version.is_empty());
+            self.position =
+                version.map_or(position, |version| ListPosition::After(version.to_owned()));
             match &*kind {
                 "ADDED" | "MODIFIED" => self.events.push_back(Event::Apply(Object::read(&object))),
                 "DELETED" => self.events.push_back(Event::Delete(Object::read(&object))),
                 "ERROR" => {
                     let code = object["code"]
                         .as_u64()
-                        .and_then(|it| u16::try_from(it).ok());
+                        .and_then(|code| u16::try_from(code).ok());
                     let message = object["message"].as_str().unwrap_or_default();
                     return Err(self.handle_error(code.unwrap_or_default(), message));
                 }

@@ -79,20 +79,20 @@ macro_rules! object {
                     }
 
                     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<$type, A::Error> {
-                        let mut it = $type::default();
+                        let mut object = $type::default();
                         while let Some(key) = map.next_key::<String>()? {
                             let key = invisible::trim(&key);
                             $(if key.eq_ignore_ascii_case($key) {
                                 let value = map.next_value();
                                 if let Some(value) = value.map_err(|error| within(concat!(".", $key), error))? {
-                                    it.$field = value;
+                                    object.$field = value;
                                 }
                                 continue;
                             })+
                             map.next_value::<IgnoredAny>()?;
                         }
-                        it.check().map_err(A::Error::custom)?;
-                        Ok(it)
+                        object.check().map_err(A::Error::custom)?;
+                        Ok(object)
                     }
                 }
 
@@ -302,9 +302,9 @@ impl<'de> Deserialize<'de> for Preference {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let policy = LocalityPolicy::parse(&text);
-        policy
-            .map(Self)
-            .map_err(|it| D::Error::invalid_value(Unexpected::Str(it), &"any, host or zone"))
+        policy.map(Self).map_err(|policy| {
+            D::Error::invalid_value(Unexpected::Str(policy), &"any, host or zone")
+        })
     }
 }
 

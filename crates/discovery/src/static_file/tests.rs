@@ -77,7 +77,7 @@ fn reads_the_files_of_the_recorded_cluster() {
 }
 
 #[test]
-fn the_file_is_silent_and_defaults_speak() {
+fn missing_fields_get_defaults() {
     let it = parsed(&json!([
         {"Service": {"Name": "a", "ID": "x", "Status": 4, "Updated": "never", "Created": 7}},
         {"service": {"NAME": "b", "ports": [{"port": 1}], "hostName": "", "Future": {"x": []}},
@@ -103,7 +103,7 @@ fn the_file_is_silent_and_defaults_speak() {
 }
 
 #[test]
-fn what_go_sidecar_took_is_kept_even_if_it_is_not_routed() {
+fn unroutable_entries_are_kept_like_in_go() {
     let it = parsed(&json!([{"Service": {"Name": "a", "ProxyMode": "quic",
                              "Ports": [{"Port": 1, "IP": "db.internal"}]}}]));
     assert_eq!(it[0].service.proxy_mode, "quic");
@@ -111,7 +111,7 @@ fn what_go_sidecar_took_is_kept_even_if_it_is_not_routed() {
 }
 
 #[test]
-fn files_are_understood_as_people_write_them() {
+fn untidy_entries_are_accepted_with_remarks() {
     let port = |kind: &str| json!([{"Type": kind, "Port": 1, "ServicePort": 2}]);
     let twice = json!({"Service": {"Name": "b", "Ports": port("tcp")}});
     let text = json!([
@@ -175,7 +175,7 @@ fn yaml_is_recognised() {
 }
 
 #[test]
-fn a_weight_is_a_number_from_1_to_255() {
+fn weight_is_a_number_from_1_to_255() {
     let weighed = |weight| json!([{"Service": {"Name": "a", "Weight": weight}}]);
     assert_eq!(parsed(&weighed(json!(30)))[0].service.weight, Some(30));
     assert_eq!(parsed(&weighed(json!(null)))[0].service.weight, None);
@@ -194,7 +194,7 @@ fn an_empty_array_and_null_name_nothing() {
 }
 
 #[test]
-fn ids_do_not_depend_on_what_else_the_file_names() {
+fn ids_do_not_depend_on_other_entries() {
     let (a, b) = (
         json!({"Service": {"Name": "a"}}),
         json!({"Service": {"Name": "b"}}),
@@ -235,7 +235,7 @@ fn ids_differ_by_host_name_image_and_ports() {
 }
 
 #[test]
-fn invisible_characters_are_removed_at_the_edges_and_refused_inside() {
+fn invisible_characters_are_trimmed_or_rejected() {
     let text = json!([{"Service": {"\u{feff}Name": "web\u{200b}", "ProxyMode\u{a0}": "tcp\u{a0}"},
                        "Check": {"Type": "Tcp\u{200b}"}}]);
     let it = &parsed(&text)[0];
@@ -256,7 +256,7 @@ fn invisible_characters_are_removed_at_the_edges_and_refused_inside() {
 }
 
 #[test]
-fn errors_name_file_place_and_what_was_expected() {
+fn errors_name_file_position_and_expected_value() {
     check_error(
         "",
         expect![[
@@ -363,7 +363,7 @@ fn errors_name_file_place_and_what_was_expected() {
 }
 
 #[test]
-fn the_pace_of_checks_is_read_and_nonsense_is_an_error() {
+fn reads_and_validates_check_settings() {
     let check = |pace: Value| {
         let mut target = json!([{"Service": {"Name": "a"}}]);
         target[0]["Check"] = pace;
@@ -415,7 +415,7 @@ fn the_pace_of_checks_is_read_and_nonsense_is_an_error() {
 }
 
 #[test]
-fn nesting_without_end_is_an_error_and_no_crash() {
+fn deep_nesting_is_an_error() {
     let deep = "[".repeat(100_000);
     assert!(parse(&deep, &config("x"), Timestamp::EPOCH).is_err());
 }
@@ -519,7 +519,7 @@ fn file(names: &[&str]) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_file_is_read_again_and_what_stays_keeps_its_birthday() {
+async fn reread_keeps_the_creation_time_of_unchanged_entries() {
     let mut watched = Watched::start(Some(&file(&["a"])));
     let before = watched.listing().await;
     watched.replace(&file(&["a", "b"]));
@@ -534,7 +534,7 @@ async fn a_changed_file_is_read_again_and_what_stays_keeps_its_birthday() {
 /// Updates the file as the kubelet updates a ConfigMap: it is a link into `..data`, a link that is
 /// replaced.
 #[tokio::test(start_paused = true)]
-async fn a_swapped_symlink_is_a_change() {
+async fn swapped_symlink_is_a_change() {
     use std::os::unix::fs::symlink;
     let mut watched = Watched::start(None);
     let directory = watched.directory.path().to_owned();
@@ -553,19 +553,19 @@ async fn a_swapped_symlink_is_a_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_read_at_once_when_somebody_asks() {
+async fn reload_rereads_the_file_at_once() {
     let mut watched = Watched::start(Some(&file(&["a"])));
     assert_eq!(watched.names().await, ["a"]);
     // Between two polls, and without a change of the file.
     tokio::time::sleep(LOOK_INTERVAL / 2).await;
-    let asked = tokio::time::Instant::now();
+    let requested = tokio::time::Instant::now();
     watched.reload_tx.send_modify(|count| *count += 1);
     assert_eq!(watched.names().await, ["a"]);
-    assert!(asked.elapsed() < LOOK_INTERVAL / 2);
+    assert!(requested.elapsed() < LOOK_INTERVAL / 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_state_is_shown_with_line_and_column_of_the_trouble() {
+async fn status_reports_errors_with_their_position() {
     let mut watched = Watched::start(Some(&file(&["a", "b"])));
     let until = async |watched: &Watched, state: &str| {
         while watched.shown()["state"] != state {
@@ -601,7 +601,7 @@ async fn its_state_is_shown_with_line_and_column_of_the_trouble() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_or_missing_file_takes_nothing_away() {
+async fn invalid_or_missing_file_keeps_the_services() {
     let mut watched = Watched::start(Some(&file(&["a"])));
     assert_eq!(watched.names().await, ["a"]);
     watched.replace("[{\"Service\": {\"Name\": \"b\"}},]");
@@ -621,7 +621,7 @@ async fn a_wrong_or_missing_file_takes_nothing_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_is_missing_at_the_start_is_waited_for() {
+async fn file_may_appear_after_the_start() {
     let mut watched = Watched::start(None);
     assert!(
         timeout(Duration::from_secs(20), watched.events_rx.recv())
@@ -674,7 +674,7 @@ async fn each_error_is_a_problem_while_it_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_ends_with_the_shutdown_and_when_nobody_listens() {
+async fn stops_on_shutdown_or_closed_receiver() {
     // The second event is never received, so the source waits inside a listing.
     let watched = Watched::start(Some(&file(&["a"])));
     watched.shutdown.cancel();

@@ -59,7 +59,7 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
 fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {
     let address = Service::address_of(port).filter(|_| !port.is_private())?;
     let mut bindings = instance.bindings.iter();
-    bindings.find(|it| it.accepts(address, port.port))
+    bindings.find(|binding| binding.accepts(address, port.port))
 }
 
 /// The endpoints inside the container to which the engine forwards connections to `address`. `None`
@@ -79,10 +79,10 @@ pub(super) fn container_endpoints(
         return None;
     }
     let mut bindings = instance.bindings.iter();
-    let binding = bindings.find(|it| match ip {
-        Some(ip) => it.accepts(ip, address.port),
+    let binding = bindings.find(|binding| match ip {
+        Some(ip) => binding.accepts(ip, address.port),
         // A name, which is resolved for each check.
-        None => it.port == address.port,
+        None => binding.port == address.port,
     })?;
     let endpoints: Vec<SocketAddr> = binding.endpoints().collect();
     let own = ip.map(|ip| SocketAddr::new(ip, address.port));
@@ -94,24 +94,24 @@ pub(super) fn container_endpoints(
 /// ServicePorts of the protocol.
 fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();
-    let offered = ports.filter(|it| it.service_port != 0 && it.protocol() == Some(protocol));
-    let mut found: Vec<(bool, u16)> = offered
+    let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
+    let mut ranked: Vec<(bool, u16)> = offered
         .map(|port| {
-            let inside = binding_of(instance, port).map(|it| it.container_port);
+            let inside = binding_of(instance, port).map(|binding| binding.container_port);
             let numbers = [Some(port.port), inside];
             let is_meant = numbers
                 .into_iter()
                 .flatten()
-                .any(|it| i64::from(it) == number);
+                .any(|port| i64::from(port) == number);
             (!is_meant, port.service_port)
         })
         .collect();
-    found.sort_unstable();
-    found.dedup();
-    match found.first() {
+    ranked.sort_unstable();
+    ranked.dedup();
+    match ranked.first() {
         Some((false, meant)) => vec![*meant],
         _ => {
-            let all = found.into_iter().map(|(_, port)| port);
+            let all = ranked.into_iter().map(|(_, port)| port);
             all.take(REMEDIES_MAX).collect()
         }
     }
@@ -154,9 +154,12 @@ pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
 fn first_service_port(call: PortCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
     let example = PortCall { number, ..call };
-    let inside = instance.bindings.iter().map(|it| it.container_port);
+    let inside = instance
+        .bindings
+        .iter()
+        .map(|binding| binding.container_port);
     let inside: Vec<u16> = inside.collect();
-    let meant = inside.iter().find(|it| i64::from(**it) == call.number);
+    let meant = inside.iter().find(|port| i64::from(**port) == call.number);
     match meant.or_else(|| inside.first()) {
         Some(port) => format!(
             "{example} and give the container the label ServicePort_{port}={SERVICE_PORT_EXAMPLE}"

@@ -56,7 +56,7 @@ fn http(url: &str) -> Check {
 }
 
 #[test]
-fn the_words_of_owners_become_checks() {
+fn settings_become_checks() {
     let url = "http://{{ host }}:{{ tcp 8080 }}/";
     assert_eq!(
         spec(Some("HttpGet"), Some(url)),
@@ -80,7 +80,7 @@ fn the_words_of_owners_become_checks() {
 }
 
 #[test]
-fn an_unknown_word_is_http_get_with_a_warning() {
+fn unknown_kind_is_http_get_with_a_warning() {
     for word in ["Ping", "Http"] {
         let (check, notices) = spec(Some(word), Some("http://:1/"));
         assert_eq!(check, http("http://:1/"));
@@ -99,7 +99,7 @@ fn an_unknown_word_is_http_get_with_a_warning() {
 }
 
 #[test]
-fn the_kind_is_read_in_any_letter_case() {
+fn kind_is_case_insensitive() {
     for (word, args, check) in [
         ("httpget", "http://:1/", "http://:1/"),
         ("EXTERNAL", "/bin/true", "/bin/true"),
@@ -116,18 +116,18 @@ fn the_kind_is_read_in_any_letter_case() {
 }
 
 #[test]
-fn a_url_that_cannot_be_requested_is_unusable() {
+fn url_without_scheme_is_unusable() {
     let (check, notices) = spec(Some("HttpGet"), Some("localhost:8080"));
     assert!(check.to_string().starts_with("unusable: "), "{check}");
     assert!(notices.contains("begin with http://"), "{notices}");
 }
 
 #[test]
-fn shell_syntax_in_a_command_line_is_remarked_on_with_a_line_that_works() {
+fn shell_syntax_has_a_notice_with_a_working_command() {
     let line = "curl -sf http://{{ host }}:8000/ || exit 1";
     let (check, notices) = spec(Some("External"), Some(line));
-    let shown = "curl -sf http://10.20.0.11:8000/ '||' exit 1";
-    assert_eq!(check.to_string(), shown);
+    let expected = "curl -sf http://10.20.0.11:8000/ '||' exit 1";
+    assert_eq!(check.to_string(), expected);
     let remedy = "sh -c 'curl -sf http://{{ host }}:8000/ || exit 1'";
     assert!(notices.ends_with(remedy), "{notices}");
     let (check, notices) = spec(Some("External"), Some(remedy));
@@ -140,7 +140,7 @@ fn shell_syntax_in_a_command_line_is_remarked_on_with_a_line_that_works() {
 }
 
 #[test]
-fn a_check_that_cannot_run_says_so() {
+fn missing_or_malformed_arguments_are_unusable() {
     for (kind, args, reason) in [
         ("HttpGet", None, "HttpGet needs a URL"),
         ("HttpGet", Some(" "), "HttpGet needs a URL"),
@@ -165,7 +165,7 @@ fn a_check_that_cannot_run_says_so() {
 }
 
 #[test]
-fn a_failing_template_is_used_as_it_stands() {
+fn failing_template_is_used_literally() {
     let (check, notices) = spec(Some("HttpGet"), Some("http://{{ nope }}/"));
     assert_eq!(check, http("http://{{ nope }}/"));
     assert!(
@@ -175,7 +175,7 @@ fn a_failing_template_is_used_as_it_stands() {
 }
 
 #[test]
-fn the_default_asks_the_first_tcp_port_where_it_is_bound() {
+fn default_check_uses_the_first_tcp_port() {
     let port = |kind: &str, ip: &str| Port {
         kind: kind.to_owned(),
         port: 32768,
@@ -253,7 +253,7 @@ fn the_default_asks_the_first_tcp_port_where_it_is_bound() {
 }
 
 #[test]
-fn the_default_endpoint_may_be_empty_or_a_template() {
+fn default_endpoint_may_be_empty_or_a_template() {
     let instance = Instance {
         service: service("a"),
         check: CheckSpec::default(),
@@ -296,7 +296,7 @@ fn instance(kind: &str, args: &str) -> Instance {
 }
 
 #[test]
-fn tcp_asks_an_address_and_by_default_the_first_tcp_port() {
+fn tcp_takes_an_address_or_the_first_tcp_port() {
     for (args, address) in [
         ("{{ host }}:{{ tcp 8080 }}", "10.20.0.11:32768"),
         ("tcp://db.local:5432", "db.local:5432"),
@@ -330,7 +330,7 @@ fn tcp_asks_an_address_and_by_default_the_first_tcp_port() {
 }
 
 #[test]
-fn grpc_asks_a_server_or_one_of_its_services() {
+fn grpc_takes_a_server_and_optional_service() {
     for (args, target) in [
         ("{{ host }}:{{ tcp 8080 }}", "grpc://10.20.0.11:32768/"),
         ("10.0.0.1:9/my.Service", "grpc://10.0.0.1:9/my.Service"),
@@ -354,7 +354,7 @@ fn grpc_asks_a_server_or_one_of_its_services() {
 }
 
 #[test]
-fn docker_is_what_the_engine_says() {
+fn docker_check_needs_a_healthcheck() {
     let health = EngineHealth {
         healthy: Some(true),
         output: "fine".to_owned(),
@@ -374,7 +374,7 @@ fn docker_is_what_the_engine_says() {
 }
 
 #[test]
-fn what_a_check_does_not_use_is_told() {
+fn unused_settings_have_notices() {
     let mut instance = instance("Docker", "/bin/true");
     instance.engine_health = Some(EngineHealth {
         healthy: None,
@@ -395,7 +395,7 @@ fn what_a_check_does_not_use_is_told() {
 }
 
 #[test]
-fn what_is_asked_once_is_decided_by_one_result() {
+fn constant_check_ignores_rise_and_fall() {
     let mut instance = instance("AlwaysSuccessful", "");
     (instance.check.rise, instance.check.fall) = (Some("9".to_owned()), Some("9".to_owned()));
     let defaults = CheckDefaults {
@@ -407,7 +407,7 @@ fn what_is_asked_once_is_decided_by_one_result() {
 }
 
 #[test]
-fn a_bad_setting_is_told_and_the_others_are_used() {
+fn invalid_setting_does_not_affect_the_others() {
     let mut instance = instance("HttpGet", "http://:1/");
     instance.check.interval = Some("soon".to_owned());
     instance.check.rise = Some("2".to_owned());
@@ -441,7 +441,7 @@ fn passwords_in_urls_are_not_shown() {
 }
 
 #[test]
-fn header_fields_are_sent_by_http_checks_and_their_values_stay_secret() {
+fn headers_are_sent_by_http_checks_and_never_displayed() {
     let fields = |fields: &[(&str, &str)]| {
         let fields = fields
             .iter()

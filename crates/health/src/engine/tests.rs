@@ -58,9 +58,9 @@ fn failure() -> ProbeFailure {
 
 /// Passes every check to the test.
 #[derive(Clone)]
-struct ByHand(mpsc::UnboundedSender<Call>);
+struct ManualProbe(mpsc::UnboundedSender<Call>);
 
-impl Probe for ByHand {
+impl Probe for ManualProbe {
     async fn run(&mut self, check: &Check, _limit: Duration) -> Result<ProbeSuccess, ProbeFailure> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let _ = self.0.send(Call {
@@ -73,7 +73,7 @@ impl Probe for ByHand {
 }
 
 /// An engine and the ends of its channels.
-struct Bench {
+struct Engine {
     sources_tx: mpsc::Sender<(SourceName, SourceEvent)>,
     updates_rx: mpsc::Receiver<LocalUpdate>,
     calls_rx: mpsc::UnboundedReceiver<Call>,
@@ -94,13 +94,13 @@ fn config() -> HealthConfig {
     }
 }
 
-impl Bench {
+impl Engine {
     fn new() -> Self {
         let (sources_tx, sources_rx) = mpsc::channel(16);
         let (updates_tx, updates_rx) = mpsc::channel(16);
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
         let shutdown = CancellationToken::new();
-        let probe = ByHand(calls_tx);
+        let probe = ManualProbe(calls_tx);
         let (advertise_tx, advertise_rx) = watch::channel(Ipv4Addr::LOCALHOST.into());
         let config = HealthConfig {
             advertise_rx,
@@ -209,53 +209,53 @@ fn moved(id: &str, port: u16) -> Instance {
 
 #[tokio::test(start_paused = true)]
 async fn checks_follow_the_address_of_the_host() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    bench.advertise_tx.send_replace([10, 0, 0, 7].into());
-    let call = bench.call().await;
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    engine.advertise_tx.send_replace([10, 0, 0, 7].into());
+    let call = engine.call().await;
     assert_eq!(call.url(), "http://10.0.0.7:32768/a");
-    assert_eq!(bench.update().await, "a Alive checked 32768");
+    assert_eq!(engine.update().await, "a Alive checked 32768");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_is_announced_and_checked_as_soon_as_it_is_found() {
-    let mut bench = Bench::new();
-    let found = Instant::now();
-    bench.apply(&http("a")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    let call = bench.call().await;
-    assert_eq!((call.at, call.url()), (found, "http://127.0.0.1:32768/a"));
+async fn new_instance_is_announced_and_checked_at_once() {
+    let mut engine = Engine::new();
+    let start = Instant::now();
+    engine.apply(&http("a")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    let call = engine.call().await;
+    assert_eq!((call.at, call.url()), (start, "http://127.0.0.1:32768/a"));
     call.pass();
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    assert_eq!(Instant::now(), found);
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    assert_eq!(Instant::now(), start);
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_failure_is_unhealthy_and_one_success_is_alive() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    let first = bench.call().await;
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    let first = engine.call().await;
     let began = first.at;
     first.pass();
-    let call = bench.call().await;
+    let call = engine.call().await;
     assert_eq!(call.at, began + INTERVAL);
     call.fail();
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
     // The second failure sends no update: the next update is the recovery.
     for _ in 0..2 {
-        let call = bench.call().await;
+        let call = engine.call().await;
         call.fail();
     }
-    let call = bench.call().await;
+    let call = engine.call().await;
     assert_eq!(call.at, began + 4 * INTERVAL);
     call.pass();
-    assert_eq!(bench.update().await, "a Alive checked 32768");
+    assert_eq!(engine.update().await, "a Alive checked 32768");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_keeps_its_status_while_checks_have_no_file_descriptor() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
+async fn descriptor_shortage_does_not_change_the_status() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
     for _ in 0..5 {
         let shortage = ProbeFailure::Tcp {
             address: Address::parse("10.0.0.1:32768").unwrap(),
@@ -264,48 +264,48 @@ async fn an_instance_keeps_its_status_while_checks_have_no_file_descriptor() {
                 cause: rustix::io::Errno::MFILE.into(),
             },
         };
-        let call = bench.call().await;
+        let call = engine.call().await;
         call.reply_tx.send(Err(shortage)).unwrap();
     }
     // The next update is about a failure of the instance itself.
-    bench.call().await.fail();
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
-    let status = bench.checks_tx.borrow().by_instance["a"].clone();
+    engine.call().await.fail();
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
+    let status = engine.checks_tx.borrow().by_instance["a"].clone();
     assert_eq!(status.in_a_row, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_instance_that_starts_slowly_is_found_soon() {
-    let mut bench = Bench::new();
-    let found = Instant::now();
-    bench.apply(&http("a")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    bench.call().await.fail();
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
+    let mut engine = Engine::new();
+    let start = Instant::now();
+    engine.apply(&http("a")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.call().await.fail();
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
     loop {
-        let call = bench.call().await;
-        if call.at >= found + Duration::from_millis(300) {
+        let call = engine.call().await;
+        if call.at >= start + Duration::from_millis(300) {
             call.pass();
             break;
         }
         call.fail();
     }
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    assert_eq!(Instant::now(), found + Duration::from_millis(350));
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    assert_eq!(Instant::now(), start + Duration::from_millis(350));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_check_delays_nobody_else() {
-    let mut bench = Bench::new();
-    bench.apply(&http("a")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    let hanging = bench.call().await;
-    bench.alive("b").await;
-    let mut last = bench.call().await;
+async fn hanging_check_delays_no_other() {
+    let mut engine = Engine::new();
+    engine.apply(&http("a")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    let hanging = engine.call().await;
+    engine.alive("b").await;
+    let mut last = engine.call().await;
     for _ in 0..5 {
         let began = last.at;
         last.pass();
-        last = bench.call().await;
+        last = engine.call().await;
         assert_eq!(
             (last.at, last.url()),
             (began + INTERVAL, "http://127.0.0.1:32768/b")
@@ -313,49 +313,49 @@ async fn a_hanging_check_delays_nobody_else() {
     }
     assert!(!hanging.reply_tx.is_closed());
     hanging.pass();
-    assert_eq!(bench.update().await, "a Alive checked 32768");
+    assert_eq!(engine.update().await, "a Alive checked 32768");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_port_is_announced_and_checked_at_once() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    let mut old = bench.call().await;
+async fn changed_port_is_announced_and_checked_at_once() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    let mut old = engine.call().await;
     let changed = Instant::now();
-    bench.apply(&moved("a", 40000)).await;
-    assert_eq!(bench.update().await, "a Alive checked 40000");
+    engine.apply(&moved("a", 40000)).await;
+    assert_eq!(engine.update().await, "a Alive checked 40000");
     old.reply_tx.closed().await;
-    let call = bench.call().await;
+    let call = engine.call().await;
     assert_eq!((call.at, call.url()), (changed, "http://127.0.0.1:40000/a"));
     call.fail();
-    assert_eq!(bench.update().await, "a Unhealthy checked 40000");
+    assert_eq!(engine.update().await, "a Unhealthy checked 40000");
     // A changed instance is checked as often as a new one.
-    assert_eq!(bench.call().await.at, changed + Duration::from_millis(50));
+    assert_eq!(engine.call().await.at, changed + Duration::from_millis(50));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_edited_static_service_is_alive_before_its_former_record_is_gone() {
-    let mut bench = Bench::new();
-    bench.list(http("a")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    assert_eq!(bench.update().await, "Static listed");
-    bench.call().await.pass();
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    bench.list(moved("b", 40000)).await;
-    assert_eq!(bench.update().await, "b Alive checked 40000");
-    assert_eq!(bench.update().await, "a gone");
+async fn edited_static_service_is_replaced_without_a_gap() {
+    let mut engine = Engine::new();
+    engine.list(http("a")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    assert_eq!(engine.update().await, "Static listed");
+    engine.call().await.pass();
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    engine.list(moved("b", 40000)).await;
+    assert_eq!(engine.update().await, "b Alive checked 40000");
+    assert_eq!(engine.update().await, "a gone");
     // The first check decides.
-    bench.call().await.fail();
-    assert_eq!(bench.update().await, "b Unhealthy checked 40000");
+    engine.call().await.fail();
+    assert_eq!(engine.update().await, "b Unhealthy checked 40000");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_edited_static_service_is_not_damped_for_the_falls_before() {
-    let mut bench = Bench::new();
-    bench.list(http("a")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    assert_eq!(bench.update().await, "Static listed");
-    bench.play("+-+-+-+").await;
+async fn edited_static_service_inherits_no_flap_penalty() {
+    let mut engine = Engine::new();
+    engine.list(http("a")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    assert_eq!(engine.update().await, "Static listed");
+    engine.play("+-+-+-+").await;
     for status in [
         "Alive",
         "Unhealthy",
@@ -364,67 +364,67 @@ async fn an_edited_static_service_is_not_damped_for_the_falls_before() {
         "Alive",
         "Unhealthy",
     ] {
-        assert_eq!(bench.update().await, format!("a {status} checked 32768"));
+        assert_eq!(engine.update().await, format!("a {status} checked 32768"));
     }
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768 can serve");
-    bench.list(moved("b", 40000)).await;
-    assert_eq!(bench.update().await, "b Unhealthy checked 40000 can serve");
-    assert_eq!(bench.update().await, "a gone");
-    bench.call().await.pass();
-    assert_eq!(bench.update().await, "b Alive checked 40000");
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768 can serve");
+    engine.list(moved("b", 40000)).await;
+    assert_eq!(engine.update().await, "b Unhealthy checked 40000 can serve");
+    assert_eq!(engine.update().await, "a gone");
+    engine.call().await.pass();
+    assert_eq!(engine.update().await, "b Alive checked 40000");
 }
 
 #[tokio::test(start_paused = true)]
 async fn another_check_replaces_the_old_one() {
-    let mut bench = Bench::new();
-    bench.apply(&http("a")).await;
-    let mut old = bench.call().await;
-    bench
+    let mut engine = Engine::new();
+    engine.apply(&http("a")).await;
+    let mut old = engine.call().await;
+    engine
         .apply(&instance("a", "External", "/bin/check {{ tcp 8080 }}"))
         .await;
     old.reply_tx.closed().await;
     let words = ["/bin/check", "32768"].map(str::to_owned).into();
-    assert_eq!(bench.call().await.check, Check::External { words });
+    assert_eq!(engine.call().await.check, Check::External { words });
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unchanged_instance_is_left_alone() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    let call = bench.call().await;
-    bench.apply(&http("a")).await;
+async fn unchanged_instance_keeps_its_running_check() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    let call = engine.call().await;
+    engine.apply(&http("a")).await;
     for event in [
         SourceEvent::Init,
         SourceEvent::InitApply(http("a")),
         SourceEvent::InitDone,
     ] {
-        bench.send(event).await;
+        engine.send(event).await;
     }
-    assert_eq!(bench.update().await, "Docker listed");
+    assert_eq!(engine.update().await, "Docker listed");
     assert!(!call.reply_tx.is_closed());
-    assert!(bench.calls_rx.try_recv().is_err());
+    assert!(engine.calls_rx.try_recv().is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_that_is_gone_is_checked_no_more() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    bench.alive("b").await;
-    let mut call = bench.call().await;
+async fn removed_instance_is_no_longer_checked() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    engine.alive("b").await;
+    let mut call = engine.call().await;
     let (first, second) = if call.url().ends_with("/a") {
         ("a", "b")
     } else {
         ("b", "a")
     };
-    bench
+    engine
         .send(SourceEvent::Delete {
             id: first.to_owned(),
         })
         .await;
-    assert_eq!(bench.update().await, format!("{first} gone"));
+    assert_eq!(engine.update().await, format!("{first} gone"));
     call.reply_tx.closed().await;
     for _ in 0..3 {
-        let call = bench.call().await;
+        let call = engine.call().await;
         assert!(call.url().ends_with(second));
         call.pass();
     }
@@ -432,56 +432,56 @@ async fn an_instance_that_is_gone_is_checked_no_more() {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_listing_is_reported_after_what_it_holds() {
-    let mut bench = Bench::new();
+    let mut engine = Engine::new();
     for _ in 0..2 {
-        bench.send(SourceEvent::Init).await;
-        bench.send(SourceEvent::InitApply(http("a"))).await;
-        bench.send(SourceEvent::InitDone).await;
+        engine.send(SourceEvent::Init).await;
+        engine.send(SourceEvent::InitApply(http("a"))).await;
+        engine.send(SourceEvent::InitDone).await;
     }
-    bench.apply(&http("b")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    assert_eq!(bench.update().await, "Docker listed");
-    assert_eq!(bench.update().await, "b Unknown unchecked 32768");
+    engine.apply(&http("b")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    assert_eq!(engine.update().await, "Docker listed");
+    assert_eq!(engine.update().await, "b Unknown unchecked 32768");
 }
 
 #[tokio::test(start_paused = true)]
-async fn checks_go_on_when_all_sources_have_ended() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    drop(bench.sources_tx);
-    bench.calls_rx.recv().await.unwrap().fail();
+async fn checks_continue_after_all_sources_have_ended() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    drop(engine.sources_tx);
+    engine.calls_rx.recv().await.unwrap().fail();
     assert_eq!(
-        print(bench.updates_rx.recv().await.unwrap()),
+        print(engine.updates_rx.recv().await.unwrap()),
         "a Unhealthy checked 32768"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_runs_after_shutdown() {
-    let mut bench = Bench::new();
-    bench.apply(&http("a")).await;
-    let call = bench.call().await;
-    bench.shutdown.cancel();
-    bench.checker.await.unwrap();
+    let mut engine = Engine::new();
+    engine.apply(&http("a")).await;
+    let call = engine.call().await;
+    engine.shutdown.cancel();
+    engine.checker.await.unwrap();
     assert!(call.reply_tx.is_closed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_ends_when_nobody_wants_updates() {
-    let mut bench = Bench::new();
-    bench.apply(&http("a")).await;
-    let call = bench.call().await;
-    drop(bench.updates_rx);
-    bench.checker.await.unwrap();
+async fn stops_when_the_update_receiver_is_closed() {
+    let mut engine = Engine::new();
+    engine.apply(&http("a")).await;
+    let call = engine.call().await;
+    drop(engine.updates_rx);
+    engine.checker.await.unwrap();
     assert!(call.reply_tx.is_closed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outcome_of_before_a_change_is_dropped() {
+async fn outdated_outcome_is_dropped() {
     let (outcomes_tx, _outcomes_rx) = mpsc::channel(16);
     let (updates_tx, _updates_rx) = mpsc::channel(16);
     let (calls_tx, _calls_rx) = mpsc::unbounded_channel();
-    let mut checker = HealthChecker::new(config(), ByHand(calls_tx), outcomes_tx, updates_tx);
+    let mut checker = HealthChecker::new(config(), ManualProbe(calls_tx), outcomes_tx, updates_tx);
     checker.monitor(http("a"), None);
     let outcome = |generation, result| CheckOutcome {
         id: "a".to_owned(),
@@ -507,7 +507,7 @@ fn spec(interval: &str, rise: &str, fall: &str) -> Instance {
     instance
 }
 
-impl Bench {
+impl Engine {
     /// Answers the next checks: `+` passes, `-` fails.
     async fn play(&mut self, results: &str) {
         for result in results.chars() {
@@ -520,43 +520,43 @@ impl Bench {
     }
 
     /// Published status of the check of `a`.
-    fn shown(&self) -> serde_json::Value {
+    fn status_json(&self) -> serde_json::Value {
         serde_json::to_value(self.checks_tx.borrow().by_instance.get("a")).unwrap()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_owner_says_how_often_and_how_many() {
-    let mut bench = Bench::new();
-    bench.apply(&spec("1m", "2", "3")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    bench.play("++").await;
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    bench.play("--+---").await;
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
-    bench.play("+-+").await;
-    let call = bench.call().await;
+async fn applies_interval_rise_and_fall_of_the_instance() {
+    let mut engine = Engine::new();
+    engine.apply(&spec("1m", "2", "3")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.play("++").await;
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    engine.play("--+---").await;
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
+    engine.play("+-+").await;
+    let call = engine.call().await;
     let began = call.at;
     call.pass();
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    assert_eq!(bench.call().await.at, began + Duration::from_secs(60));
-    let shown = bench.shown();
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    assert_eq!(engine.call().await.at, began + Duration::from_secs(60));
+    let check = engine.status_json();
     assert_eq!(
-        [&shown["interval_ms"], &shown["rise"], &shown["fall"]],
+        [&check["interval_ms"], &check["rise"], &check["fall"]],
         [60_000, 2, 3]
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_setting_is_shown_and_the_agents_is_used() {
-    let mut bench = Bench::new();
-    bench.apply(&spec("often", "1", "1")).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    bench.play("+").await;
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    let shown = bench.shown();
-    assert_eq!(shown["interval_ms"], 3000);
-    let notice = shown["notices"][0].as_str().unwrap();
+async fn invalid_setting_appears_in_the_status() {
+    let mut engine = Engine::new();
+    engine.apply(&spec("often", "1", "1")).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.play("+").await;
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    let check = engine.status_json();
+    assert_eq!(check["interval_ms"], 3000);
+    let notice = check["notices"][0].as_str().unwrap();
     assert!(
         notice.contains("(HealthCheckInterval) \"often\" is not"),
         "{notice}"
@@ -564,62 +564,62 @@ async fn a_bad_setting_is_shown_and_the_agents_is_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_that_keeps_falling_is_held_back_visibly_and_released() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
+async fn flapping_instance_is_damped_and_released() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
     for _ in 0..2 {
-        bench.play("-").await;
-        assert_eq!(bench.update().await, "a Unhealthy checked 32768");
-        bench.play("+").await;
-        assert_eq!(bench.update().await, "a Alive checked 32768");
+        engine.play("-").await;
+        assert_eq!(engine.update().await, "a Unhealthy checked 32768");
+        engine.play("+").await;
+        assert_eq!(engine.update().await, "a Alive checked 32768");
     }
-    let fallen = bench.call().await;
+    let fallen = engine.call().await;
     let third_fall = fallen.at;
     fallen.fail();
     // Damping does not delay the change to unhealthy.
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
     assert_eq!(Instant::now(), third_fall);
-    bench.play("+").await;
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768 can serve");
+    engine.play("+").await;
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768 can serve");
     // The next check starts after the result of this one was processed.
-    let call = bench.call().await;
-    let shown = bench.shown();
-    assert_eq!(shown["status"], "Unhealthy");
-    assert_eq!(shown["last"]["healthy"], true);
-    assert_eq!(shown["damped"]["rule"], RULE);
-    assert!(shown["damped"]["until"].is_string());
+    let call = engine.call().await;
+    let check = engine.status_json();
+    assert_eq!(check["status"], "Unhealthy");
+    assert_eq!(check["last"]["healthy"], true);
+    assert_eq!(check["damped"]["rule"], RULE);
+    assert!(check["damped"]["until"].is_string());
     call.pass();
     let released = loop {
         tokio::select! {
             biased;
-            Some(update) = bench.updates_rx.recv() => break print(update),
-            call = bench.calls_rx.recv() => call.unwrap().pass(),
+            Some(update) = engine.updates_rx.recv() => break print(update),
+            call = engine.calls_rx.recv() => call.unwrap().pass(),
         }
     };
     assert_eq!(released, "a Alive checked 32768");
-    let held = Instant::now() - third_fall;
+    let damped = Instant::now() - third_fall;
     let bounds = Duration::from_secs(35)..Duration::from_secs(48);
-    assert!(bounds.contains(&held), "{held:?}");
-    assert_eq!(bench.shown()["damped"], serde_json::Value::Null);
-    assert_eq!(bench.shown()["status"], "Alive");
+    assert!(bounds.contains(&damped), "{damped:?}");
+    assert_eq!(engine.status_json()["damped"], serde_json::Value::Null);
+    assert_eq!(engine.status_json()["status"], "Alive");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_that_is_leaving_is_checked_and_can_serve_while_it_works() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
+async fn leaving_instance_can_serve_while_healthy() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
     let mut leaving = instance("a", "HttpGet", "");
     leaving.is_leaving = true;
-    bench.apply(&leaving).await;
-    assert_eq!(bench.update().await, "a Draining checked 32768 can serve");
-    bench.play("-").await;
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
+    engine.apply(&leaving).await;
+    assert_eq!(engine.update().await, "a Draining checked 32768 can serve");
+    engine.play("-").await;
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_is_shown_without_a_check_and_forgotten_at_the_next_start() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
+async fn crash_is_reported_without_a_check_or_penalty() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
     let crash = Crash {
         exit_code: 1,
         container: "web".to_owned(),
@@ -629,75 +629,77 @@ async fn a_crash_is_shown_without_a_check_and_forgotten_at_the_next_start() {
     for _ in 0..4 {
         let mut crashed = http("a");
         crashed.crash = Some(crash.clone());
-        bench.apply(&crashed).await;
-        assert_eq!(bench.update().await, "a crashed");
-        let shown = bench.shown();
+        engine.apply(&crashed).await;
+        assert_eq!(engine.update().await, "a crashed");
+        let check = engine.status_json();
         assert_eq!(
-            (&shown["kind"], &shown["status"]),
+            (&check["kind"], &check["status"]),
             (&"Container".into(), &"Unhealthy".into())
         );
         let text = "exited with code 1: docker logs web";
-        assert_eq!(shown["last"]["summary"], text);
-        bench.alive("a").await;
+        assert_eq!(check["last"]["summary"], text);
+        engine.alive("a").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_is_alive_as_soon_as_kubernetes_says_so() {
-    let mut bench = real(INTERVAL);
-    let found = Instant::now();
+async fn pod_follows_readiness_without_damping() {
+    let mut engine = real(INTERVAL);
+    let start = Instant::now();
     let mut pod = instance("a", "Kubernetes", "");
     for healthy in [true, false].repeat(8) {
         pod.engine_health = Some(EngineHealth {
             healthy: Some(healthy),
             output: String::new(),
         });
-        bench.apply(&pod).await;
+        engine.apply(&pod).await;
         // The change itself, with the old status.
-        bench.update().await;
+        engine.update().await;
         let status = if healthy { "Alive" } else { "Unhealthy" };
-        assert_eq!(bench.update().await, format!("a {status} checked 32768"));
+        assert_eq!(engine.update().await, format!("a {status} checked 32768"));
     }
-    assert_eq!(Instant::now(), found);
+    assert_eq!(Instant::now(), start);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_result_is_shown_with_its_evidence() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    let call = bench.call().await;
+async fn status_includes_the_last_result() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    let call = engine.call().await;
     let took = Duration::from_millis(250);
     tokio::time::advance(took).await;
     call.fail();
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
     tokio::time::advance(Duration::from_millis(100)).await;
-    let shown = bench.shown();
+    let check = engine.status_json();
     let url = "http://127.0.0.1:32768/a";
     assert_eq!(
-        [&shown["kind"], &shown["args"], &shown["status"]],
+        [&check["kind"], &check["args"], &check["status"]],
         ["HttpGet", url, "Unhealthy"]
     );
-    let last = &shown["last"];
+    let last = &check["last"];
     assert_eq!(last["summary"], "the test says so");
     assert_eq!([&last["duration_ms"], &last["age_ms"]], [250, 100]);
     assert_eq!(last["healthy"], false);
-    bench.send(SourceEvent::Delete { id: "a".to_owned() }).await;
-    assert_eq!(bench.update().await, "a gone");
-    assert_eq!(bench.shown(), serde_json::Value::Null);
+    engine
+        .send(SourceEvent::Delete { id: "a".to_owned() })
+        .await;
+    assert_eq!(engine.update().await, "a gone");
+    assert_eq!(engine.status_json(), serde_json::Value::Null);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_engine_says_matters_to_docker_checks_alone() {
-    let mut bench = Bench::new();
-    bench.alive("a").await;
-    let call = bench.call().await;
+async fn docker_health_does_not_affect_other_check_kinds() {
+    let mut engine = Engine::new();
+    engine.alive("a").await;
+    let call = engine.call().await;
     let mut instance = http("a");
     instance.engine_health = Some(EngineHealth {
         healthy: Some(false),
         output: String::new(),
     });
-    bench.apply(&instance).await;
-    bench.alive("b").await;
+    engine.apply(&instance).await;
+    engine.alive("b").await;
     assert!(!call.reply_tx.is_closed());
 }
 
@@ -712,7 +714,7 @@ fn docker(healthy: Option<bool>) -> Instance {
 }
 
 /// The engine as in production, with real checks.
-fn real(interval: Duration) -> Bench {
+fn real(interval: Duration) -> Engine {
     let (sources_tx, sources_rx) = mpsc::channel(16);
     let (updates_tx, updates_rx) = mpsc::channel(16);
     let (_, calls_rx) = mpsc::unbounded_channel();
@@ -732,7 +734,7 @@ fn real(interval: Duration) -> Bench {
         updates_tx,
         shutdown.clone(),
     ));
-    Bench {
+    Engine {
         sources_tx,
         updates_rx,
         calls_rx,
@@ -755,18 +757,18 @@ async fn serve(statuses: &'static [&'static str]) -> SocketAddr {
                 head.push(stream.read_u8().await.unwrap());
             }
             let status = statuses[turn.min(statuses.len() - 1)];
-            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     address
 }
 
 #[tokio::test]
-async fn real_requests_decide() {
-    let mut bench = real(Duration::from_millis(10));
+async fn http_check_follows_the_response_status() {
+    let mut engine = real(Duration::from_millis(10));
     let address = serve(&["204 Fine", "200 OK", "503 Busy", "404 Lost", "200 OK"]).await;
-    bench
+    engine
         .apply(&instance(
             "a",
             "HttpGet",
@@ -779,63 +781,69 @@ async fn real_requests_decide() {
         "Unhealthy checked",
         "Alive checked",
     ] {
-        assert_eq!(bench.update().await, format!("a {status} 32768"));
+        assert_eq!(engine.update().await, format!("a {status} 32768"));
     }
 }
 
 #[tokio::test]
-async fn checks_that_ask_nobody_are_settled_at_once() {
-    let mut bench = real(INTERVAL);
+async fn constant_checks_are_decided_at_once() {
+    let mut engine = real(INTERVAL);
     for (id, kind, status) in [
         ("a", "AlwaysSuccessful", "Alive"),
         ("b", "HttpGet", "Unhealthy"),
     ] {
-        bench.apply(&instance(id, kind, "")).await;
+        engine.apply(&instance(id, kind, "")).await;
         assert_eq!(
-            bench.update().await,
+            engine.update().await,
             format!("{id} Unknown unchecked 32768")
         );
-        assert_eq!(bench.update().await, format!("{id} {status} checked 32768"));
+        assert_eq!(
+            engine.update().await,
+            format!("{id} {status} checked 32768")
+        );
     }
 }
 
 #[tokio::test]
-async fn the_engines_own_check_is_followed_by_its_events() {
-    let mut bench = real(INTERVAL);
-    bench.apply(&docker(None)).await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
+async fn docker_check_follows_engine_events() {
+    let mut engine = real(INTERVAL);
+    engine.apply(&docker(None)).await;
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
     for (healthy, status, before) in [
         (true, "Alive", "Unknown unchecked"),
         (false, "Unhealthy", "Alive checked"),
         (true, "Alive", "Unhealthy checked"),
     ] {
-        bench.apply(&docker(Some(healthy))).await;
+        engine.apply(&docker(Some(healthy))).await;
         // The old status stays until the new result has been processed.
-        assert_eq!(bench.update().await, format!("a {before} 32768"));
-        assert_eq!(bench.update().await, format!("a {status} checked 32768"));
-        let shown = bench.shown();
-        assert_eq!(shown["last"]["output"], "it said");
-        assert_eq!([&shown["interval_ms"], &shown["in_a_row"]], [0, 1]);
+        assert_eq!(engine.update().await, format!("a {before} 32768"));
+        assert_eq!(engine.update().await, format!("a {status} checked 32768"));
+        let check = engine.status_json();
+        assert_eq!(check["last"]["output"], "it said");
+        assert_eq!([&check["interval_ms"], &check["in_a_row"]], [0, 1]);
     }
     // After a restart the engine's check has no result yet.
-    bench.apply(&docker(None)).await;
-    assert_eq!(bench.update().await, "a Alive checked 32768");
+    engine.apply(&docker(None)).await;
+    assert_eq!(engine.update().await, "a Alive checked 32768");
 }
 
 #[tokio::test]
-async fn connections_decide_where_tcp_is_asked() {
-    let mut bench = real(Duration::from_millis(10));
+async fn tcp_check_follows_the_listener() {
+    let mut engine = real(Duration::from_millis(10));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    bench
+    engine
         .apply(&instance("a", "Tcp", &address.to_string()))
         .await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
-    assert_eq!(bench.update().await, "a Alive checked 32768");
-    assert_eq!(bench.shown()["last"]["summary"], "accepts connections");
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    assert_eq!(engine.update().await, "a Alive checked 32768");
+    assert_eq!(
+        engine.status_json()["last"]["summary"],
+        "accepts connections"
+    );
     drop(listener);
-    assert_eq!(bench.update().await, "a Unhealthy checked 32768");
-    let summary = bench.shown()["last"]["summary"].to_string();
+    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
+    let summary = engine.status_json()["last"]["summary"].to_string();
     assert!(
         summary.contains(&format!("{address}: cannot connect to {address}")),
         "{summary}"
@@ -843,29 +851,31 @@ async fn connections_decide_where_tcp_is_asked() {
 }
 
 #[tokio::test]
-async fn a_running_command_is_killed_when_its_instance_is_gone() {
-    let mut bench = real(INTERVAL);
+async fn command_is_killed_when_its_instance_is_removed() {
+    let mut engine = real(INTERVAL);
     let witness = Witness::new();
-    bench
+    engine
         .apply(&instance("a", "External", &witness.command_line()))
         .await;
-    assert_eq!(bench.update().await, "a Unknown unchecked 32768");
+    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
     let (_, fifo, _witness) = witness.born().await;
-    bench.send(SourceEvent::Delete { id: "a".to_owned() }).await;
-    assert_eq!(bench.update().await, "a gone");
+    engine
+        .send(SourceEvent::Delete { id: "a".to_owned() })
+        .await;
+    assert_eq!(engine.update().await, "a gone");
     dead(fifo).await;
 }
 
 #[tokio::test]
-async fn a_running_command_is_killed_at_shutdown() {
-    let bench = real(INTERVAL);
+async fn command_is_killed_at_shutdown() {
+    let engine = real(INTERVAL);
     let witness = Witness::new();
-    bench
+    engine
         .apply(&instance("a", "External", &witness.command_line()))
         .await;
     let (_, fifo, _witness) = witness.born().await;
-    bench.shutdown.cancel();
-    timeout(Duration::from_secs(30), bench.checker)
+    engine.shutdown.cancel();
+    timeout(Duration::from_secs(30), engine.checker)
         .await
         .unwrap()
         .unwrap();

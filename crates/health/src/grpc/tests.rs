@@ -43,18 +43,18 @@ fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
 }
 
 /// A received request: path, headers, body.
-type Asked = (String, HeaderMap, Bytes);
+type Received = (String, HeaderMap, Bytes);
 
-async fn serve_on<S>(stream: S, script: Script, asked_tx: mpsc::UnboundedSender<Asked>)
+async fn serve_on<S>(stream: S, script: Script, requests_tx: mpsc::UnboundedSender<Received>)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let answer = service_fn(move |request: Request<Incoming>| {
-        let (script, asked_tx) = (script.clone(), asked_tx.clone());
+        let (script, requests_tx) = (script.clone(), requests_tx.clone());
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
-            let _ = asked_tx.send((head.uri.to_string(), head.headers, body));
+            let _ = requests_tx.send((head.uri.to_string(), head.headers, body));
             let data = script.data.into_iter().map(|it| Frame::data(it.into()));
             let trailers = headers(&script.trailers);
             let last = (!trailers.is_empty()).then(|| Frame::trailers(trailers));
@@ -72,14 +72,14 @@ where
 }
 
 /// Answers every call of one plain connection by `script`.
-async fn serve(script: Script) -> (GrpcTarget, mpsc::UnboundedReceiver<Asked>) {
-    let (asked_tx, asked_rx) = mpsc::unbounded_channel();
+async fn serve(script: Script) -> (GrpcTarget, mpsc::UnboundedReceiver<Received>) {
+    let (requests_tx, requests_rx) = mpsc::unbounded_channel();
     let (listener, target) = listen().await;
     tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();
-        serve_on(stream, script, asked_tx).await;
+        serve_on(stream, script, requests_tx).await;
     });
-    (target, asked_rx)
+    (target, requests_rx)
 }
 
 async fn listen() -> (TcpListener, GrpcTarget) {
@@ -101,16 +101,16 @@ async fn outcome(target: &GrpcTarget) -> Result<(), String> {
 }
 
 async fn outcome_of(script: Script) -> Result<(), String> {
-    let (target, _asked_rx) = serve(script).await;
+    let (target, _requests_rx) = serve(script).await;
     outcome(&target).await
 }
 
 #[tokio::test]
-async fn a_server_that_says_serving_is_well() {
-    let (mut target, mut asked_rx) = serve(answering(&[8, 1])).await;
+async fn serving_status_passes() {
+    let (mut target, mut requests_rx) = serve(answering(&[8, 1])).await;
     target.service = "my.Service".to_owned();
     assert_eq!(outcome(&target).await, Ok(()));
-    let (uri, headers, body) = asked_rx.recv().await.unwrap();
+    let (uri, headers, body) = requests_rx.recv().await.unwrap();
     let wanted = format!("http://{}/grpc.health.v1.Health/Check", target.address);
     assert_eq!(uri, wanted);
     assert_eq!(headers[CONTENT_TYPE], "application/grpc");
@@ -119,14 +119,14 @@ async fn a_server_that_says_serving_is_well() {
 }
 
 #[tokio::test]
-async fn the_server_as_a_whole_is_asked_by_an_empty_message() {
-    let (target, mut asked_rx) = serve(answering(&[8, 1])).await;
+async fn empty_service_sends_an_empty_message() {
+    let (target, mut requests_rx) = serve(answering(&[8, 1])).await;
     assert_eq!(outcome(&target).await, Ok(()));
-    assert_eq!(&asked_rx.recv().await.unwrap().2[..], b"\0\0\0\0\0");
+    assert_eq!(&requests_rx.recv().await.unwrap().2[..], b"\0\0\0\0\0");
 }
 
 #[tokio::test]
-async fn every_other_status_is_not_well() {
+async fn other_statuses_fail() {
     for (message, word) in [
         (&[][..], "UNKNOWN"),
         (&[8, 0], "UNKNOWN"),
@@ -141,7 +141,7 @@ async fn every_other_status_is_not_well() {
 }
 
 #[tokio::test]
-async fn fields_of_a_later_protocol_are_skipped() {
+async fn unknown_fields_are_skipped() {
     let message = [
         0x10, 0x96, 0x01, 0x19, 1, 2, 3, 4, 5, 6, 7, 8, 0x22, 2, 9, 9, 0x2d, 1, 2, 3, 4, 8, 1,
     ];
@@ -149,7 +149,7 @@ async fn fields_of_a_later_protocol_are_skipped() {
 }
 
 #[tokio::test]
-async fn an_answer_in_pieces_is_one_answer() {
+async fn response_may_span_frames() {
     let script = Script {
         data: vec![vec![0, 0], vec![0, 0, 2, 8], vec![], vec![1]],
         ..answering(&[])
@@ -158,7 +158,7 @@ async fn an_answer_in_pieces_is_one_answer() {
 }
 
 #[tokio::test]
-async fn errors_of_the_call_are_named() {
+async fn grpc_status_errors_are_named() {
     for (status, name) in [
         ("12", "12 UNIMPLEMENTED (it has no grpc.health.v1.Health)"),
         ("5", "5 NOT_FOUND (there is no such service)"),
@@ -187,7 +187,7 @@ async fn errors_of_the_call_are_named() {
 }
 
 #[tokio::test]
-async fn what_is_no_grpc_is_an_error() {
+async fn malformed_responses_are_errors() {
     let good = answering(&[8, 1]);
     let data = |data: &[u8]| Script {
         data: vec![data.to_vec()],
@@ -231,7 +231,7 @@ async fn what_is_no_grpc_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_protocol_is_an_error() {
+async fn http1_server_is_an_error() {
     let (listener, target) = listen().await;
     let other = async {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -247,9 +247,9 @@ async fn a_server_of_another_protocol_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_silent_server_is_given_up_in_time() {
+async fn silent_server_times_out() {
     let (listener, target) = listen().await;
-    let asking = tokio::spawn(async move { outcome(&target).await });
+    let check = tokio::spawn(async move { outcome(&target).await });
     let (mut stream, _) = listener.accept().await.unwrap();
     // The client's preface: from here on, only the response is missing.
     tokio::io::AsyncReadExt::read_exact(&mut stream, &mut [0; 24])
@@ -257,12 +257,12 @@ async fn a_silent_server_is_given_up_in_time() {
         .unwrap();
     tokio::time::pause();
     tokio::time::advance(AMPLE).await;
-    let error = asking.await.unwrap().unwrap_err();
+    let error = check.await.unwrap().unwrap_err();
     assert!(error.contains("no answer within 30s"), "{error}");
 }
 
 #[tokio::test]
-async fn an_encrypted_server_is_verified() {
+async fn tls_server_is_verified() {
     let serve = async || {
         let (listener, target) = listen().await;
         tokio::spawn(async move {
@@ -294,7 +294,7 @@ async fn an_encrypted_server_is_verified() {
 
 proptest::proptest! {
     #[test]
-    fn no_answer_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..40)) {
+    fn arbitrary_responses_never_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..40)) {
         let _ = serving_status(&bytes);
         let length = u8::try_from(bytes.len()).unwrap();
         let _ = serving_status(&[&[0, 0, 0, 0, length][..], &bytes].concat());

@@ -170,7 +170,9 @@ impl Ports {
         let mut own: Vec<(Protocol, u16)> = exposed.collect();
         for (label, _) in container.labels() {
             let named = label.strip_prefix(SERVICE_PORT).and_then(container_port);
-            if let Some(port) = named.filter(|port| own.iter().all(|(_, known)| known != port)) {
+            if let Some(port) =
+                named.filter(|port| own.iter().all(|(_, own_port)| own_port != port))
+            {
                 own.push((Protocol::Tcp, port));
             }
         }
@@ -224,11 +226,11 @@ fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> 
 
 /// Whether another binding of the same container port is announced.
 fn is_announced(container: &Container, port: &PublishedPort, advertise_ip: IpAddr) -> bool {
-    container.ports().iter().any(|it| {
-        it.private() == port.private()
-            && it.kind() == port.kind()
-            && it.public().is_some()
-            && announced_ip(it, advertise_ip).is_some()
+    container.ports().iter().any(|other| {
+        other.private() == port.private()
+            && other.kind() == port.kind()
+            && other.public().is_some()
+            && announced_ip(other, advertise_ip).is_some()
     })
 }
 
@@ -243,7 +245,7 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     };
     let all: BTreeSet<IpAddr> = container.addresses().collect();
     let (same, other): (Vec<IpAddr>, Vec<IpAddr>) =
-        all.into_iter().partition(|it| it.is_ipv6() == is_ipv6);
+        all.into_iter().partition(|ip| ip.is_ipv6() == is_ipv6);
     let mut ips = if same.is_empty() { other } else { same };
     ips.truncate(ADDRESSES_MAX);
     ips

@@ -212,15 +212,15 @@ fn condition(container: &Container, advertise_ip: IpAddr) -> String {
 
 /// TCP ports of the container without a `ServicePort_` label, published ones before others, in order.
 pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
-    let is_open = |it: &&PublishedPort| {
-        let label = format!("{SERVICE_PORT}{}", it.private());
-        it.private() != 0
-            && Protocol::parse(it.kind()) == Some(Protocol::Tcp)
+    let is_open = |port: &&PublishedPort| {
+        let label = format!("{SERVICE_PORT}{}", port.private());
+        port.private() != 0
+            && Protocol::parse(port.kind()) == Some(Protocol::Tcp)
             && container.label(&label).is_none()
     };
     let open = container.ports().iter().filter(is_open);
     let mut ports: Vec<_> = open
-        .map(|it| (it.public().is_none(), it.private()))
+        .map(|port| (port.public().is_none(), port.private()))
         .collect();
     ports.sort_unstable();
     let mut ports: Vec<u16> = ports.into_iter().map(|(_, port)| port).collect();

@@ -69,7 +69,7 @@ fn check(container: &Value, expect: Expect) {
 }
 
 #[test]
-fn the_whole_record() {
+fn maps_all_record_fields() {
     let it = container(json!({"ServiceName": "web"}), &[]);
     let service = mapped(&it).instance.unwrap().service;
     assert_eq!(
@@ -91,7 +91,7 @@ fn the_whole_record() {
 }
 
 #[test]
-fn a_weight_is_a_number_from_1_to_255() {
+fn weight_is_a_number_from_1_to_255() {
     for (label, weight, warnings) in [
         ("1", Some(1), 0),
         ("255", Some(255), 0),
@@ -107,7 +107,7 @@ fn a_weight_is_a_number_from_1_to_255() {
 }
 
 #[test]
-fn names_modes_and_checks() {
+fn maps_name_mode_and_check() {
     check(
         &container(json!({}), &[]),
         expect![[r#"
@@ -144,7 +144,7 @@ fn names_modes_and_checks() {
 }
 
 #[test]
-fn the_values_false_no_and_0_hide_a_container() {
+fn discover_label_hides_a_container() {
     for (word, found) in [
         ("false", false),
         ("False", false),
@@ -160,7 +160,7 @@ fn the_values_false_no_and_0_hide_a_container() {
 }
 
 #[test]
-fn wildcards_of_any_spelling_become_the_advertise_address_and_merge() {
+fn wildcard_bindings_merge_into_the_advertise_address() {
     check(
         &container(
             json!({"ServicePort_80": "10100"}),
@@ -181,7 +181,7 @@ fn wildcards_of_any_spelling_become_the_advertise_address_and_merge() {
 }
 
 #[test]
-fn ports_keep_the_order_and_differ_by_type_number_and_address() {
+fn distinct_ports_keep_their_order() {
     check(
         &container(
             json!({"ServicePort_53": "10053"}),
@@ -208,7 +208,7 @@ fn ports_keep_the_order_and_differ_by_type_number_and_address() {
 }
 
 #[test]
-fn service_port_labels_that_cannot_work_are_complained_about_once() {
+fn invalid_service_port_labels_warn_once() {
     check(
         &container(
             json!({"ServicePort_80": "ten", "ServicePort_81": "10081", "ServicePort_82": "70000",
@@ -279,7 +279,7 @@ fn labelled_ports_that_are_not_published_are_private() {
 }
 
 #[test]
-fn a_label_that_fits_another_port_claims_no_service_port_unless_its_own_is_exposed() {
+fn mistaken_port_label_counts_only_if_its_port_is_exposed() {
     for (value, published, hint) in [
         ("80", 0, "swapped"),
         ("9500", 8080, "the port on the host"),
@@ -300,7 +300,7 @@ fn a_label_that_fits_another_port_claims_no_service_port_unless_its_own_is_expos
 }
 
 #[test]
-fn a_listener_may_have_a_private_port() {
+fn listener_may_have_a_private_port() {
     let labels = json!({"ServicePort_80": "9500", "SidecarListener": "9500"});
     let instance = mapped(&on_bridge(labels, &[])).instance.unwrap();
     let url = "http://172.17.0.2:80/sidecar/update";
@@ -319,7 +319,7 @@ fn a_description_that_could_break_others_is_left_out() {
 }
 
 #[test]
-fn a_container_between_two_lives_is_not_there() {
+fn restarting_container_is_not_announced() {
     let mut it = container(json!({}), &[]);
     it["State"] = json!("restarting");
     assert_eq!(mapped(&it).instance, None);
@@ -328,7 +328,7 @@ fn a_container_between_two_lives_is_not_there() {
 }
 
 #[test]
-fn an_empty_description_maps_and_times_out_of_range_are_clamped() {
+fn maps_empty_description_and_extreme_creation_time() {
     let it = mapped(&json!({"Id": "x"})).instance.unwrap().service;
     assert_eq!(
         (it.id.as_str(), it.name.as_str(), it.created),
@@ -342,7 +342,7 @@ fn an_empty_description_maps_and_times_out_of_range_are_clamped() {
 }
 
 #[test]
-fn settings_of_checks_and_values_that_are_too_much() {
+fn reads_check_settings_and_ignores_oversized_values() {
     check(
         &container(
             json!({"HealthCheckInterval": "3s", "HealthCheckTimeout": "500ms", "HealthCheckRise": "2",
@@ -360,7 +360,7 @@ fn settings_of_checks_and_values_that_are_too_much() {
 }
 
 #[test]
-fn invisible_characters_around_labels_and_values_are_removed() {
+fn trims_invisible_characters_from_labels() {
     let labels =
         json!({"ServiceName\u{200b}": "\u{feff}web\u{a0}", "ServicePort_80": "10100\u{a0}"});
     check(
@@ -373,7 +373,7 @@ fn invisible_characters_around_labels_and_values_are_removed() {
 }
 
 #[test]
-fn hostile_names_are_left_out_with_a_reason() {
+fn invalid_names_are_rejected_with_a_reason() {
     for (labels, reason) in [
         (json!({"ServiceName": "x".repeat(1 << 20)}), "1048576"),
         (json!({"ServiceName": "a\nb"}), "control character"),
@@ -397,7 +397,7 @@ fn hostile_names_are_left_out_with_a_reason() {
 }
 
 #[test]
-fn a_thousand_odd_labels_are_complained_about_in_bounded_number() {
+fn warnings_are_bounded() {
     let labels: serde_json::Map<String, Value> = (0..1000)
         .map(|number| (format!("ServicePort_x{number}"), json!("1")))
         .collect();
@@ -407,7 +407,7 @@ fn a_thousand_odd_labels_are_complained_about_in_bounded_number() {
 }
 
 #[test]
-fn labels_that_mean_nothing_and_what_was_meant() {
+fn ineffective_labels_warn_with_suggestions() {
     check(
         &container(
             json!({"HealtCheck": "HttpGet", "servicename": "web", "ServicePort80": "1",
@@ -452,7 +452,7 @@ fn in_networks(mut container: Value, networks: &[(&str, &str)]) -> Value {
 }
 
 #[test]
-fn a_container_in_the_hosts_network_is_announced_with_the_ports_its_labels_name() {
+fn host_network_announces_labelled_ports() {
     let labels = json!({"SidecarNetwork": "host", "ServicePort_8080": "10100"});
     check(
         &in_networks(container(labels, &[]), &[("host", "")]),
@@ -475,7 +475,7 @@ fn a_container_in_the_hosts_network_is_announced_with_the_ports_its_labels_name(
 }
 
 #[test]
-fn a_container_in_a_user_network_is_announced_by_its_own_address() {
+fn user_network_announces_the_container_address() {
     let networks = [("back", "172.20.0.5"), ("front", "172.21.0.5")];
     let labels = json!({"SidecarNetwork": "back", "ServicePort_80": "10100",
                         "ServicePort_53": "10053", "ServicePort_9000": "10900"});
@@ -505,7 +505,7 @@ fn a_container_in_a_user_network_is_announced_by_its_own_address() {
 }
 
 #[test]
-fn a_remedy_names_the_port_in_the_container_and_not_the_one_on_the_host() {
+fn remedy_names_the_container_port() {
     let ports = [("0.0.0.0", 80, 9800, "tcp"), ("::", 80, 9800, "tcp")];
     for (label, remedy) in [
         ("ServicePort", "did you mean ServicePort_80?"),
@@ -522,7 +522,7 @@ fn a_remedy_names_the_port_in_the_container_and_not_the_one_on_the_host() {
 }
 
 #[test]
-fn the_engines_check_is_recognised_in_any_letter_case() {
+fn docker_check_kind_is_case_insensitive() {
     for (label, kind) in [("docker", "Docker"), (" DOCKER ", "Docker"), ("tcp", "tcp")] {
         let it = mapped(&container(json!({ "HealthCheck": label }), &[]));
         assert_eq!(it.instance.unwrap().check.kind.as_deref(), Some(kind));

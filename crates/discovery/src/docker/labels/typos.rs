@@ -8,20 +8,20 @@ use net::suggest::{self, CHARS_MAX, is_typo};
 pub(super) fn suggest_label(
     label: &str,
     name: Option<&str>,
-    known: &[&str],
+    labels: &[&str],
     ports: &[u16],
 ) -> Option<String> {
-    let mut right = known.iter().copied().chain(name);
-    if label.chars().count() > CHARS_MAX || right.clone().any(|it| it == label) {
+    let mut right = labels.iter().copied().chain(name);
+    if label.chars().count() > CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
     let plain = suggest::plain(label);
-    let letters = plain.trim_end_matches(|it: char| it.is_ascii_digit());
+    let letters = plain.trim_end_matches(|char: char| char.is_ascii_digit());
     if is_typo(letters, &suggest::plain(SERVICE_PORT)) {
         return Some(service_port(&plain[letters.len()..], ports));
     }
     right
-        .find(|it| is_typo(&plain, &suggest::plain(it)))
+        .find(|name| is_typo(&plain, &suggest::plain(name)))
         .map(str::to_owned)
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use crate::docker::labels::LABELS;
 
     #[test]
-    fn slips_are_recognised_and_strangers_are_left_alone() {
+    fn suggests_labels_only_for_typos() {
         for (label, right) in [
             ("HealtCheck", Some("HealthCheck")),
             ("HealthChekc", Some("HealthCheck")),
@@ -77,15 +77,15 @@ mod tests {
             ("", None),
             ("_", None),
         ] {
-            let found = suggest_label(label, Some("ServiceName"), &LABELS, &[]);
-            assert_eq!(found.as_deref(), right, "{label}");
+            let suggestion = suggest_label(label, Some("ServiceName"), &LABELS, &[]);
+            assert_eq!(suggestion.as_deref(), right, "{label}");
         }
         let long = "HealthCheck".repeat(100_000);
         assert_eq!(suggest_label(&long, None, &LABELS, &[]), None);
         assert_eq!(suggest_label("ServiceName", None, &LABELS, &[]), None);
     }
     #[test]
-    fn the_container_port_is_suggested_and_not_the_host_port() {
+    fn suggests_the_container_port_not_the_host_port() {
         for (label, ports, right) in [
             ("ServicePort", &[80][..], "ServicePort_80"),
             ("ServicePort80", &[80, 443], "ServicePort_80"),
@@ -96,8 +96,8 @@ mod tests {
                 "ServicePort_80 or ServicePort_443",
             ),
         ] {
-            let found = suggest_label(label, None, &LABELS, ports);
-            assert_eq!(found.as_deref(), Some(right), "{label}");
+            let suggestion = suggest_label(label, None, &LABELS, ports);
+            assert_eq!(suggestion.as_deref(), Some(right), "{label}");
         }
     }
 }

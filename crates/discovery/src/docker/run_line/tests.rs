@@ -35,7 +35,7 @@ fn line(settings: &[(&str, Value)], labels: &[(&str, Option<&str>)]) -> Result<S
 }
 
 #[test]
-fn options_are_kept_and_those_of_the_image_are_not_repeated() {
+fn keeps_options_and_omits_image_defaults() {
     let bindings = json!({"80/tcp": [{"HostIp": "", "HostPort": ""}, {"HostIp": "::1", "HostPort": "81"}],
         "53/udp": [{"HostIp": "", "HostPort": "53"}]});
     let settings = [
@@ -51,7 +51,7 @@ fn options_are_kept_and_those_of_the_image_are_not_repeated() {
 }
 
 #[test]
-fn values_that_may_be_secret_are_copied_and_volumes_are_kept() {
+fn secrets_are_not_printed_and_volumes_are_kept() {
     let settings = [
         ("/Config/Env", json!(["PATH=/bin", "DB=hunter"])),
         ("/Config/Labels/HealthCheckHeader_X-Id", json!("hunter")),
@@ -76,13 +76,13 @@ fn values_that_may_be_secret_are_copied_and_volumes_are_kept() {
 }
 
 #[test]
-fn a_tag_that_has_moved_is_not_used() {
+fn moved_tag_is_replaced_by_the_image_id() {
     let line = line(&[("/Config/Image", json!("web:1"))], &[]).unwrap();
     assert!(line.ends_with(" sha256:77"), "{line}");
 }
 
 #[test]
-fn there_is_no_line_that_would_lose_something() {
+fn no_command_if_a_setting_would_be_lost() {
     let volume = ("/Mounts", json!([{"Type": "volume"}]));
     for (pointer, value, lost) in [
         ("/HostConfig/Privileged", json!(true), "Privileged"),

@@ -33,7 +33,7 @@ fn name_at<'a>(containers: &'a Containers, ip: &str, time: SystemTime) -> Option
 }
 
 #[tokio::test]
-async fn hidden_container_is_named_in_all_networks_until_its_address_is_reused() {
+async fn hidden_container_is_named_until_its_address_is_reused() {
     let bridge = json!({"IPAddress": "172.17.0.2"});
     let mut engine = FakeEngine::start(vec![hidden(A, "worker", json!({"bridge": bridge}))]);
     let (mut source, mut sources_rx) = start(&engine);
@@ -64,7 +64,7 @@ async fn hidden_container_is_named_in_all_networks_until_its_address_is_reused()
 }
 
 #[tokio::test]
-async fn user_of_a_network_counts_as_its_owner_and_the_network_of_the_host_is_noticed() {
+async fn detects_shared_and_host_networks() {
     // Podman lists the address with each container.
     let networks = json!({"app": {"IPAddress": "172.18.0.2"}});
     let mut user = hidden(A, "exporter", networks.clone());

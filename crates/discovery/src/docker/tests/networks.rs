@@ -29,7 +29,7 @@ fn remarks(source: &Source) -> String {
 }
 
 #[tokio::test]
-async fn a_port_that_is_published_anew_for_another_network_is_found_by_a_second_look() {
+async fn recheck_finds_port_changed_by_a_network_event() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -47,7 +47,7 @@ async fn a_port_that_is_published_anew_for_another_network_is_found_by_a_second_
 }
 
 #[tokio::test]
-async fn a_container_is_announced_with_the_ports_of_the_one_whose_network_it_uses() {
+async fn shared_network_announces_the_ports_of_its_owner() {
     let web = |second| user_of(B, container(A, "web", 0), second);
     let mut engine = FakeEngine::start(vec![web(2), vpn(9111, 1)]);
     let mut source = Source::start(engine.endpoint());
@@ -91,7 +91,7 @@ async fn a_container_is_announced_with_the_ports_of_the_one_whose_network_it_use
 }
 
 #[tokio::test]
-async fn a_private_port_that_is_out_of_reach_is_left_out_with_a_remedy() {
+async fn unreachable_private_port_is_omitted_with_a_remedy() {
     // The fake engine names networks after their drivers.
     let private = |id, driver: &str| {
         let mut container = container(id, "web", 0);
@@ -116,17 +116,17 @@ async fn a_private_port_that_is_out_of_reach_is_left_out_with_a_remedy() {
         let engine = FakeEngine::start(containers);
         let mut source = Source::start(engine.endpoint());
         assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web []"]);
-        let said = remarks(&source);
+        let remark = remarks(&source);
         assert!(
-            said.contains("192.0.2.7 is not on a bridge of this host"),
-            "{said}"
+            remark.contains("192.0.2.7 is not on a bridge of this host"),
+            "{remark}"
         );
-        assert!(said.contains(remedy), "{said}");
+        assert!(remark.contains(remedy), "{remark}");
     }
 }
 
 #[tokio::test]
-async fn a_container_that_its_own_host_cannot_reach_has_a_remark_with_remedies() {
+async fn macvlan_container_has_a_remark_with_remedies() {
     let of = |id, network: &str| {
         let mut container = container(id, network, 0);
         container["Labels"]["SidecarNetwork"] = json!(network);
@@ -143,8 +143,8 @@ async fn a_container_that_its_own_host_cannot_reach_has_a_remark_with_remedies()
         panic!("{shown}");
     };
     assert_eq!(remark["subject"], "macvlan_1 (aaaaaaaaaaaa)");
-    let said = remark["remarks"].to_string();
+    let remark = remark["remarks"].to_string();
     for part in ["own containers in a macvlan network", "HealthCheck=Docker"] {
-        assert!(said.contains(part), "{said}");
+        assert!(remark.contains(part), "{remark}");
     }
 }

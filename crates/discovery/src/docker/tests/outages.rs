@@ -10,7 +10,7 @@ use tokio::{
 use super::{super::client::DockerClient, *};
 
 #[tokio::test]
-async fn an_engine_that_ends_takes_nothing_with_it_and_is_listed_when_it_is_back() {
+async fn instances_outlast_an_engine_outage() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -29,7 +29,7 @@ async fn an_engine_that_ends_takes_nothing_with_it_and_is_listed_when_it_is_back
 }
 
 #[tokio::test]
-async fn whether_an_engine_answers() {
+async fn ping_reports_missing_socket_and_error_status() {
     let engine = FakeEngine::start(vec![]);
     let resolver = Resolver::default();
     ping_engine(&engine.endpoint(), &resolver, PATIENCE)
@@ -82,7 +82,7 @@ async fn whether_an_engine_answers() {
 }
 
 #[tokio::test]
-async fn a_stream_cut_in_the_middle_of_a_message_is_resumed_where_it_broke() {
+async fn broken_event_stream_resumes_after_the_last_event() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 3), container(B, "db", 2)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -114,7 +114,7 @@ async fn a_stream_cut_in_the_middle_of_a_message_is_resumed_where_it_broke() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_seen_stays_for_the_time_that_is_set() {
+async fn instances_expire_after_the_hold() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::with(DockerConfig {
         hold: Some(Duration::from_secs(120)),
@@ -137,7 +137,7 @@ async fn what_cannot_be_seen_stays_for_the_time_that_is_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_starting_engine_that_renews_ports_withdraws_its_containers_until_it_lists_them() {
+async fn starting_engine_withdraws_instances_until_it_lists_them() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -168,7 +168,7 @@ async fn a_starting_engine_that_renews_ports_withdraws_its_containers_until_it_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_starting_engine_that_keeps_its_containers_withdraws_none() {
+async fn live_restore_and_podman_keep_instances_at_a_restart() {
     for settings in [("Docker/20.10.24", true), ("Libpod/4.3.1", false)] {
         let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
         let mut source = Source::start(engine.endpoint());
@@ -193,7 +193,7 @@ async fn a_starting_engine_that_keeps_its_containers_withdraws_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_ends_takes_the_containers_along_that_it_was_stopping() {
+async fn stopping_containers_end_with_the_engine() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768), container(B, "db", 32769)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -208,7 +208,7 @@ async fn an_engine_that_ends_takes_the_containers_along_that_it_was_stopping() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_falls_silent_is_asked_for_a_sign_of_life() {
+async fn idle_engine_is_pinged() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -234,7 +234,7 @@ async fn an_engine_that_falls_silent_is_asked_for_a_sign_of_life() {
 
 /// Time is paused: the clock jumps to the next deadline whenever nothing else can happen.
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_accepts_and_never_answers_is_given_up() {
+async fn silent_engine_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -263,7 +263,7 @@ async fn an_engine_that_accepts_and_never_answers_is_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_is_bounded_in_time() {
+async fn stalled_listing_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -281,7 +281,7 @@ async fn a_listing_is_bounded_in_time() {
 /// A file descriptor leads to a deleted file as a mount does.
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
-async fn containers_behind_an_old_mount_of_the_socket_stay_without_end() {
+async fn hold_does_not_expire_behind_a_stale_mount() {
     use std::os::{fd::AsRawFd, unix::fs::OpenOptionsExt};
 
     /// Opens a file without reading it, as a socket requires.

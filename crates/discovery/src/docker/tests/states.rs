@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::*;
 
 #[tokio::test]
-async fn stop_holds_it_back_while_its_grace_period_runs() {
+async fn stop_signal_marks_the_instance_as_leaving() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -33,7 +33,7 @@ async fn stop_holds_it_back_while_its_grace_period_runs() {
 }
 
 #[tokio::test]
-async fn signals_that_end_nothing_change_nothing_unless_they_are_the_stop_signal() {
+async fn other_signals_count_only_as_the_configured_stop_signal() {
     let mut graceful = container(B, "db", 32769);
     graceful["Inspected"] = json!({"Config": {"StopSignal": "SIGWINCH"}});
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768), graceful]);
@@ -47,7 +47,7 @@ async fn signals_that_end_nothing_change_nothing_unless_they_are_the_stop_signal
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_that_does_not_stop_it_does_not_hold_it_back_for_ever() {
+async fn container_that_survives_its_grace_period_returns() {
     let mut patient = container(A, "web", 32768);
     patient["Inspected"] = json!({"Config": {"StopTimeout": 60}});
     let mut engine = FakeEngine::start(vec![patient]);
@@ -65,7 +65,7 @@ async fn a_signal_that_does_not_stop_it_does_not_hold_it_back_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_older_than_an_end_brings_nothing_back() {
+async fn stale_listing_does_not_revive_an_ended_container() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -79,7 +79,7 @@ async fn a_listing_older_than_an_end_brings_nothing_back() {
 }
 
 #[tokio::test]
-async fn paused_and_renamed() {
+async fn follows_pause_unpause_and_rename() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let naming = Naming::pattern("^/(.+)_1$").unwrap();
     let mut source = Source::with(DockerConfig {
@@ -101,7 +101,7 @@ async fn paused_and_renamed() {
 }
 
 #[tokio::test]
-async fn the_engines_check_comes_with_its_output() {
+async fn docker_health_includes_its_output() {
     let checked = |status: &str, output: &str| {
         let mut it = container(A, "web", 32768);
         it["Labels"]["HealthCheck"] = json!("Docker");
@@ -133,7 +133,7 @@ async fn the_engines_check_comes_with_its_output() {
 }
 
 #[tokio::test]
-async fn the_health_of_podmans_containers_is_asked_of_each_as_no_listing_says_it() {
+async fn podman_health_is_read_by_inspection() {
     let checked = |id: &str, name: &str, status: &str, output: &str| {
         let mut it = container(id, name, 32768);
         it["Labels"]["HealthCheck"] = json!("Docker");
@@ -178,7 +178,7 @@ async fn the_health_of_podmans_containers_is_asked_of_each_as_no_listing_says_it
 
 /// Podman 4 sends the event before it stores the result.
 #[tokio::test]
-async fn a_result_that_is_stored_after_its_event_is_found_by_a_second_look() {
+async fn recheck_finds_health_stored_after_its_event() {
     let checked = |status: &str| {
         let mut it = container(A, "web", 32768);
         it["Labels"]["HealthCheck"] = json!("Docker");
@@ -218,7 +218,7 @@ fn exited(id: &str, name: &str, exit_code: i64, state: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_crash_is_announced_until_the_container_starts_or_is_removed() {
+async fn crash_is_announced_until_start_or_removal() {
     let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let mut source = Source::start(engine.endpoint());
     source.listing().await;
@@ -248,7 +248,7 @@ async fn a_crash_is_announced_until_the_container_starts_or_is_removed() {
 }
 
 #[tokio::test]
-async fn a_container_that_was_stopped_has_not_crashed() {
+async fn stopped_container_has_not_crashed() {
     let both = vec![container(A, "web", 32768), container(B, "db", 32769)];
     let mut engine = FakeEngine::start(both);
     let mut source = Source::start(engine.endpoint());
@@ -268,7 +268,7 @@ async fn a_container_that_was_stopped_has_not_crashed() {
 }
 
 #[tokio::test]
-async fn a_crash_before_the_start_of_the_agent_is_found() {
+async fn crash_before_the_agent_started_is_found() {
     let id = |number: usize| format!("{number:0>12}{:0>52}", 0);
     let mut command = exited(&id(5), "web", 1, json!({}));
     command["Labels"] = json!({});

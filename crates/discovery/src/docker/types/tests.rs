@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn one_container_that_cannot_be_read_hides_no_other() {
+fn malformed_container_hides_no_other() {
     let found = listing(
         br#"[{"Id":"aa","Image":"a:1","State":"meditating"},
              {"Id":"bb","Created":"yesterday"},
@@ -21,13 +21,13 @@ fn one_container_that_cannot_be_read_hides_no_other() {
 }
 
 #[test]
-fn an_error_object_is_no_listing_and_null_is_an_empty_one() {
+fn error_object_is_no_listing_and_null_is_empty() {
     assert!(listing(br#"{"message":"no"}"#).is_err());
     assert!(listing(b"null").unwrap().containers.is_empty());
 }
 
 #[test]
-fn a_created_container_has_the_service_ports_of_its_labels() {
+fn create_event_has_the_service_ports_of_its_labels() {
     let labels = json!({"ServicePort_80": "10379", "ServicePort_81": "x", "ServiceName": "web"});
     let created = json!({"Type": "container", "Action": "create", "Actor": {"ID": "aa", "Attributes": labels}});
     let expected = EventAction::Created {
@@ -38,7 +38,7 @@ fn a_created_container_has_the_service_ports_of_its_labels() {
 }
 
 #[test]
-fn events_of_old_and_new_engines_and_of_podman() {
+fn parses_docker_and_podman_events() {
     let id = || "ab".to_owned();
     for (line, expected) in [
         (
@@ -162,7 +162,7 @@ fn events_of_old_and_new_engines_and_of_podman() {
 }
 
 #[test]
-fn what_the_engines_check_says() {
+fn reads_health_from_the_listed_status() {
     for (status, health) in [
         ("Up 3 seconds", None),
         ("Up 3 seconds (healthy)", Some(Some(true))),
@@ -178,7 +178,7 @@ fn what_the_engines_check_says() {
 }
 
 #[test]
-fn a_container_described_in_full_and_with_nothing() {
+fn parses_full_and_empty_inspections() {
     let found = inspected(
         br#"{"State":{"Running":true,"StartedAt":"1970-01-01T00:00:01.000000005Z",
              "FinishedAt":"1970-01-01T00:00:02Z","OOMKilled":true,
@@ -234,7 +234,7 @@ fn a_container_described_in_full_and_with_nothing() {
 }
 
 #[test]
-fn health_as_containers_of_docker_and_podman_describe_it() {
+fn reads_health_from_docker_and_podman_inspections() {
     for (health, expected) in [
         (json!(null), None),
         (
@@ -262,7 +262,7 @@ fn health_as_containers_of_docker_and_podman_describe_it() {
 
 /// As Podman 4.3.1 lists a container with one port at a wildcard and one at an address.
 #[test]
-fn a_container_as_podman_lists_it() {
+fn parses_podman_listing() {
     let found = listing(
         br#"[{"Id":"fea6fea0885ceb35","Names":["/portx"],"Image":"localhost/lab/httpd:1.0",
              "Created":1795449946,"Ports":[{"PrivatePort":81,"PublicPort":18081,"Type":"tcp"},
@@ -309,7 +309,7 @@ fn infra_containers_of_podman_are_left_out() {
 }
 
 #[test]
-fn a_short_id_never_cuts_a_character() {
+fn short_id_never_splits_a_character() {
     assert_eq!(short_id("0123456789abcdef"), "0123456789ab");
     assert_eq!(short_id("01"), "01");
     assert_eq!(short_id("ééééééééééééé"), "éééééééééééé");

@@ -89,8 +89,8 @@ impl DockerWatcher {
         if self.ended.contains(id) {
             return None;
         }
-        if let Some(known) = self.known_crash(id) {
-            let mut instance = known.clone();
+        if let Some(crashed) = self.known_crash(id) {
+            let mut instance = crashed.clone();
             if let Some(crash) = &mut instance.crash {
                 // It may have another name now.
                 container.display_name().clone_into(&mut crash.container);

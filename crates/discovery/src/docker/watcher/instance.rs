@@ -76,7 +76,7 @@ impl DockerWatcher {
         let publications = private
             .iter()
             .flat_map(|private| private.publications(container));
-        let known = isolation
+        let edits = isolation
             .iter()
             .flat_map(|remark| remark.edits.clone())
             .chain(publications)
@@ -89,20 +89,20 @@ impl DockerWatcher {
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
-        let correction = Correction::find(container, self.config.context(), health, known);
+        let correction = Correction::find(container, self.config.context(), health, edits);
         let is_user = |other: &Container| other.network_owner() == Some(&container.id);
         let has_users = self.has_users(&container.id) || listed.iter().any(is_user);
         let (remedy, command) = self.advice(container, &correction, has_users).await;
         let mistakes = problems::mistakes(container, &mapped.warnings);
-        let mut found = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
+        let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
         let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
         let is_unreachable = unreachable.is_some();
-        found.extend(unreachable);
+        faults.extend(unreachable);
         if is_paused {
             let command = format!("docker unpause {}", shell_word(container.display_name()));
-            found.push(problems::warning(container, PAUSED).run(command));
+            faults.push(problems::warning(container, PAUSED).run(command));
         }
-        self.report.remark(id, &container.subject(), state, found);
+        self.report.remark(id, &container.subject(), state, faults);
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
         instance.guidance = Guidance {
@@ -112,8 +112,8 @@ impl DockerWatcher {
             is_restarting: self.restarts.contains_key(id),
             is_unreachable,
         };
-        if let Some(known) = self.announced.get(id) {
-            keep_port_order(&mut instance, known);
+        if let Some(previous) = self.announced.get(id) {
+            keep_port_order(&mut instance, previous);
         }
         Some(instance)
     }
@@ -121,7 +121,7 @@ impl DockerWatcher {
     fn stopping_notice(&self, id: &str) -> String {
         let until = self.overrides.expires_at(id);
         let now = Instant::now();
-        let left = until.map_or(Duration::ZERO, |it| it.saturating_duration_since(now));
+        let left = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         format!(
             "it received a stop signal and gets no new connections, unless its service has no other \
              instance; if it still runs at {}, it counts as running again, because Docker does not \
@@ -138,7 +138,9 @@ impl DockerWatcher {
         listed: Option<EngineHealth>,
     ) -> Option<EngineHealth> {
         let short = short_id(id);
-        let is_starting = listed.as_ref().is_some_and(|it| it.healthy.is_none());
+        let is_starting = listed
+            .as_ref()
+            .is_some_and(|health| health.healthy.is_none());
         if !is_starting && !self.health.contains_key(short) {
             match self.client.inspect(id).await {
                 Ok(container) => {
@@ -149,18 +151,20 @@ impl DockerWatcher {
                 }
             }
         }
-        let looked = self.health.get(short).cloned();
-        match (listed, looked) {
-            (Some(listed), looked) => Some(EngineHealth {
-                output: looked.flatten().map_or_else(String::new, |it| it.output),
+        let inspected = self.health.get(short).cloned();
+        match (listed, inspected) {
+            (Some(listed), inspected) => Some(EngineHealth {
+                output: inspected
+                    .flatten()
+                    .map_or_else(String::new, |health| health.output),
                 ..listed
             }),
-            (None, Some(looked)) => looked,
+            (None, Some(inspected)) => inspected,
             // Without any information, the last known health stays.
             (None, None) => {
-                let known = self.announced.get(short);
-                let known = known.map(|it| it.engine_health.clone());
-                known.unwrap_or_else(|| Some(EngineHealth::default()))
+                let previous = self.announced.get(short);
+                let previous = previous.map(|instance| instance.engine_health.clone());
+                previous.unwrap_or_else(|| Some(EngineHealth::default()))
             }
         }
     }
@@ -169,13 +173,13 @@ impl DockerWatcher {
     pub(super) fn skip_unreadable(&mut self, skipped: &Unreadable) -> Option<Instance> {
         let id = skipped.id.as_deref().map_or("", short_id);
         let name = if id.is_empty() { "a container" } else { id };
-        let what = format!("{name} is ignored, its description cannot be decoded");
-        let problem = Problem::warning("docker", what)
+        let summary = format!("{name} is ignored, its description cannot be decoded");
+        let problem = Problem::warning("docker", summary)
             .about(name)
             .because(&skipped.reason);
         self.report.remark(id, name, None, vec![problem]);
-        let known = self.announced.get(id).cloned();
-        known.filter(|_| self.overrides.get(id, Instant::now()).is_none())
+        let previous = self.announced.get(id).cloned();
+        previous.filter(|_| self.overrides.get(id, Instant::now()).is_none())
     }
 }
 
@@ -190,14 +194,14 @@ const PAUSED: &str =
 
 /// Keeps the known order of ports. Engines list them in an order that may differ after each change of the container's
 /// state, which must not change the record.
-fn keep_port_order(instance: &mut Instance, known: &Instance) {
-    let sorted = |it: &Instance| {
-        let mut ports = it.service.ports.clone();
+fn keep_port_order(instance: &mut Instance, previous: &Instance) {
+    let sorted = |instance: &Instance| {
+        let mut ports = instance.service.ports.clone();
         ports.iter_mut().for_each(|ports| ports.sort());
         ports
     };
-    if sorted(instance) == sorted(known) {
-        instance.service.ports.clone_from(&known.service.ports);
+    if sorted(instance) == sorted(previous) {
+        instance.service.ports.clone_from(&previous.service.ports);
     }
 }
 
@@ -209,7 +213,7 @@ mod tests {
     use crate::docker::{names::Naming, types};
 
     #[test]
-    fn ports_in_another_order_are_the_same_ports() {
+    fn port_order_is_no_change() {
         let instance = |ports: [u16; 2]| {
             let port = |it| json!({"PrivatePort": it, "PublicPort": it, "Type": "tcp"});
             let text = json!([{"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}]).to_string();

@@ -242,40 +242,40 @@ impl DockerWatcher {
             self.isolation.forget(id);
             return None;
         }
-        let known = self.isolation.containers.get(id).cloned();
-        let mut found = match known {
-            Some(known) if is_leaving => known,
-            known => self.test_private(container, known).await,
+        let previous = self.isolation.containers.get(id).cloned();
+        let mut private = match previous {
+            Some(previous) if is_leaving => previous,
+            previous => self.test_private(container, previous).await,
         };
-        found.ip = self.isolation.record_ip(id, &found.way);
-        let namespace = found
+        private.ip = self.isolation.record_ip(id, &private.way);
+        let namespace = private
             .way
             .entrance
             .map(|Entrance { process, inode, ip }| Namespace { process, inode, ip });
         self.config
             .host_tx
             .send_if_modified(|host| match namespace {
-                Some(namespace) => host.namespaces.insert(found.ip, namespace) != Some(namespace),
+                Some(namespace) => host.namespaces.insert(private.ip, namespace) != Some(namespace),
                 // The entry is that of a container which has ended, unless both share their network.
-                None if found.way.is_bridged && !self.isolation.is_entered(found.ip, id) => {
-                    host.namespaces.remove(&found.ip).is_some()
+                None if private.way.is_bridged && !self.isolation.is_entered(private.ip, id) => {
+                    host.namespaces.remove(&private.ip).is_some()
                 }
                 None => false,
             });
         self.isolation
             .containers
-            .insert(id.to_owned(), found.clone());
+            .insert(id.to_owned(), private.clone());
         self.isolation
             .next_round
             .get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
-        Some(found)
+        Some(private)
     }
 
     /// Tests the way to a container, unless it is `known` and the container has not changed.
     async fn test_private(
         &mut self,
         container: &Container,
-        known: Option<PrivateContainer>,
+        previous: Option<PrivateContainer>,
     ) -> PrivateContainer {
         let mut addresses: Vec<_> = container.subnets().collect();
         addresses.sort_by_key(|(_, address)| address.addr().is_ipv6());
@@ -283,9 +283,9 @@ impl DockerWatcher {
             .iter()
             .map(|(_, address)| address.addr())
             .collect();
-        let inspected = match &known {
-            Some(known) if known.way.is_direct() && known.target.addresses == ips => {
-                return known.clone();
+        let inspected = match &previous {
+            Some(previous) if previous.way.is_direct() && previous.target.addresses == ips => {
+                return previous.clone();
             }
             _ => self.client.inspect(&container.id).await.unwrap_or_default(),
         };
@@ -297,12 +297,12 @@ impl DockerWatcher {
             addresses: ips,
             bridged: Vec::new(),
         };
-        if let Some(known) = &known
+        if let Some(previous) = &previous
             && (inspected.process.is_none() || engine == EnginePlace::Unknown)
-            && known.target.process.is_some()
+            && previous.target.process.is_some()
         {
             // It has just ended, or the engine does not answer.
-            return known.clone();
+            return previous.clone();
         }
         let ports = labels::private_ports(&container.exposing(&inspected.ports));
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
@@ -319,10 +319,10 @@ impl DockerWatcher {
         if target.addresses.is_empty() && self.has_user_network(&inspected).await {
             target.addresses.push(Ipv4Addr::LOCALHOST.into());
         }
-        let way = match known {
-            Some(known) if known.target == target => known.way,
-            known => {
-                let current = known.map(|known| known.way.ip);
+        let way = match previous {
+            Some(previous) if previous.target == target => previous.way,
+            previous => {
+                let current = previous.map(|previous| previous.way.ip);
                 target
                     .find_way(current, &bridge_addresses(), FIRST_TIMEOUT)
                     .await
@@ -369,15 +369,15 @@ impl DockerWatcher {
         };
         let (target, way) = *tested;
         let id = short_id(&target.id);
-        if let Some(known) = self.isolation.containers.get_mut(id)
-            && known.target == target
-            && known.way != way
+        if let Some(private) = self.isolation.containers.get_mut(id)
+            && private.target == target
+            && private.way != way
             && self
                 .announced
                 .get(id)
                 .is_some_and(|instance| !instance.is_leaving)
         {
-            known.way = way;
+            private.way = way;
             // The delay lets the event arrive first if the container has ended.
             self.rechecks.schedule(&target.id, Instant::now());
         }
@@ -397,8 +397,8 @@ impl DockerWatcher {
         });
         let entered = containers
             .values()
-            .filter(|known| known.way.entrance.is_some());
-        let used: BTreeSet<IpAddr> = entered.map(|known| known.ip).collect();
+            .filter(|private| private.way.entrance.is_some());
+        let used: BTreeSet<IpAddr> = entered.map(|private| private.ip).collect();
         self.config.host_tx.send_if_modified(|host| {
             let before = host.namespaces.len();
             host.namespaces
@@ -414,9 +414,9 @@ impl DockerWatcher {
         let is_idle = containers.is_empty() && unused.is_empty();
         *next_round = (!is_idle).then(|| Instant::now() + TEST_INTERVAL);
         let bridges = Arc::new(bridge_addresses());
-        for known in containers.values() {
+        for private in containers.values() {
             let (target, current, bridges) =
-                (known.target.clone(), known.way.ip, Arc::clone(&bridges));
+                (private.target.clone(), private.way.ip, Arc::clone(&bridges));
             tests.spawn(async move {
                 let way = target.find_way(Some(current), &bridges, TEST_TIMEOUT).await;
                 (target, way)

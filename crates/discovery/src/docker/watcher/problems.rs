@@ -50,7 +50,7 @@ impl DockerWatcher {
         if let Some((_, advice)) = self
             .advice
             .get(&container.id)
-            .filter(|(known, _)| *known == key)
+            .filter(|(cached, _)| *cached == key)
         {
             return advice.clone();
         }
@@ -105,8 +105,8 @@ impl DockerWatcher {
         }
         let (subject, service) = (container.subject(), self.config.naming.name(container));
         let id = short_id(&container.id);
-        let what = format!("container {subject} of service {service:?} exits and is restarted");
-        let problem = Problem::warning("check", what).about(id);
+        let summary = format!("container {subject} of service {service:?} exits and is restarted");
+        let problem = Problem::warning("check", summary).about(id);
         let problem = problem
             .because(format!("it exited with code {code}"))
             .run(logs(container));
@@ -125,8 +125,8 @@ impl DockerWatcher {
         let crashes = crashed.filter_map(|(id, instance)| {
             let (crash, service) = (instance.crash.as_ref()?, &instance.service.name);
             let name = &crash.container;
-            let what = format!("container {name} ({id}) of service {service:?} has crashed");
-            let problem = Problem::warning("check", what).about(id).because(crash);
+            let summary = format!("container {name} ({id}) of service {service:?} has crashed");
+            let problem = Problem::warning("check", summary).about(id).because(crash);
             Some(problem.run(format!("docker start {}", shell_word(name))))
         });
         let restarts = self.restarts.values().map(|(_, problem)| problem.clone());
@@ -142,8 +142,8 @@ pub(super) fn warning(container: &Container, fault: &str) -> Problem {
 
 /// The one problem of a container with these mistakes, without a remedy.
 pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Problem> {
-    let shown = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
-    let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(shown).collect();
+    let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
+    let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
     (!texts.is_empty()).then(|| warning(container, &texts.join("; ")))
 }
 

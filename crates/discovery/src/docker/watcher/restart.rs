@@ -69,7 +69,7 @@ impl DockerWatcher {
         }
         match self.client.ping(STARTING_AFTER).await {
             Err(EngineError::Timeout(_)) => {}
-            answer => return Ok(answer?),
+            result => return Ok(result?),
         }
         let withdrawn = mem::take(&mut self.announced);
         tracing::info!(

@@ -42,7 +42,9 @@ impl DockerWatcher {
         let network = shared_network::resolve_network(container, listed);
         let owners = match &network {
             ContainerNetwork::Own => Vec::new(),
-            ContainerNetwork::Shared(owners) => owners.iter().map(|it| it.id.clone()).collect(),
+            ContainerNetwork::Shared(owners) => {
+                owners.iter().map(|owner| owner.id.clone()).collect()
+            }
             ContainerNetwork::Absent(owner) => vec![(*owner).to_owned()],
         };
         self.network_users.insert(container.id.clone(), owners);
@@ -56,8 +58,8 @@ impl DockerWatcher {
                 match self.find_owner_fault(container, owner).await {
                     Some(fault) => (None, Some(fault)),
                     None => {
-                        let known = self.announced.get(short_id(&container.id)).cloned();
-                        return ControlFlow::Break(known);
+                        let previous = self.announced.get(short_id(&container.id)).cloned();
+                        return ControlFlow::Break(previous);
                     }
                 }
             }

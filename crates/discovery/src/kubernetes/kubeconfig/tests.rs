@@ -38,7 +38,7 @@ async fn read(path: &Path) -> Result<ClusterCredentials, String> {
 }
 
 #[tokio::test]
-async fn paths_count_from_the_file() {
+async fn paths_are_relative_to_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let at = |name: &str| directory.path().join(name);
     let port = Server::new("authorization: Bearer secret\r\n")
@@ -88,7 +88,7 @@ users:
 }
 
 #[tokio::test]
-async fn a_program_is_asked_again_when_its_token_ends_or_is_refused() {
+async fn exec_plugin_runs_again_after_a_rejected_token() {
     // Records its input, and prints its first argument at the first run, later the second one.
     let script = r#"
         echo "$KUBERNETES_EXEC_INFO" >> "$RUNS"
@@ -113,11 +113,11 @@ async fn a_program_is_asked_again_when_its_token_ends_or_is_refused() {
         });
         let path = write(directory.path(), &cluster, &json!({ "exec": exec }));
         assert_eq!(look(Access::Kubeconfig(path)).await, Ok(0));
-        let asked = fs::read_to_string(runs).unwrap();
-        let info: Value = serde_json::from_str(asked.lines().next().unwrap()).unwrap();
+        let inputs = fs::read_to_string(runs).unwrap();
+        let info: Value = serde_json::from_str(inputs.lines().next().unwrap()).unwrap();
         assert_eq!(info["apiVersion"], exec["apiVersion"]);
         assert_eq!(info["spec"]["cluster"]["server"], cluster["server"]);
-        asked.lines().count()
+        inputs.lines().count()
     };
     let far = "2999-01-01T00:00:00Z";
     assert_eq!(runs("secret", far, &[]).await, 1);
@@ -129,7 +129,7 @@ async fn a_program_is_asked_again_when_its_token_ends_or_is_refused() {
 }
 
 #[tokio::test]
-async fn only_a_new_file_another_program_and_the_end_of_its_result_run_a_program() {
+async fn exec_plugin_runs_again_after_a_change_or_expiry() {
     let directory = tempfile::tempdir().unwrap();
     let runs = directory.path().join("runs");
     let script = "echo run >> \"$0\"; echo \"{\\\"status\\\": {\\\"token\\\": \\\"secret\\\", \\\"expirationTimestamp\\\": \\\"$END\\\"}}\"";
@@ -148,7 +148,7 @@ async fn only_a_new_file_another_program_and_the_end_of_its_result_run_a_program
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_program_that_does_not_end_is_killed() {
+async fn hanging_exec_plugin_is_killed() {
     let directory = tempfile::tempdir().unwrap();
     let user = json!({ "exec": { "command": "sleep", "args": ["3600"] } });
     let path = write(directory.path(), &json!({}), &user);
@@ -158,7 +158,7 @@ async fn a_program_that_does_not_end_is_killed() {
 }
 
 #[tokio::test]
-async fn a_server_without_a_scheme_has_tls_where_that_is_configured() {
+async fn server_without_scheme_uses_tls_if_configured() {
     let directory = tempfile::tempdir().unwrap();
     let port = Server::new("authorization: Bearer secret\r\n")
         .start(true)
@@ -177,7 +177,7 @@ async fn a_server_without_a_scheme_has_tls_where_that_is_configured() {
 }
 
 #[tokio::test]
-async fn a_token_file_wins_over_a_token() {
+async fn token_file_wins_over_token() {
     let directory = tempfile::tempdir().unwrap();
     let port = Server::new("authorization: Bearer new\r\n")
         .start(false)
@@ -197,7 +197,7 @@ async fn a_token_file_wins_over_a_token() {
 }
 
 #[tokio::test]
-async fn the_servers_own_certificate_is_its_authority_and_may_have_a_name_above_it() {
+async fn server_certificate_with_preamble_is_accepted_as_ca() {
     let directory = tempfile::tempdir().unwrap();
     let port = Server::new("").start(true).await;
     let server = format!("https://127.0.0.1:{port}");
@@ -214,7 +214,7 @@ async fn the_servers_own_certificate_is_its_authority_and_may_have_a_name_above_
 }
 
 #[tokio::test]
-async fn requests_say_as_whom_to_act() {
+async fn sends_basic_auth_and_impersonation_headers() {
     let directory = tempfile::tempdir().unwrap();
     let user = json!({ "username": "a", "password": "b", "as": "c", "as-groups": ["d", "e"] });
     let path = write(
@@ -223,7 +223,7 @@ async fn requests_say_as_whom_to_act() {
         &user,
     );
     let credentials = read(&path).await.unwrap();
-    let said: Vec<_> = credentials
+    let headers: Vec<_> = credentials
         .headers
         .iter()
         .map(|(name, value)| (name.as_str(), value.to_str().unwrap()))
@@ -234,7 +234,7 @@ async fn requests_say_as_whom_to_act() {
         ("impersonate-group", "d"),
         ("impersonate-group", "e"),
     ];
-    assert_eq!(said, wanted);
+    assert_eq!(headers, wanted);
     assert_eq!(
         (credentials.server.to_string(), &*credentials.path),
         ("[::1]:80".to_owned(), "/x")
@@ -242,7 +242,7 @@ async fn requests_say_as_whom_to_act() {
 }
 
 #[tokio::test]
-async fn errors_name_the_file_and_the_key_and_repeat_no_secret() {
+async fn errors_name_file_and_key_without_secrets() {
     let directory = tempfile::tempdir().unwrap();
     let server = json!({ "server": "https://127.0.0.1" });
     let sh = |script: &str| json!({ "exec": { "command": "sh", "args": ["-c", script] } });
@@ -353,7 +353,7 @@ async fn errors_name_the_file_and_the_key_and_repeat_no_secret() {
 }
 
 #[test]
-fn a_syntax_error_has_its_line_and_column_and_no_content() {
+fn syntax_errors_have_a_position_and_no_content() {
     let text = "\
 current-context: secret
 users:

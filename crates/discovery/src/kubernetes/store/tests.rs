@@ -66,7 +66,7 @@ fn announced(update: &StoreUpdate) -> Vec<&Instance> {
 }
 
 #[test]
-fn a_pod_is_announced_at_the_ports_that_its_node_opens_for_it() {
+fn pod_is_announced_at_its_node_ports() {
     let (_, update) = store(Some("node-a"), vec![pod("5b5e", |_| {})]);
     let [instance] = announced(&update)[..] else {
         panic!("{update:?}");
@@ -96,7 +96,7 @@ fn a_pod_is_announced_at_the_ports_that_its_node_opens_for_it() {
 }
 
 #[test]
-fn who_is_announced() {
+fn announces_only_eligible_pods() {
     let label = |name: &'static str, value: &'static str| {
         move |pod: &mut Value| pod["metadata"]["labels"][name] = value.into()
     };
@@ -141,7 +141,7 @@ fn who_is_announced() {
 }
 
 #[test]
-fn only_services_of_the_pods_namespace_lead_to_it() {
+fn uses_only_services_of_the_pod_namespace() {
     let (mut store, _) = store(None, vec![pod("a", |_| {})]);
     let other = service("other", "web", json!([{ "port": 1, "nodePort": 30001 }]));
     assert_eq!(
@@ -168,7 +168,7 @@ fn only_services_of_the_pods_namespace_lead_to_it() {
 }
 
 #[test]
-fn changes_are_told_one_by_one_and_only_if_they_matter() {
+fn sends_only_relevant_changes() {
     let (mut store, _) = store(Some("node-a"), vec![pod("a", |_| {})]);
     let heartbeat = pod("a", |it| it["status"]["startTime"] = "later".into());
     assert!(store.apply_pod(Event::Apply(heartbeat)).events.is_empty());
@@ -228,7 +228,7 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
 }
 
 #[test]
-fn a_node_has_an_address_for_each_family_of_services() {
+fn node_address_follows_the_service_family() {
     let ip = |service: &Service| service.port_list().first().map(|it| it.ip.clone());
     let v6 = json!({ "type": "InternalIP", "address": "2001:db8::11" });
     let external = json!({ "type": "ExternalIP", "address": "203.0.113.11" });
@@ -256,13 +256,13 @@ fn a_node_has_an_address_for_each_family_of_services() {
             "{addresses:?}, {families}"
         );
         let reason = "node n1 has no InternalIP or ExternalIP of its address family";
-        let is_told = remarks.iter().any(|it| it.ends_with(reason));
-        assert_eq!(is_told, address.is_none(), "{remarks:?}");
+        let is_reported = remarks.iter().any(|it| it.ends_with(reason));
+        assert_eq!(is_reported, address.is_none(), "{remarks:?}");
     }
 }
 
 #[test]
-fn remarks_say_why_a_service_does_not_lead_to_a_pod() {
+fn remarks_explain_unreachable_pods() {
     let label = "with the label ServiceName=web";
     let (service, remarks) = recorded("sig", |_| {});
     assert_eq!(service.port_list().len(), 1);
@@ -289,7 +289,7 @@ fn remarks_say_why_a_service_does_not_lead_to_a_pod() {
 }
 
 #[test]
-fn the_image_is_that_of_the_main_container() {
+fn image_is_that_of_the_main_container() {
     let image = |main: Option<&str>| {
         let (service, _) = recorded("shop", |[pod, ..]| {
             let containers = pod["spec"]["containers"].as_array_mut().unwrap();
@@ -308,7 +308,7 @@ fn the_image_is_that_of_the_main_container() {
 }
 
 #[test]
-fn a_host_that_is_no_node_is_told_so() {
+fn unknown_node_name_has_a_remark() {
     let (_, update) = store(Some("node-x"), vec![pod("a", |_| {})]);
     assert!(announced(&update).is_empty());
     assert_eq!(update.remarks[0].0, "node node-x");

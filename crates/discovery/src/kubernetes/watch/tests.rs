@@ -29,7 +29,7 @@ fn listed() -> ListWatch<Node> {
     let mut list_watch = list_watch(true);
     let nothing = page(&[], json!({ "resourceVersion": "5" }));
     list_watch.receive_page(nothing.as_bytes()).unwrap();
-    assert_eq!(told(&mut list_watch), ["init", "done"]);
+    assert_eq!(drain(&mut list_watch), ["init", "done"]);
     list_watch.start_watch();
     list_watch
 }
@@ -42,16 +42,16 @@ fn line(kind: &str, name: &str, version: u32) -> String {
     )
 }
 
-fn told(list_watch: &mut ListWatch<Node>) -> Vec<String> {
+fn drain(list_watch: &mut ListWatch<Node>) -> Vec<String> {
     let events = std::iter::from_fn(|| list_watch.event());
-    let words = events.map(|event| match event {
+    let lines = events.map(|event| match event {
         Event::Init => "init".to_owned(),
         Event::InitApply(it) => format!("listed {}", it.key),
         Event::InitDone => "done".to_owned(),
         Event::Apply(it) => format!("apply {}", it.key),
         Event::Delete(it) => format!("delete {}", it.key),
     });
-    words.collect()
+    lines.collect()
 }
 
 /// Version after which the next watch continues; `None` before a listing.
@@ -63,7 +63,7 @@ fn position(list_watch: &ListWatch<Node>) -> Option<String> {
 }
 
 #[test]
-fn a_listing_comes_in_pages_and_a_watch_goes_on_after_it() {
+fn paged_listing_is_followed_by_a_watch() {
     let mut list_watch = list_watch(false);
     let first = "/api/v1/nodes?limit=250&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, first);
@@ -72,12 +72,12 @@ fn a_listing_comes_in_pages_and_a_watch_goes_on_after_it() {
         json!({ "resourceVersion": "7", "continue": "x=" }),
     );
     list_watch.receive_page(body.as_bytes()).unwrap();
-    assert_eq!(told(&mut list_watch), ["init", "listed a", "listed b"]);
+    assert_eq!(drain(&mut list_watch), ["init", "listed a", "listed b"]);
     let next = "/api/v1/nodes?limit=250&continue=x%3D&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, next);
     let body = page(&["c"], json!({ "resourceVersion": "7", "continue": "" }));
     list_watch.receive_page(body.as_bytes()).unwrap();
-    assert_eq!(told(&mut list_watch), ["listed c", "done"]);
+    assert_eq!(drain(&mut list_watch), ["listed c", "done"]);
     let watch = ApiRequest {
         path:
             "/api/v1/nodes?watch=true&allowWatchBookmarks=true&timeoutSeconds=290&resourceVersion=7\
@@ -89,7 +89,7 @@ fn a_listing_comes_in_pages_and_a_watch_goes_on_after_it() {
 }
 
 #[test]
-fn what_the_server_has_at_hand_comes_in_one_page() {
+fn cached_listing_has_one_page() {
     let mut list_watch = list_watch(true);
     list_watch.selection.namespace = Some("shop".to_owned());
     let path = "/api/v1/namespaces/shop/nodes?resourceVersion=0&labelSelector=a%2Cb%21%3Dc";
@@ -97,7 +97,7 @@ fn what_the_server_has_at_hand_comes_in_one_page() {
     // Go writes an empty list as `null`.
     let nothing = br#"{"metadata":{"resourceVersion":"7"},"items":null}"#;
     list_watch.receive_page(nothing).unwrap();
-    assert_eq!(told(&mut list_watch), ["init", "done"]);
+    assert_eq!(drain(&mut list_watch), ["init", "done"]);
     // Another server's cache may be older, so it does not count any more.
     list_watch.relist();
     let path = "/api/v1/namespaces/shop/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
@@ -105,28 +105,28 @@ fn what_the_server_has_at_hand_comes_in_one_page() {
 }
 
 #[test]
-fn a_listing_whose_token_has_expired_begins_again_without_pages() {
+fn expired_continue_token_restarts_without_pages() {
     let mut list_watch = list_watch(false);
     let start = list_watch.next_request();
     let first = body("list-page-1");
     list_watch.receive_page(first.as_bytes()).unwrap();
-    let complaint = list_watch.receive_error(410, body("410-continue").as_bytes());
+    let error = list_watch.receive_error(410, body("410-continue").as_bytes());
     // Only an expired watch is followed by a request without a pause.
     let is_refused = |error| matches!(error, WatchError::Refused { code: 410, .. });
-    assert!(is_refused(complaint));
+    assert!(is_refused(error));
     let whole = "/api/v1/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, whole);
-    let complaint = list_watch.receive_error(410, body("410-continue").as_bytes());
-    assert!(is_refused(complaint));
+    let error = list_watch.receive_error(410, body("410-continue").as_bytes());
+    assert!(is_refused(error));
     assert_eq!(list_watch.next_request(), start);
     list_watch.receive_page(first.as_bytes()).unwrap();
-    let told = told(&mut list_watch);
+    let events = drain(&mut list_watch);
     let page = ["init", "listed page-0", "listed page-1"];
-    assert_eq!(told, [page, page].concat());
+    assert_eq!(events, [page, page].concat());
 }
 
 #[test]
-fn a_pod_is_followed_from_its_creation_to_its_end() {
+fn follows_recorded_pod_lifecycle() {
     let mut list_watch = ListWatch::<Pod>::new(list_watch(true).selection);
     list_watch
         .receive_page(body("list-empty").as_bytes())
@@ -157,7 +157,7 @@ fn a_pod_is_followed_from_its_creation_to_its_end() {
 }
 
 #[test]
-fn wherever_a_watch_is_cut_each_change_is_told_once() {
+fn interrupted_watch_yields_each_change_once() {
     let lines = [
         line("ADDED", "ä", 6),
         line("MODIFIED", "ä", 8),
@@ -178,14 +178,14 @@ fn wherever_a_watch_is_cut_each_change_is_told_once() {
         for (line, _) in rest {
             list_watch.receive(line.as_bytes()).unwrap();
         }
-        let told = told(&mut list_watch);
-        assert_eq!(told, ["apply ä", "apply ä", "delete ä"], "cut at {cut}");
+        let events = drain(&mut list_watch);
+        assert_eq!(events, ["apply ä", "apply ä", "delete ä"], "cut at {cut}");
         assert_eq!(position(&list_watch).as_deref(), Some("9"));
     }
 }
 
 #[test]
-fn a_bookmark_moves_the_place_and_tells_nothing() {
+fn bookmark_advances_the_version_without_an_event() {
     let mut list_watch = listed();
     list_watch
         .receive(line("BOOKMARK", "", 70).as_bytes())
@@ -195,44 +195,44 @@ fn a_bookmark_moves_the_place_and_tells_nothing() {
 }
 
 #[test]
-fn a_server_that_has_forgotten_is_asked_for_everything() {
+fn expired_watch_causes_a_new_listing() {
     let mut refused = listed();
-    let complaint = refused.receive_error(410, body("410-continue").as_bytes());
-    assert!(matches!(complaint, WatchError::Expired), "{complaint}");
+    let error = refused.receive_error(410, body("410-continue").as_bytes());
+    assert!(matches!(error, WatchError::Expired), "{error}");
 
     let mut interrupted = listed();
-    let said = line("ADDED", "a", 6) + &body("watch-410-cache");
-    let complaint = interrupted.receive(said.as_bytes()).unwrap_err();
-    assert!(matches!(complaint, WatchError::Expired), "{complaint}");
-    assert_eq!(told(&mut interrupted), ["apply a"]);
+    let stream = line("ADDED", "a", 6) + &body("watch-410-cache");
+    let error = interrupted.receive(stream.as_bytes()).unwrap_err();
+    assert!(matches!(error, WatchError::Expired), "{error}");
+    assert_eq!(drain(&mut interrupted), ["apply a"]);
 
     for mut list_watch in [refused, interrupted] {
         assert_eq!(position(&list_watch), None);
         let body = page(&["b"], json!({ "resourceVersion": "90" }));
         list_watch.receive_page(body.as_bytes()).unwrap();
-        assert_eq!(told(&mut list_watch), ["init", "listed b", "done"]);
+        assert_eq!(drain(&mut list_watch), ["init", "listed b", "done"]);
         assert_eq!(position(&list_watch).as_deref(), Some("90"));
     }
 }
 
 #[test]
-fn other_refusals_leave_the_place() {
+fn other_errors_keep_the_version() {
     let mut list_watch = listed();
-    let complaint = list_watch.receive_error(403, br#"{"message":"nodes is forbidden"}"#);
+    let error = list_watch.receive_error(403, br#"{"message":"nodes is forbidden"}"#);
     let text = "it answers 403: nodes is forbidden";
-    assert_eq!(complaint.to_string(), text);
-    let complaint = list_watch.receive_error(502, b"<html>\n").to_string();
-    assert_eq!(complaint, "it answers 502: <html>");
+    assert_eq!(error.to_string(), text);
+    let error = list_watch.receive_error(502, b"<html>\n").to_string();
+    assert_eq!(error, "it answers 502: <html>");
     let error = json!({ "type": "ERROR", "object": { "code": 500, "message": "etcd" } });
-    let complaint = list_watch
+    let error = list_watch
         .receive(format!("{error}\n").as_bytes())
         .unwrap_err();
-    assert_eq!(complaint.to_string(), "it answers 500: etcd");
+    assert_eq!(error.to_string(), "it answers 500: etcd");
     assert_eq!(position(&list_watch).as_deref(), Some("5"));
 }
 
 #[test]
-fn what_cannot_be_read_is_listed_instead() {
+fn malformed_response_causes_a_new_listing() {
     let too_long = "x".repeat(OBJECT_BYTES_MAX + 1);
     for odd in ["no JSON\n", "{}\n", &too_long] {
         let mut list_watch = listed();

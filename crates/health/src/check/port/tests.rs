@@ -67,7 +67,7 @@ fn notices(plan: &CheckPlan) -> String {
 }
 
 #[test]
-fn the_port_with_a_service_port_is_asked_in_whatever_order_the_engine_lists_them() {
+fn default_port_is_independent_of_listing_order() {
     let mut ports = vec![
         ("", 32771, 9000, 0),
         ("", 32770, 443, 10443),
@@ -76,13 +76,13 @@ fn the_port_with_a_service_port_is_asked_in_whatever_order_the_engine_lists_them
     ];
     for _ in 0..ports.len() {
         ports.rotate_left(1);
-        for (kind, asked) in [
+        for (kind, target) in [
             (None, "http://10.20.0.11:32772/"),
             (Some("Tcp"), "10.20.0.11:32772"),
             (Some("Grpc"), "grpc://10.20.0.11:32772/"),
         ] {
             let plan = planned(&container(&ports, kind, ""));
-            assert_eq!(plan.check.to_string(), asked, "{ports:?}");
+            assert_eq!(plan.check.to_string(), target, "{ports:?}");
         }
         // Without any ServicePort, the lowest container port.
         let plain: Vec<_> = ports.iter().map(|it| (it.0, it.1, it.2, 0)).collect();
@@ -92,7 +92,7 @@ fn the_port_with_a_service_port_is_asked_in_whatever_order_the_engine_lists_them
 }
 
 #[test]
-fn a_container_without_an_announced_port_is_asked_at_its_own_address() {
+fn container_without_announced_port_is_checked_directly() {
     let mut instance = container(&[("::", 32769, 80, 10080)], Some("Tcp"), "");
     instance.service.ports = Some(Vec::new());
     let plan = planned(&instance);
@@ -101,7 +101,7 @@ fn a_container_without_an_announced_port_is_asked_at_its_own_address() {
 }
 
 #[test]
-fn a_tcp_check_of_a_published_port_knows_the_container() {
+fn tcp_check_of_a_published_port_includes_the_container() {
     let everywhere = ("", 32768, 80, 10080);
     let here = ("127.0.0.1", 8082, 80, 10080);
     let ipv6 = ("fd00::1", 8083, 80, 10080);
@@ -131,7 +131,7 @@ fn a_tcp_check_of_a_published_port_knows_the_container() {
 }
 
 #[test]
-fn a_container_without_an_address_is_remarked_on() {
+fn container_without_an_address_has_a_notice() {
     let mut instance = container(&[("", 32768, 80, 10080)], Some("Tcp"), "");
     instance.bindings[0].container_ips.clear();
     let notices = notices(&planned(&instance));
@@ -153,7 +153,7 @@ fn a_container_without_an_address_is_remarked_on() {
 }
 
 #[test]
-fn a_call_without_a_port_names_the_service_port_that_was_meant() {
+fn missing_port_suggests_a_service_port() {
     let two = [("", 32768, 80, 10080), ("", 32769, 443, 10443)];
     for (ports, call, remedy) in [
         (&two[..], "tcp 80", "write {{ tcp 10080 }}"),
@@ -172,9 +172,9 @@ fn a_call_without_a_port_names_the_service_port_that_was_meant() {
     ] {
         let args = format!("http://{{{{ host }}}}:{{{{ {call} }}}}/");
         let plan = planned(&container(ports, Some("HttpGet"), &args));
-        let shown = plan.check.to_string();
-        assert!(shown.starts_with("unusable: "), "{shown}");
-        assert!(shown.ends_with(remedy), "{shown}");
+        let check = plan.check.to_string();
+        assert!(check.starts_with("unusable: "), "{check}");
+        assert!(check.ends_with(remedy), "{check}");
         // The check runs where it can.
         let args = format!("/bin/check {{{{ {call} }}}}");
         let plan = planned(&container(ports, Some("External"), &args));
@@ -196,7 +196,7 @@ fn with_private(mut instance: Instance) -> Instance {
 }
 
 #[test]
-fn a_private_port_is_checked_at_the_address_of_the_container() {
+fn private_port_is_checked_at_the_container_address() {
     let default = planned(&with_private(container(&[], None, "")));
     assert_eq!(default.check.to_string(), "http://172.17.0.2:80/");
     // Port 80 of the host leads to another port of the container.
@@ -216,7 +216,7 @@ fn a_private_port_is_checked_at_the_address_of_the_container() {
 }
 
 #[test]
-fn a_private_port_does_not_change_the_default_check_of_published_ones() {
+fn private_port_does_not_change_the_default_check() {
     let mut udp = container(&[("", 32770, 53, 10053)], None, "");
     udp.service.ports.as_mut().unwrap()[0].kind = "udp".to_owned();
     udp.bindings.clear();

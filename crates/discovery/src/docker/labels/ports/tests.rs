@@ -44,7 +44,7 @@ fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String)
 }
 
 #[test]
-fn a_number_is_announced_only_with_an_address_of_its_binding() {
+fn port_is_announced_with_an_address_of_its_binding() {
     for (bindings, ipv4, ipv6) in [
         // Docker since 20.10: one number for each family.
         (
@@ -97,7 +97,7 @@ fn a_number_is_announced_only_with_an_address_of_its_binding() {
 }
 
 #[test]
-fn a_port_of_the_other_family_alone_is_left_out_with_a_remedy() {
+fn port_of_the_other_family_is_omitted_with_a_remedy() {
     for (bound, advertise_ip, published, remedy) in [
         ("::", IPV4, "[::]:32769", "-p 0.0.0.0::80"),
         ("0.0.0.0", IPV6, "0.0.0.0:32769", "-p '[::]::80'"),
@@ -115,7 +115,7 @@ fn a_port_of_the_other_family_alone_is_left_out_with_a_remedy() {
 
 /// As Docker 28.5 lists containers in networks with the gateway mode `routed`, and with IPv6 alone.
 #[test]
-fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
+fn remedy_names_a_working_option_or_the_gateway_mode() {
     let port = |ip: &str, public: u16| json!({"IP": ip, "PrivatePort": 80, "PublicPort": public, "Type": "tcp"});
     let routed = |ip: &str| json!({"IP": ip, "PrivatePort": 80, "Type": "tcp"});
     let (ipv4, ipv6) = (
@@ -169,19 +169,19 @@ fn a_remedy_names_an_option_that_works_or_the_gateway_mode() {
             unreachable: &[],
         };
         let warnings = map_container(&container, context).warnings;
-        let text = warnings[0].to_string();
-        assert!(text.contains(remedy), "{text}");
+        let warning = warnings[0].to_string();
+        assert!(warning.contains(remedy), "{warning}");
         assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(text.len() < 300, "{text}");
+        assert!(warning.len() < 300, "{warning}");
     }
 }
 
 #[test]
-fn bindings_lead_to_the_containers_addresses_of_their_family() {
+fn bindings_use_container_addresses_of_their_family() {
     let container = container(&[("::", 80, 32782), ("0.0.0.0", 80, 32783)]);
-    let found = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
+    let mapped = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
     let endpoints = |port: u16| -> Vec<String> {
-        let mut bindings = found.bindings.iter();
+        let mut bindings = mapped.bindings.iter();
         let binding = bindings.find(|it| it.port == port).unwrap();
         binding.endpoints().map(|it| it.to_string()).collect()
     };
@@ -193,8 +193,8 @@ fn bindings_lead_to_the_containers_addresses_of_their_family() {
         "Ports": [{"IP": "::", "PrivatePort": 80, "PublicPort": 32782, "Type": "tcp"}],
         "NetworkSettings": {"Networks": {"bridge": {"IPAddress": "172.17.0.2"}}},
     }));
-    let found = ports(&plain, IPV4.parse().unwrap(), &mut Vec::new());
-    let endpoints: Vec<String> = found.bindings[0]
+    let mapped = ports(&plain, IPV4.parse().unwrap(), &mut Vec::new());
+    let endpoints: Vec<String> = mapped.bindings[0]
         .endpoints()
         .map(|it| it.to_string())
         .collect();
@@ -202,7 +202,7 @@ fn bindings_lead_to_the_containers_addresses_of_their_family() {
 }
 
 #[test]
-fn the_containers_own_ports_are_bound_to_its_own_address() {
+fn network_label_binds_ports_to_the_container_address() {
     for (network, address) in [("back", "172.20.0.5"), ("host", IPV4)] {
         let own = if network == "host" { "" } else { address };
         let container = described(json!({
@@ -210,18 +210,18 @@ fn the_containers_own_ports_are_bound_to_its_own_address() {
             "Labels": {"SidecarNetwork": network, "ServicePort_80": "10080"},
             "NetworkSettings": {"Networks": {network: {"IPAddress": own}}},
         }));
-        let found = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
-        let endpoints: Vec<String> = found.bindings[0]
+        let mapped = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
+        let endpoints: Vec<String> = mapped.bindings[0]
             .endpoints()
             .map(|it| it.to_string())
             .collect();
         assert_eq!(endpoints, [format!("{address}:80")]);
-        assert_eq!(found.announced[0].ip, address);
+        assert_eq!(mapped.announced[0].ip, address);
     }
 }
 
 #[test]
-fn engines_before_docker_20_10_serve_both_families_at_one_number() {
+fn old_engines_serve_both_families_at_one_port() {
     for (listed, advertise_ip) in [("0.0.0.0", "fd00::1"), ("::", "10.0.0.1")] {
         let container = container(&[(listed, 80, 32768)]);
         let advertise_ip: IpAddr = advertise_ip.parse().unwrap();

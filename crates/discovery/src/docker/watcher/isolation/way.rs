@@ -219,8 +219,8 @@ impl Target {
             .ok_or(Obstacle::NoProcess)?;
         // Rootless engines may have no control groups, but all mount a file such as `/etc/hostname`.
         let names_container = |file: &&str| {
-            let text = fs::read_to_string(format!("/proc/{process}/{file}"));
-            text.is_ok_and(|text| text.contains(&self.id))
+            let content = fs::read_to_string(format!("/proc/{process}/{file}"));
+            content.is_ok_and(|content| content.contains(&self.id))
         };
         if !["cgroup", "mountinfo"].iter().any(names_container) {
             return Err(Obstacle::NoProcess);
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn listener_at_the_same_address_and_process_of_the_same_number_are_not_the_container() {
+    async fn unrelated_listener_and_process_are_not_the_container() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let target = Target {
