@@ -71,6 +71,22 @@ pub struct Instance {
     pub guidance: Guidance,
 }
 
+impl Instance {
+    /// A running instance with only a record and a check.
+    pub fn new(service: Service, check: CheckSpec) -> Self {
+        Self {
+            service,
+            check,
+            engine_health: None,
+            listener: None,
+            bindings: Vec::new(),
+            is_leaving: false,
+            crash: None,
+            guidance: Guidance::default(),
+        }
+    }
+}
+
 /// The end of a container that was not stopped on purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Crash {

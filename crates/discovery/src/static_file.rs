@@ -25,8 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::schema::{List, StaticTarget};
 use super::{
-    CheckHeaders, CheckSpec, Guidance, Instance, SourceEvent, SourceName, SourceSender,
-    listener_url,
+    CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
     status::{Sources, StatusReporter},
 };
 use net::{file_watcher::FileWatcher, invisible::is_invisible, user_file};
@@ -218,19 +217,10 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
         rise: word(target.check.rise.0),
         fall: word(target.check.fall.0),
     };
-    Instance {
-        service,
-        check,
-        engine_health: None,
-        listener,
-        bindings: Vec::new(),
-        is_leaving: false,
-        crash: None,
-        guidance: Guidance {
-            remedy: format!("correct Check of its entry in {}", config.path.display()),
-            ..Guidance::default()
-        },
-    }
+    let mut instance = Instance::new(service, check);
+    instance.listener = listener;
+    instance.guidance.remedy = format!("correct Check of its entry in {}", config.path.display());
+    instance
 }
 
 /// The ID of a record: the same after every restart, and when other entries come and go. 12 hex digits: FNV-1a (64 bits,
@@ -340,18 +330,12 @@ impl StaticFileWatcher {
             }
             now.insert(instance.service.id.clone(), instance);
         }
-        let added = now
-            .keys()
-            .filter(|id| !self.announced.contains_key(*id))
-            .count();
-        let removed = self
-            .announced
-            .keys()
-            .filter(|id| !now.contains_key(*id))
-            .count();
+        let previous = &self.announced;
+        let added = now.keys().filter(|id| !previous.contains_key(*id)).count();
+        let removed = previous.keys().filter(|id| !now.contains_key(*id)).count();
         let changed = now
             .iter()
-            .filter(|(id, new)| self.announced.get(*id).is_some_and(|old| old != *new));
+            .filter(|(id, new)| previous.get(*id).is_some_and(|old| old != *new));
         tracing::info!(
             path = %self.config.path.display(),
             services = now.len(),

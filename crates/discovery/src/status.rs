@@ -199,14 +199,12 @@ impl StatusReporter {
         self.sources_tx.send_modify(|sources| {
             sources.remarks.remove(&key);
             if !remarks.is_empty() && sources.remarks.len() < SUBJECTS_MAX {
-                sources.remarks.insert(
-                    key,
-                    Remarked {
-                        source,
-                        subject,
-                        remarks,
-                    },
-                );
+                let remarked = Remarked {
+                    source,
+                    subject,
+                    remarks,
+                };
+                sources.remarks.insert(key, remarked);
             }
         });
     }

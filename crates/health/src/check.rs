@@ -270,10 +270,8 @@ impl CheckDefaults {
 /// The remarks about the check of an instance, on a host with this address. Only their corrections are reliable: the
 /// texts name other defaults than those of the agent.
 pub fn remarks(instance: &Instance, advertise_ip: IpAddr) -> Vec<Remark> {
-    let plan = plan(
-        instance,
-        &CheckDefaults::new(advertise_ip, "", Duration::ZERO, Duration::ZERO),
-    );
+    let defaults = CheckDefaults::new(advertise_ip, "", Duration::ZERO, Duration::ZERO);
+    let plan = plan(instance, &defaults);
     plan.default.into_iter().chain(plan.notices).collect()
 }
 
@@ -428,21 +426,13 @@ impl CheckPlan {
             self.check = Check::Unusable { reason };
             return;
         }
-        self.check = check.unwrap_or_else(
-            |Remark {
-                 text: reason,
-                 edits,
-             }| {
-                let text = format!("the health check can never succeed: {reason}");
-                self.notices.push(repaired(
-                    Remark { text, edits },
-                    self.kind,
-                    instance,
-                    defaults,
-                ));
-                Check::Unusable { reason }
-            },
-        );
+        self.check = check.unwrap_or_else(|remark| {
+            let reason = remark.text.clone();
+            let notice = prefixed("the health check can never succeed:", remark);
+            let notice = repaired(notice, self.kind, instance, defaults);
+            self.notices.push(notice);
+            Check::Unusable { reason }
+        });
         if matches!(&self.check, Check::Tcp { container: Some(endpoints), .. } if endpoints.is_empty())
         {
             self.notices
@@ -461,12 +451,8 @@ impl CheckPlan {
             match arguments::evaluate(args, &instance.service, defaults.advertise_ip) {
                 Ok(evaluated) => evaluated,
                 Err(error) => {
-                    notices.push(repaired(
-                        template_error(args, &error),
-                        kind,
-                        instance,
-                        defaults,
-                    ));
+                    let notice = template_error(args, &error);
+                    notices.push(repaired(notice, kind, instance, defaults));
                     let (text, missing) = (args.to_owned(), Vec::new());
                     if kind == CheckKind::HttpGet {
                         let headers = kinds::headers(instance, notices);

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
-use net::repeated_failure::RepeatedFailure;
+use net::{repeated_failure::RepeatedFailure, task::until};
 use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
@@ -162,9 +162,7 @@ impl<P: Probe> HealthChecker<P> {
                     let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
                     instances.into_iter().filter_map(|instance| self.monitor(instance, None)).collect()
                 }
-                () = sleep_until(release.unwrap_or_else(Instant::now)), if release.is_some() => {
-                    self.release_damped(Instant::now())
-                }
+                () = until(release) => self.release_damped(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
@@ -247,10 +245,8 @@ impl<P: Probe> HealthChecker<P> {
             // The falls of the predecessor may be the reason for the change.
             state.clear_penalty();
         }
-        if previous
-            .as_ref()
-            .is_none_or(|previous| !previous.plan.is_same_check(&plan))
-        {
+        let is_same = |previous: &MonitoredInstance| previous.plan.is_same_check(&plan);
+        if !previous.as_ref().is_some_and(is_same) {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
             tracing::debug!(service = %name, %instance, kind, %check, "checking instance");
@@ -284,13 +280,11 @@ impl<P: Probe> HealthChecker<P> {
             result: Err(ProbeFailure::Crashed(crash.clone())),
             took: Duration::ZERO,
         });
+        let id = monitored.service.id.clone();
         self.config.status_tx.send_modify(|checks| {
-            checks
-                .by_instance
-                .insert(monitored.service.id.clone(), monitored.status());
+            checks.by_instance.insert(id.clone(), monitored.status());
         });
-        self.monitored
-            .insert(monitored.service.id.clone(), monitored);
+        self.monitored.insert(id, monitored);
         // A crash is known without a check, and takes effect at once.
         let crashed = crash.and_then(|outcome| self.handle_outcome(outcome));
         Some(crashed.unwrap_or(update))
@@ -416,8 +410,8 @@ impl<P: Probe> HealthChecker<P> {
     }
 }
 
-/// Status that `/api/v2/local` will show for an instance when it is discovered.
-pub(super) fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
+/// Status that `/api/v2/local` will show for an instance when it is discovered. Runs no check.
+pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     let monitored = MonitoredInstance {
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,

@@ -30,10 +30,10 @@ use catalog::{Service, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-pub use self::check::remarks;
 use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
-use discovery::{Instance, Listeners, SourceEvent, SourceName};
+pub use self::{check::remarks, engine::preview};
+use discovery::{Listeners, SourceEvent, SourceName};
 use net::{connector::Dialer, reaper::ProcessReaper};
 
 /// Update about an instance of this host, for the catalog's writer.
@@ -105,11 +105,6 @@ pub async fn run(
     let probe = Prober::new(dialer, orphans.clone());
     let _orphans = AbortOnDropHandle::new(tokio::spawn(orphans.run(shutdown.clone())));
     engine::run(config, probe, events_rx, updates_tx, shutdown).await;
-}
-
-/// Status of the check that an instance would have, without running it.
-pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
-    engine::preview(config, instance)
 }
 
 #[cfg(test)]

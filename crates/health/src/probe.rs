@@ -168,21 +168,16 @@ impl Prober {
 
 impl Probe for Prober {
     async fn run(&mut self, check: &Check, limit: Duration) -> Result<ProbeSuccess, ProbeFailure> {
-        let passed = |summary: &str| ProbeSuccess {
-            summary: summary.to_owned(),
-            ..ProbeSuccess::default()
-        };
         match check {
-            Check::AlwaysSuccessful => Ok(passed("not checked")),
+            Check::AlwaysSuccessful => Ok(passed("not checked", "")),
             Check::Crashed(crash) => Err(ProbeFailure::Crashed(crash.clone())),
             Check::Unusable { reason } => Err(ProbeFailure::Unusable {
                 reason: reason.clone(),
             }),
-            Check::External { words } => Ok(ProbeSuccess {
-                output: command::run(words, limit, &self.orphans).await?,
-                summary: "exit status 0".to_owned(),
-                notice: None,
-            }),
+            Check::External { words } => {
+                let output = command::run(words, limit, &self.orphans).await?;
+                Ok(passed("exit status 0", &output))
+            }
             Check::HttpGet { url, headers } => self.http_get(url, headers, limit).await,
             Check::Tcp { address, container } => {
                 let endpoints = container.as_deref().unwrap_or_default();
@@ -190,27 +185,23 @@ impl Probe for Prober {
             }
             Check::Grpc { target } => {
                 // Boxed, because this future is three times as large as those of the other checks.
-                let call = Box::pin(grpc::check_serving(
-                    &self.dialer,
-                    target,
-                    Deadline::after(limit),
-                ));
+                let deadline = Deadline::after(limit);
+                let call = Box::pin(grpc::check_serving(&self.dialer, target, deadline));
                 call.await.map_err(|cause| ProbeFailure::Grpc {
                     target: target.to_string(),
                     cause,
                 })?;
-                Ok(passed("SERVING"))
+                Ok(passed("SERVING", ""))
             }
-            Check::Docker { health } if health.healthy == Some(true) => Ok(ProbeSuccess {
-                summary: "the engine reports that its HEALTHCHECK passes".to_owned(),
-                output: health.output.clone(),
-                notice: None,
-            }),
+            Check::Docker { health } if health.healthy == Some(true) => {
+                let summary = "the engine reports that its HEALTHCHECK passes";
+                Ok(passed(summary, &health.output))
+            }
             Check::Docker { health } => Err(ProbeFailure::Docker {
                 output: health.output.clone(),
             }),
             Check::Kubernetes { readiness } if readiness.healthy == Some(true) => {
-                Ok(passed("Kubernetes reports that the pod is ready"))
+                Ok(passed("Kubernetes reports that the pod is ready", ""))
             }
             Check::Kubernetes { readiness } => Err(ProbeFailure::Kubernetes {
                 output: readiness.output.clone(),
@@ -233,10 +224,7 @@ impl Prober {
             cause,
         };
         let published = tested.map_err(fail)?;
-        let mut success = ProbeSuccess {
-            summary: "accepts connections".to_owned(),
-            ..ProbeSuccess::default()
-        };
+        let mut success = passed("accepts connections", "");
         if endpoints.is_empty() {
             return Ok(success);
         }
@@ -273,17 +261,21 @@ impl Prober {
             false => String::new(),
         };
         if (200..300).contains(&response.status) {
-            return Ok(ProbeSuccess {
-                summary: format!("status {}", response.status),
-                output: body,
-                notice: None,
-            });
+            return Ok(passed(&format!("status {}", response.status), &body));
         }
         Err(ProbeFailure::Status {
             url: without_credentials(url),
             status: response.status,
             body,
         })
+    }
+}
+
+fn passed(summary: &str, output: &str) -> ProbeSuccess {
+    ProbeSuccess {
+        summary: summary.to_owned(),
+        output: output.to_owned(),
+        notice: None,
     }
 }
 

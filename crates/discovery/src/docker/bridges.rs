@@ -1,12 +1,14 @@
-//! Networks of containers behind bridges of this host, for an operator's query.
+//! Networks as the engine describes them, and those behind bridges of this host for an operator's query.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use ipnet::Ipv4Net;
+use serde::Deserialize;
 
 use super::{
-    client::{DockerClient, EngineError},
+    client::{DockerClient, EngineError, within},
     endpoint::Endpoint,
+    types::Container,
 };
 use net::resolver::Resolver;
 
@@ -31,8 +33,7 @@ pub async fn bridge_networks(
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<BridgeNetworks, EngineError> {
-    let listed = tokio::time::timeout(timeout, list(endpoint, resolver)).await;
-    listed.map_err(|_| EngineError::Timeout(timeout))?
+    within(timeout, list(endpoint, resolver)).await
 }
 
 async fn list(endpoint: &Endpoint, resolver: &Resolver) -> Result<BridgeNetworks, EngineError> {
@@ -45,12 +46,44 @@ async fn list(endpoint: &Endpoint, resolver: &Resolver) -> Result<BridgeNetworks
     let subnets = bridges.flat_map(|network| network.subnets());
     let mut subnets: Vec<Ipv4Net> = subnets.filter_map(|subnet| subnet.parse().ok()).collect();
     subnets.sort_unstable();
-    let containers = client.list().await?.containers;
+    let listed = client.list().await?.containers;
+    let containers = listed.iter().flat_map(Container::addresses).collect();
     Ok(BridgeNetworks {
         subnets,
-        containers: containers
-            .iter()
-            .flat_map(|container| container.addresses())
-            .collect(),
+        containers,
     })
+}
+
+/// A network, listed or inspected.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Network {
+    pub(super) driver: String,
+    /// Whether it leads only to other containers.
+    #[serde(default, rename = "Internal")]
+    is_internal: bool,
+    #[serde(rename = "IPAM")]
+    addresses: Option<NetworkAddresses>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkAddresses {
+    config: Option<Vec<Subnet>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Subnet {
+    subnet: Option<String>,
+}
+
+impl Network {
+    /// Its subnets, such as `172.17.0.0/16`.
+    fn subnets(&self) -> impl Iterator<Item = &str> {
+        let configs = self.addresses.iter().flat_map(|ipam| &ipam.config);
+        configs
+            .flatten()
+            .filter_map(|config| config.subnet.as_deref())
+    }
 }

@@ -5,7 +5,7 @@
 //! `/_ping`, since it always accepts its own, and none if it reports none. Sources: the Docker Engine API reference,
 //! and the answers of engine 20.10.
 
-use std::{collections::BTreeMap, fmt, io, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, io, net::IpAddr, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -23,10 +23,11 @@ use tokio::{
 };
 
 use super::{
+    bridges::Network,
     endpoint::{Encryption, Endpoint},
     old_mount::is_old_mount,
     tls,
-    types::{self, EngineEvent, EventAction, Inspected, Listing, Network},
+    types::{self, EngineEvent, EventAction, Inspected, Listing, short_id},
 };
 use crate::lines::{Line, LineBuffer};
 use net::{
@@ -121,6 +122,15 @@ pub async fn ping_engine(
     Ok(client.get("/_ping").await?.version())
 }
 
+/// Limits the time of one or more requests.
+pub(super) async fn within<T>(
+    limit: Duration,
+    requests: impl Future<Output = Result<T, EngineError>>,
+) -> Result<T, EngineError> {
+    let result = timeout(limit, requests).await;
+    result.map_err(|_| EngineError::Timeout(limit))?
+}
+
 impl DockerResponse {
     /// API version that the engine reports, if it is valid.
     fn version(&self) -> Option<String> {
@@ -147,6 +157,8 @@ pub(super) struct DockerClient {
     version_prefix: String,
     /// Name and version of the engine, as last reported.
     software: Option<String>,
+    /// See [`DockerClient::is_local`].
+    is_local: bool,
     /// See [`DockerClient::renews_ports`].
     renews_ports: bool,
     /// See [`DockerClient::is_rootless`]; `None` until the settings were read.
@@ -169,6 +181,7 @@ impl DockerClient {
             resolver,
             version_prefix: String::new(),
             software: None,
+            is_local: false,
             renews_ports: false,
             is_rootless: None,
             images: BTreeMap::new(),
@@ -176,20 +189,19 @@ impl DockerClient {
         }
     }
 
-    /// Selects the API version for the paths of later requests.
+    /// Selects the API version for the paths of later requests, and determines whether the engine is on this host.
     pub(super) async fn negotiate(&mut self) -> Result<(), EngineError> {
-        let response = match self.get("/_ping").await {
-            Ok(response) => response,
-            // A filter in front of the socket may refuse pings and allow other requests.
-            Err(EngineError::Status { .. }) => {
-                self.version_prefix.clear();
-                return Ok(());
+        let version = match self.get("/_ping").await {
+            Ok(response) => {
+                self.software = response.software();
+                response.version()
             }
+            // A filter in front of the socket may refuse pings and allow other requests.
+            Err(EngineError::Status { .. }) => None,
             Err(error) => return Err(error),
         };
-        self.software = response.software();
-        let version = response.version();
         self.version_prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
+        self.is_local = self.has_own_address().await?;
         Ok(())
     }
 
@@ -220,15 +232,19 @@ impl DockerClient {
         Ok(*self.is_rootless.get_or_insert(false))
     }
 
-    /// Whether the engine is reached at an address of another host.
-    pub(super) async fn is_remote(&self) -> Result<bool, EngineError> {
+    /// Whether the engine was at an address of this host at the last [`DockerClient::negotiate`].
+    pub(super) fn is_local(&self) -> bool {
+        self.is_local
+    }
+
+    async fn has_own_address(&self) -> Result<bool, EngineError> {
         let Endpoint::Tcp { host, port, .. } = &self.endpoint else {
-            return Ok(false);
+            return Ok(true);
         };
         let is_own =
             |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
         let addresses = self.resolver.endpoints(host, *port).await?;
-        Ok(!addresses.iter().all(|address| is_own(address.ip())))
+        Ok(addresses.iter().all(|address| is_own(address.ip())))
     }
 
     /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
@@ -301,20 +317,25 @@ impl DockerClient {
 
     /// Checks that the engine still answers.
     pub(super) async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
-        match timeout(limit, self.get("/_ping")).await {
+        match within(limit, self.get("/_ping")).await {
             // A filter in front of the socket may refuse pings; its answer counts as well.
-            Ok(Ok(_) | Err(EngineError::Status { .. })) => Ok(()),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(EngineError::Timeout(limit)),
+            Ok(_) | Err(EngineError::Status { .. }) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
     /// Details of the container with this full ID, running or not.
     pub(super) async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
         let path = format!("/containers/{}/json", percent_encoded(id));
-        Ok(types::inspected(
-            &self.fetch(&path, INSPECTED_BYTES_MAX).await?,
-        )?)
+        let body = self.fetch(&path, INSPECTED_BYTES_MAX).await?;
+        Ok(types::inspected(&body)?)
+    }
+
+    /// The same where a failure is expected at times, for example for a container that was just removed.
+    pub(super) async fn try_inspect(&self, id: &str) -> Option<Inspected> {
+        let container = short_id(id);
+        let log = |error| tracing::debug!(container, %error, "cannot inspect a container");
+        self.inspect(id).await.map_err(log).ok()
     }
 
     /// The whole inspections of the container with this full ID, and of its image.
@@ -322,10 +343,8 @@ impl DockerClient {
         let path = format!("/containers/{}/json", percent_encoded(id));
         let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
         let image = percent_encoded(container["Image"].as_str().unwrap_or_default());
-        let image = self
-            .json(&format!("/images/{image}/json"), INSPECTED_BYTES_MAX)
-            .await?;
-        Ok((container, image))
+        let path = format!("/images/{image}/json");
+        Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
     }
 
     /// All networks.
@@ -369,13 +388,8 @@ impl DockerClient {
     /// newer image.
     async fn image_reference(&mut self, id: &str) -> Option<String> {
         if !self.images.contains_key(id) {
-            match self.inspect(id).await {
-                Ok(container) => self.images.insert(id.to_owned(), container.image?),
-                Err(error) => {
-                    tracing::debug!(container = id, %error, "cannot inspect a container");
-                    return None;
-                }
-            };
+            let image = self.try_inspect(id).await?.image?;
+            self.images.insert(id.to_owned(), image);
         }
         self.images.get(id).cloned()
     }
@@ -391,22 +405,17 @@ impl DockerClient {
 
     /// Sends one request, and returns the head of a successful answer.
     async fn get(&self, path: &str) -> Result<DockerResponse, EngineError> {
-        let elapsed = |_| EngineError::Timeout(self.timeout);
-        let response = timeout(self.timeout, self.exchange(path))
-            .await
-            .map_err(elapsed)??;
+        let response = within(self.timeout, self.exchange(path)).await?;
         let status = response.head.status;
         if status.is_success() {
             return Ok(response);
         }
         let message = match response.head.headers.get(CONTENT_LENGTH) {
             Some(length) if length == "0" => String::new(),
-            _ => message(
-                &self
-                    .body(response, MESSAGE_BYTES_MAX)
-                    .await
-                    .unwrap_or_default(),
-            ),
+            _ => {
+                let body = self.body(response, MESSAGE_BYTES_MAX).await;
+                message(&body.unwrap_or_default())
+            }
         };
         let path = path.split('?').next().unwrap_or(path).to_owned();
         Err(EngineError::Status {
@@ -490,12 +499,6 @@ pub(super) struct EventStream {
     lines: LineBuffer,
 }
 
-impl fmt::Debug for EventStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Events").finish_non_exhaustive()
-    }
-}
-
 impl EventStream {
     /// The next event. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<EngineEvent, EngineError> {
@@ -504,10 +507,8 @@ impl EventStream {
                 Some(Line::Whole(line)) => return Ok(types::event(&line)),
                 Some(Line::TooLong) => {
                     let reason = format!("it is longer than {EVENT_BYTES_MAX} bytes");
-                    return Ok(EngineEvent {
-                        action: EventAction::Unreadable(reason),
-                        at: None,
-                    });
+                    let action = EventAction::Unreadable(reason);
+                    return Ok(EngineEvent { action, at: None });
                 }
                 None => {}
             }

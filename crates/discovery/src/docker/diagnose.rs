@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{
-    client::{DockerClient, EngineError},
+    client::{DockerClient, EngineError, within},
     endpoint::Endpoint,
     labels,
     names::Naming,
@@ -37,23 +37,19 @@ pub async fn diagnose_containers(
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<Vec<ContainerDiagnosis>, EngineError> {
-    let looking = async {
+    let listing = async {
         let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
         client.negotiate().await?;
         client.list().await
     };
-    let listing = tokio::time::timeout(timeout, looking)
-        .await
-        .map_err(|_| EngineError::Timeout(timeout))??;
-    let diagnoses = listing
-        .containers
-        .iter()
-        .map(|container| ContainerDiagnosis {
-            name: container.display_name().to_owned(),
-            id: short_id(&container.id).to_owned(),
-            service: naming.name(container).to_owned(),
-            absence: absence(container),
-        });
+    let listing = within(timeout, listing).await?;
+    let containers = listing.containers.iter();
+    let diagnoses = containers.map(|container| ContainerDiagnosis {
+        name: container.display_name().to_owned(),
+        id: short_id(&container.id).to_owned(),
+        service: naming.name(container).to_owned(),
+        absence: absence(container),
+    });
     Ok(diagnoses.collect())
 }
 

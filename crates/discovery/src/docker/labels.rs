@@ -250,11 +250,8 @@ fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
     let value = container.label(WEIGHT).filter(|value| !value.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
-        warnings.push(ignored(
-            WEIGHT,
-            value,
-            "is not a number from 1 to 255 and is ignored",
-        ));
+        let reason = "is not a number from 1 to 255 and is ignored";
+        warnings.push(ignored(WEIGHT, value, reason));
     }
     weight
 }
@@ -262,11 +259,8 @@ fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
 fn locality(container: &Container, warnings: &mut Vec<Remark>) -> Option<LocalityPolicy> {
     let policy = LocalityPolicy::parse(container.label(LOCALITY)?);
     policy.unwrap_or_else(|value| {
-        warnings.push(ignored(
-            LOCALITY,
-            value,
-            "is not one of any, host, zone and is ignored",
-        ));
+        let reason = "is not one of any, host, zone and is ignored";
+        warnings.push(ignored(LOCALITY, value, reason));
         None
     })
 }
@@ -337,11 +331,8 @@ fn listener(
             "no ServicePort label of this container has this value for a TCP port"
         }
     };
-    warnings.push(ignored(
-        LISTENER,
-        value,
-        &format!("has no effect: {reason}"),
-    ));
+    let reason = format!("has no effect: {reason}");
+    warnings.push(ignored(LISTENER, value, &reason));
     None
 }
 

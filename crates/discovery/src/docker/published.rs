@@ -10,7 +10,7 @@ use std::{
 };
 
 use catalog::{LocalHost, Protocol};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 use super::{
     client::{DockerClient, EngineError},
@@ -34,7 +34,7 @@ pub(super) async fn follow(
     let mut ports = PublishedPorts {
         host_tx,
         sources_tx,
-        is_local: false,
+
         containers: BTreeMap::new(),
     };
     loop {
@@ -47,8 +47,7 @@ pub(super) async fn follow(
 struct PublishedPorts {
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<Sources>,
-    /// Whether the engine is on this host.
-    is_local: bool,
+
     /// By full ID.
     containers: BTreeMap<String, NetworkSettings>,
 }
@@ -62,7 +61,7 @@ struct NetworkSettings {
 impl PublishedPorts {
     async fn follow(&mut self, client: &mut DockerClient) -> Result<Infallible, EngineError> {
         client.negotiate().await?;
-        self.is_local = !client.is_remote().await?;
+
         let mut events = client.creations().await?;
         let listed = client.list().await?.containers;
         let listed: BTreeSet<String> = listed.into_iter().map(|container| container.id).collect();
@@ -72,7 +71,7 @@ impl PublishedPorts {
                 self.add(client, id).await;
             }
         }
-        self.publish();
+        self.publish(client.is_local());
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
@@ -81,21 +80,17 @@ impl PublishedPorts {
                 EventAction::Ended(id) => drop(self.containers.remove(&id)),
                 _ => continue,
             }
-            self.publish();
+            self.publish(client.is_local());
         }
     }
 
     async fn add(&mut self, client: &DockerClient, id: String) {
-        match client.inspect(&id).await {
-            Ok(container) => {
-                let settings = NetworkSettings {
-                    bindings: container.port_bindings,
-                    has_host_network: container.network_mode == HOST_NETWORK,
-                };
-                self.containers.insert(id, settings);
-            }
-            // It may be removed already.
-            Err(error) => tracing::debug!(container = id, %error, "cannot inspect a container"),
+        if let Some(container) = client.try_inspect(&id).await {
+            let settings = NetworkSettings {
+                bindings: container.port_bindings,
+                has_host_network: container.network_mode == HOST_NETWORK,
+            };
+            self.containers.insert(id, settings);
         }
     }
 
@@ -104,17 +99,14 @@ impl PublishedPorts {
     async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add(client, id));
-        if tokio::time::timeout(DESCRIBED_WITHIN, &mut adding)
-            .await
-            .is_err()
-        {
+        if timeout(DESCRIBED_WITHIN, &mut adding).await.is_err() {
             host_tx.send_modify(|host| host.expected = ports);
             adding.await;
             host_tx.send_modify(|host| host.expected.clear());
         }
     }
 
-    fn publish(&self) {
+    fn publish(&self, is_local: bool) {
         self.host_tx.send_if_modified(|host| {
             let is_at_bind =
                 |binding: &&PortBinding| host.bind.is_none_or(|ip| binding.host.covers(ip));
@@ -129,7 +121,7 @@ impl PublishedPorts {
             differs
         });
         let mut containers = self.containers.values();
-        let is_shared = self.is_local && containers.any(|settings| settings.has_host_network);
+        let is_shared = is_local && containers.any(|settings| settings.has_host_network);
         self.sources_tx.send_if_modified(|sources| {
             let differs = sources.containers.has_host_network != is_shared;
             if differs {

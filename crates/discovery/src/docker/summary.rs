@@ -55,8 +55,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
     if ports.any(|port| port.service_port != 0) {
         return None;
     }
-    let mut labels = container.labels();
-    if labels.any(|(label, _)| label.starts_with(SERVICE_PORT)) {
+    if container.has_port_labels() {
         return Some("its ServicePort labels lead to no port".to_owned());
     }
     let listed = container.ports().iter();

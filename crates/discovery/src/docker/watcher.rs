@@ -90,8 +90,7 @@ pub(super) struct DockerWatcher {
     network_users: BTreeMap<String, Vec<String>>,
     /// Drivers of networks, by name, since the latest listing; empty if unknown.
     drivers: BTreeMap<String, String>,
-    /// Whether the engine of the current session is on this host.
-    is_local: bool,
+
     /// Time of the first of the recent network events of a container, by full ID.
     connected_at: BTreeMap<String, SystemTime>,
     /// Ways to the private ports of containers.
@@ -133,7 +132,7 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             network_users: BTreeMap::new(),
             drivers: BTreeMap::new(),
-            is_local: false,
+
             connected_at: BTreeMap::new(),
             isolation: Isolation::default(),
             latest_event: None,
@@ -212,7 +211,7 @@ impl DockerWatcher {
     async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
         self.await_restart().await?;
         self.client.negotiate().await?;
-        self.is_local = !self.client.is_remote().await?;
+
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;
@@ -301,11 +300,8 @@ impl DockerWatcher {
             EventAction::Health(id) => {
                 self.health.remove(short_id(&id));
                 self.refresh(&id).await?;
-                if self
-                    .announced
-                    .get(short_id(&id))
-                    .is_some_and(has_docker_check)
-                {
+                let announced = self.announced.get(short_id(&id));
+                if announced.is_some_and(has_docker_check) {
                     self.rechecks.schedule(&id, now);
                 }
             }
@@ -315,7 +311,7 @@ impl DockerWatcher {
                 self.refresh_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
-            EventAction::Network(_) => {}
+
             EventAction::OutOfMemory(id) => {
                 let announced = self.announced.get(short_id(&id));
                 let service = announced.map_or("", |instance| &instance.service.name);
@@ -326,7 +322,7 @@ impl DockerWatcher {
                 );
             }
             EventAction::Reloaded => self.client.read_settings().await?,
-            EventAction::Created { .. } | EventAction::Other => {}
+            EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {
                 tracing::debug!(%reason, "unreadable docker event");
                 self.schedule_resync();
@@ -379,12 +375,7 @@ impl DockerWatcher {
         if !self.is_replay() || !self.announced.contains_key(short_id(id)) {
             return false;
         }
-        let Ok(container) = self.client.inspect(id).await else {
-            return false;
-        };
-        container
-            .running_since
-            .is_some_and(|since| Some(since) > at)
+        self.running_since(id).await > at
     }
 
     /// Holds a container back on a signal that ends it, before it has ended.
@@ -408,12 +399,8 @@ impl DockerWatcher {
             self.hold_back(short).await?;
         }
         // The inspection takes time, so it comes later.
-        let container = match self.client.inspect(id).await {
-            Ok(container) => container,
-            Err(error) => {
-                tracing::debug!(container = short, %error, "cannot inspect a signalled container");
-                return Ok(());
-            }
+        let Some(container) = self.client.try_inspect(id).await else {
+            return Ok(());
         };
         if !stop::is_stop_signal(signal) && container.stop_signal != Some(signal) {
             return Ok(());
@@ -487,29 +474,23 @@ impl DockerWatcher {
         self.network_users
             .retain(|id, _| listed.contains(short_id(id)));
         self.drivers.clear();
-        let mut instances = BTreeMap::new();
+        let mut instances = Vec::new();
         for container in &containers {
-            if let Some(instance) = self.map_container(container, &containers).await {
-                instances.insert(instance.service.id.clone(), instance);
-            }
+            instances.extend(self.map_container(container, &containers).await);
         }
         for container in &stopped {
-            if let Some(instance) = self.find_crash(container).await {
-                instances.insert(instance.service.id.clone(), instance);
-            }
+            instances.extend(self.find_crash(container).await);
         }
-        for skipped in unreadable {
+        for skipped in &unreadable {
             // The container still exists, so its last known instance stays.
-            if let Some(instance) = self.skip_unreadable(&skipped) {
-                instances.insert(instance.service.id.clone(), instance);
-            }
+            instances.extend(self.skip_unreadable(skipped));
         }
+        let by_id = |instance: Instance| (instance.service.id.clone(), instance);
+        let instances: BTreeMap<_, _> = instances.into_iter().map(by_id).collect();
         if !std::mem::replace(&mut self.is_summary_logged, true) {
-            let (software, instances) = (
-                self.client.software(),
-                summary::describe_containers(&containers, &instances),
-            );
-            tracing::info!(endpoint = %self.config.endpoint, "{software} runs {instances}");
+            let software = self.client.software();
+            let summary = summary::describe_containers(&containers, &instances);
+            tracing::info!(endpoint = %self.config.endpoint, "{software} runs {summary}");
         }
         self.send(SourceEvent::Init).await?;
         for instance in instances.values() {

@@ -14,9 +14,7 @@ use super::{
     },
     watch::Event,
 };
-use crate::{
-    CheckSpec, EngineHealth, Guidance, Instance, SourceEvent, find_forbidden_char, parse_discover,
-};
+use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_discover};
 
 /// Maximum number of objects of a kind: twice as many as the largest clusters have.
 const OBJECTS_MAX: usize = 300_000;
@@ -192,18 +190,14 @@ impl KubernetesStore {
         if is_elsewhere || is_incomplete || is_hidden || pod.state == PodState::Ended {
             return (None, Vec::new());
         }
-        let mut remarks = Vec::new();
         if pod.state == PodState::Terminating {
-            remarks.push(TERMINATING.to_owned());
-            return (None, remarks);
+            return (None, vec![TERMINATING.to_owned()]);
         }
         let Some(node) = self.nodes.current.get(&pod.node) else {
-            remarks.push(format!(
-                "it is not announced: its node {:?} is unknown",
-                pod.node
-            ));
-            return (None, remarks);
+            let remark = format!("it is not announced: its node {:?} is unknown", pod.node);
+            return (None, vec![remark]);
         };
+        let mut remarks = Vec::new();
         let ports = open_ports(pod, services, node, &mut remarks);
         let mode = ProxyMode::parse(pod.label(MODE_LABEL));
         if mode.is_none() {
@@ -240,29 +234,15 @@ impl KubernetesStore {
             PodState::NotReady(reason) => (false, reason.chars().take(REASON_CHARS_MAX).collect()),
             _ => (true, String::new()),
         };
-        let instance = Instance {
-            service,
-            check: CheckSpec {
-                kind: Some(READINESS_CHECK.to_owned()),
-                ..CheckSpec::default()
-            },
-            engine_health: Some(EngineHealth {
-                healthy: Some(healthy),
-                output,
-            }),
-            listener: None,
-            bindings: Vec::new(),
-            is_leaving: false,
-            crash: None,
-            guidance: Guidance {
-                inspection: format!(
-                    "kubectl describe pod -n {} {}",
-                    shell_word(&pod.namespace),
-                    shell_word(&pod.name)
-                ),
-                ..Guidance::default()
-            },
+        let check = CheckSpec {
+            kind: Some(READINESS_CHECK.to_owned()),
+            ..CheckSpec::default()
         };
+        let mut instance = Instance::new(service, check);
+        let healthy = Some(healthy);
+        instance.engine_health = Some(EngineHealth { healthy, output });
+        let (namespace, name) = (shell_word(&pod.namespace), shell_word(&pod.name));
+        instance.guidance.inspection = format!("kubectl describe pod -n {namespace} {name}");
         (Some(instance), remarks)
     }
 }

@@ -276,7 +276,7 @@ fn no_network(container: &Container, wanted: &str) -> Remark {
 
 /// The ServicePort in the label of a container port; 0 without a usable one.
 fn service_port(container: &Container, private: u16) -> u16 {
-    let value = container.label(&format!("{SERVICE_PORT}{private}"));
+    let value = container.port_label(private);
     value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 

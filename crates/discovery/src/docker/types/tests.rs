@@ -1,8 +1,10 @@
 //! Recorded answers of engines.
 
+use catalog::Protocol;
 use serde_json::json;
 
 use super::*;
+use crate::{EngineHealth, binding::HostAddress};
 
 #[test]
 fn malformed_container_hides_no_other() {

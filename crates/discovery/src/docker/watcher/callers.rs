@@ -52,7 +52,7 @@ impl DockerWatcher {
     pub(super) async fn note_callers(&mut self, listed: &[Container], is_complete: bool) {
         let runs = |container: &&Container| {
             let event_override = self.overrides.get(short_id(&container.id), Instant::now());
-            self.is_local
+            self.client.is_local()
                 && !container.is_restarting()
                 && event_override != Some(EventOverride::Ended)
         };

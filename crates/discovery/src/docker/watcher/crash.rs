@@ -12,7 +12,7 @@ use super::{
     super::{
         event_overrides::EventOverride,
         labels,
-        types::{Container, SERVICE_PORT, short_id},
+        types::{Container, short_id},
     },
     DockerWatcher,
 };
@@ -71,16 +71,14 @@ impl DockerWatcher {
         self.ended.extend(signalled);
     }
 
-    fn is_stopping(&self, id: &str) -> bool {
+    pub(super) fn is_stopping(&self, id: &str) -> bool {
         self.overrides.get(id, Instant::now()) == Some(EventOverride::Stopping)
     }
 
     /// Whether the owner has given a container a name or a service port, and does not hide it.
     pub(super) fn is_service(&self, container: &Container) -> bool {
-        let mut labels = container.labels().map(|(label, _)| label);
-        let is_named = self.config.naming.name(container) != container.image()
-            || labels.any(|label| label.starts_with(SERVICE_PORT));
-        is_named && !labels::is_hidden(container)
+        let is_named = self.config.naming.name(container) != container.image();
+        (is_named || container.has_port_labels()) && !labels::is_hidden(container)
     }
 
     /// The instance to announce for a listed container that does not run; `None` if it has not crashed.
@@ -101,13 +99,7 @@ impl DockerWatcher {
         if !self.is_service(container) {
             return None;
         }
-        let inspected = match self.client.inspect(&container.id).await {
-            Ok(inspected) => inspected,
-            Err(error) => {
-                tracing::debug!(container = id, %error, "cannot inspect a container");
-                return None;
-            }
-        };
+        let inspected = self.client.try_inspect(&container.id).await?;
         let is_signal = SIGNAL_CODES.contains(&exit_code) && !inspected.is_out_of_memory;
         let mut described = container.running_with(inspected.ports);
         if let Some(image) = inspected.image {
@@ -118,14 +110,12 @@ impl DockerWatcher {
             self.ended.insert(id.to_owned());
             return None;
         };
-        set_crash(
-            &mut instance,
-            Crash {
-                exit_code,
-                container: container.display_name().to_owned(),
-                ended: timestamp(inspected.ended_at),
-            },
-        );
+        let crash = Crash {
+            exit_code,
+            container: container.display_name().to_owned(),
+            ended: timestamp(inspected.ended_at),
+        };
+        set_crash(&mut instance, crash);
         Some(instance)
     }
 }

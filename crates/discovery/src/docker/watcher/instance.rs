@@ -76,7 +76,7 @@ impl DockerWatcher {
         let publications = private
             .iter()
             .flat_map(|private| private.publications(container));
-        let edits = isolation
+        let required = isolation
             .iter()
             .flat_map(|remark| remark.edits.clone())
             .chain(publications)
@@ -89,7 +89,7 @@ impl DockerWatcher {
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
-        let correction = Correction::find(container, self.config.context(), health, edits);
+        let correction = Correction::find(container, self.config.context(), health, required);
         let is_user = |other: &Container| other.network_owner() == Some(&container.id);
         let has_users = self.has_users(&container.id) || listed.iter().any(is_user);
         let (remedy, command) = self.advice(container, &correction, has_users).await;
@@ -141,15 +141,11 @@ impl DockerWatcher {
         let is_starting = listed
             .as_ref()
             .is_some_and(|health| health.healthy.is_none());
-        if !is_starting && !self.health.contains_key(short) {
-            match self.client.inspect(id).await {
-                Ok(container) => {
-                    self.health.insert(short.to_owned(), container.health);
-                }
-                Err(error) => {
-                    tracing::debug!(container = short, %error, "cannot inspect a container");
-                }
-            }
+        if !is_starting
+            && !self.health.contains_key(short)
+            && let Some(container) = self.client.try_inspect(id).await
+        {
+            self.health.insert(short.to_owned(), container.health);
         }
         let inspected = self.health.get(short).cloned();
         match (listed, inspected) {

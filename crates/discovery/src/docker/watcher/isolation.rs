@@ -338,7 +338,7 @@ impl DockerWatcher {
     }
 
     async fn engine_place(&mut self) -> Result<EnginePlace, EngineError> {
-        Ok(if self.client.is_remote().await? {
+        Ok(if !self.client.is_local() {
             EnginePlace::Remote
         } else if self.client.is_rootless().await? {
             EnginePlace::Rootless
@@ -351,11 +351,8 @@ impl DockerWatcher {
     async fn has_user_network(&self, inspected: &Inspected) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {
-                self.client
-                    .inspect(owner)
-                    .await
-                    .unwrap_or_default()
-                    .network_mode
+                let owner = self.client.try_inspect(owner).await;
+                owner.unwrap_or_default().network_mode
             }
             None => inspected.network_mode.clone(),
         };

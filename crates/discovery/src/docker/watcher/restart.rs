@@ -8,10 +8,9 @@
 use std::{collections::BTreeMap, mem, time::Duration};
 
 use hyper::StatusCode;
-use tokio::time::Instant;
 
 use super::{
-    super::{client::EngineError, endpoint::Endpoint, event_overrides::EventOverride},
+    super::{client::EngineError, endpoint::Endpoint},
     DockerWatcher, SessionEnd,
 };
 use crate::{Instance, SourceEvent};
@@ -43,10 +42,7 @@ impl DockerWatcher {
             return Ok(());
         }
         // An engine that shuts down stops its containers, and may be gone before it has reported their ends.
-        let now = Instant::now();
-        let is_stopping =
-            |id: &&String| matches!(self.overrides.get(id, now), Some(EventOverride::Stopping));
-        let stopping = self.announced.keys().filter(is_stopping);
+        let stopping = self.announced.keys().filter(|id| self.is_stopping(id));
         for id in stopping.cloned().collect::<Vec<_>>() {
             self.delete(&id).await?;
         }

@@ -74,12 +74,8 @@ impl DockerWatcher {
             ),
             NetworkFault::Lost(problem) => (None, vec![problem]),
         };
-        self.report.remark(
-            short_id(&container.id),
-            &container.subject(),
-            state,
-            problems,
-        );
+        let (id, subject) = (short_id(&container.id), container.subject());
+        self.report.remark(id, &subject, state, problems);
         ControlFlow::Break(None)
     }
 
@@ -90,7 +86,7 @@ impl DockerWatcher {
         owners: &[&Container],
     ) -> Option<NetworkFault> {
         let mut user = container;
-        let mut user_since = self.running_since(user).await;
+        let mut user_since = self.running_since(&user.id).await;
         for owner in owners {
             let event_override = self.overrides.get(short_id(&owner.id), Instant::now());
             if matches!(
@@ -99,7 +95,7 @@ impl DockerWatcher {
             ) {
                 return Some(NetworkFault::Ending(owner.display_name().to_owned()));
             }
-            let since = self.running_since(owner).await;
+            let since = self.running_since(&owner.id).await;
             if user_since.is_some() && since > user_since {
                 let (owner, user) = (owner.display_name(), user.display_name());
                 let fault = format!(
@@ -113,9 +109,8 @@ impl DockerWatcher {
         None
     }
 
-    async fn running_since(&self, container: &Container) -> Option<i64> {
-        let inspected = self.client.inspect(&container.id).await;
-        inspected.ok()?.running_since
+    pub(super) async fn running_since(&self, id: &str) -> Option<i64> {
+        self.client.try_inspect(id).await?.running_since
     }
 
     /// Reason why the owner of a container's network is not listed; `None` if it runs, or if the engine gives no
@@ -123,10 +118,8 @@ impl DockerWatcher {
     async fn find_owner_fault(&self, container: &Container, owner: &str) -> Option<NetworkFault> {
         let (short, user) = (short_id(owner), shell_word(container.display_name()));
         let lost = |fault| {
-            warning(
-                container,
-                &format!("it has no network: container {short}, {fault}"),
-            )
+            let fault = format!("it has no network: container {short}, {fault}");
+            warning(container, &fault)
         };
         Some(NetworkFault::Lost(match self.client.inspect(owner).await {
             Ok(inspected) if inspected.running_since.is_none() => {

@@ -1,0 +1,416 @@
+//! Containers of a listing (`GET /containers/json`).
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::Edit;
+use net::invisible::is_invisible;
+
+/// Prefix of the labels for a container's ports.
+pub(crate) const SERVICE_PORT: &str = "ServicePort_";
+/// Length of the short ID of a container or an image.
+const SHORT_ID_DIGITS: usize = 12;
+
+/// Values of labels by name.
+type Labels = BTreeMap<String, Option<String>>;
+
+/// One container of `GET /containers/json`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Container {
+    /// Full ID, 64 hex digits from Docker.
+    pub(crate) id: String,
+    /// Names with a leading slash.
+    names: Option<Vec<String>>,
+    image: Option<String>,
+    command: Option<String>,
+    /// Seconds since the epoch.
+    pub(crate) created: Option<i64>,
+    #[serde(default, deserialize_with = "visible_labels")]
+    labels: Option<Labels>,
+    ports: Option<Vec<PublishedPort>>,
+    state: Option<String>,
+    /// For people: `Up 3 minutes (healthy)`.
+    status: Option<String>,
+    network_settings: Option<NetworkSettings>,
+    /// `null` from Podman.
+    host_config: Option<HostConfig>,
+}
+
+/// Reads labels without the invisible characters around their names and values.
+fn visible_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Labels>, D::Error> {
+    let visible = |text: String| match text.trim_matches(is_invisible) {
+        trimmed if trimmed.len() < text.len() => trimmed.to_owned(),
+        _ => text,
+    };
+    let labels: Option<Labels> = Option::deserialize(deserializer)?;
+    let trimmed = |(name, value): (String, Option<String>)| (visible(name), value.map(visible));
+    Ok(labels.map(|labels| labels.into_iter().map(trimmed).collect()))
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    network_mode: Option<String>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, Option<Attachment>>>,
+}
+
+/// A container's addresses in a network.
+#[derive(Debug, Clone, Deserialize)]
+struct Attachment {
+    #[serde(rename = "IPAddress")]
+    ipv4: Option<String>,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6: Option<String>,
+    #[serde(rename = "IPPrefixLen")]
+    ipv4_prefix: Option<u8>,
+    #[serde(rename = "GlobalIPv6PrefixLen")]
+    ipv6_prefix: Option<u8>,
+}
+
+/// One port of a container; published when it has a public port.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct PublishedPort {
+    #[serde(rename = "IP")]
+    pub(super) ip: Option<String>,
+    #[serde(rename = "PrivatePort")]
+    pub(super) private: Option<u16>,
+    #[serde(rename = "PublicPort")]
+    pub(super) public: Option<u16>,
+    #[serde(rename = "Type")]
+    pub(super) kind: Option<String>,
+}
+
+impl Container {
+    /// The image reference as listed.
+    pub(crate) fn image(&self) -> &str {
+        self.image.as_deref().unwrap_or_default()
+    }
+
+    /// Whether it only holds the network of a Podman pod. Podman 5 lists no image for such a container, older versions one
+    /// for pauses. With a ServicePort among the labels of the pod, it stands for the pod's service.
+    fn is_infra(&self) -> bool {
+        let has_pause = self.image().is_empty() || self.image().contains("pause:");
+        has_pause && self.command.as_deref() == Some("") && !self.has_port_labels()
+    }
+
+    /// Whether the listing has an ID in place of the image reference.
+    pub(crate) fn has_image_id(&self) -> bool {
+        let image = self.image();
+        let id = image.strip_prefix("sha256:").unwrap_or(image);
+        id.len() >= SHORT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
+    /// Replaces the image reference.
+    pub(crate) fn set_image(&mut self, image: String) {
+        self.image = Some(image);
+    }
+
+    /// Changes the container as if it was recreated so.
+    pub(crate) fn apply(&mut self, edit: &Edit) {
+        let labels = self.labels.get_or_insert_default();
+        match edit {
+            Edit::Label(label, None) => drop(labels.remove(label)),
+            Edit::Label(label, value) => drop(labels.insert(label.clone(), value.clone())),
+            Edit::Publish(_, option) => {
+                let port = option.rsplit(':').next().unwrap_or_default();
+                let ports = self.ports.get_or_insert_default();
+                ports.extend(PublishedPort::of_stopped(port, None, None));
+            }
+        }
+    }
+
+    /// The display name, without its slash; the short ID if there is no name.
+    pub(crate) fn display_name(&self) -> &str {
+        match self.full_name().trim_start_matches('/') {
+            "" => short_id(&self.id),
+            name => name,
+        }
+    }
+
+    /// Name and short ID, as the subject of its problems.
+    pub(crate) fn subject(&self) -> String {
+        format!("{} ({})", self.display_name(), short_id(&self.id))
+    }
+
+    /// A label's value; a label without one is empty.
+    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+        let value = self.labels.as_ref()?.get(name)?;
+        Some(value.as_deref().unwrap_or_default())
+    }
+
+    /// All labels in order of their names.
+    pub(crate) fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.labels
+            .iter()
+            .flatten()
+            .map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()))
+    }
+
+    /// Whether it has any `ServicePort_` label.
+    pub(crate) fn has_port_labels(&self) -> bool {
+        let mut labels = self.labels();
+        labels.any(|(label, _)| label.starts_with(SERVICE_PORT))
+    }
+
+    /// The value of the `ServicePort_` label for a port in the container.
+    pub(crate) fn port_label(&self, port: u16) -> Option<&str> {
+        self.label(&format!("{SERVICE_PORT}{port}"))
+    }
+
+    /// Ports in the engine's order.
+    pub(crate) fn ports(&self) -> &[PublishedPort] {
+        self.ports.as_deref().unwrap_or_default()
+    }
+
+    /// Its name with the leading slash, as patterns for names expect it; empty without one.
+    pub(crate) fn full_name(&self) -> &str {
+        let mut names = self.names.iter().flatten();
+        names.next().map_or("", String::as_str)
+    }
+
+    /// Whether it is waiting for a restart: listed, but not running and without its ports.
+    pub(crate) fn is_restarting(&self) -> bool {
+        self.state.as_deref() == Some("restarting")
+    }
+
+    /// Whether it is paused: it has its ports and answers no requests.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state.as_deref() == Some("paused")
+    }
+
+    /// Whether it runs. Engines that do not list the state list only running containers.
+    pub(crate) fn is_running(&self) -> bool {
+        self.state.as_deref().is_none_or(|state| state == "running")
+    }
+
+    /// Whether it has ended, or was never started. Listings of running containers leave it out.
+    pub(crate) fn is_stopped(&self) -> bool {
+        !(self.is_running() || self.is_paused() || self.is_restarting())
+    }
+
+    /// The exit code of a container that has ended, from `Exited (1) 3 minutes ago`.
+    pub(crate) fn exit_code(&self) -> Option<i64> {
+        let status = self.status.as_deref()?;
+        let ended = ["Exited (", "Restarting ("];
+        let mut codes = ended.iter().filter_map(|start| status.strip_prefix(start));
+        codes.next()?.split_once(')')?.0.parse().ok()
+    }
+
+    /// The same container as if it ran with these ports.
+    pub(crate) fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
+        Self {
+            state: None,
+            ports: Some(ports),
+            ..self.clone()
+        }
+    }
+
+    /// `Exited (1) 3 minutes ago`, or at least `exited`.
+    pub(crate) fn state_for_people(&self) -> &str {
+        let status = self.status.as_deref().filter(|status| !status.is_empty());
+        status.or(self.state.as_deref()).unwrap_or("unknown")
+    }
+
+    /// The same container without its state: an event has reported that the pause is over.
+    pub(crate) fn resumed(&self) -> Self {
+        Self {
+            state: None,
+            ..self.clone()
+        }
+    }
+
+    /// The same container on an engine that lists a port bound to all addresses as `0.0.0.0` alone, and serves
+    /// both families at that number.
+    pub(crate) fn bound_to_both_families(&self) -> Self {
+        let mut container = self.clone();
+        for port in container.ports.iter_mut().flatten() {
+            let ip = port.ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
+            if ip.is_some_and(|ip| ip.is_unspecified()) {
+                port.ip = None;
+            }
+        }
+        container
+    }
+
+    /// The full ID of the container that owns its network, if that is another one.
+    pub(crate) fn network_owner(&self) -> Option<&str> {
+        let mode = self.host_config.as_ref()?.network_mode.as_deref()?;
+        mode.strip_prefix("container:")
+    }
+
+    /// The same container with the networks of `owner`, and with those of the owner's ports that its own labels
+    /// name: the others belong to other containers.
+    pub(crate) fn in_network_of(&self, owner: &Self) -> Self {
+        let is_named = |port: &&PublishedPort| self.port_label(port.private()).is_some();
+        Self {
+            ports: Some(owner.ports().iter().filter(is_named).cloned().collect()),
+            network_settings: owner.network_settings.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Result of the engine's own check: `None` without a check, `Some(None)` while it starts. Podman's
+    /// listings never contain it.
+    pub(crate) fn health(&self) -> Option<Option<bool>> {
+        let (_, note) = self.status.as_deref()?.rsplit_once('(')?;
+        match note {
+            "healthy)" => Some(Some(true)),
+            "unhealthy)" => Some(Some(false)),
+            "health: starting)" | "starting)" => Some(None),
+            _ => None,
+        }
+    }
+
+    /// Its networks, by name; the address is `None` where it has none of its own.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let networks = self.network_settings.iter();
+        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
+        networks.map(|(name, attachment)| {
+            let addresses = attachment
+                .iter()
+                .flat_map(|attachment| [&attachment.ipv4, &attachment.ipv6]);
+            let mut addresses = addresses.flatten().map(String::as_str);
+            (name.as_str(), addresses.find(|ip| !ip.is_empty()))
+        })
+    }
+
+    /// Its own addresses in all networks.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.subnets().map(|(_, address)| address.addr())
+    }
+
+    /// The same with the lengths of their prefixes, and the names of their networks.
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
+        let networks = self.network_settings.iter();
+        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
+        networks.flat_map(|(name, attachment)| {
+            let addresses = attachment.iter().flat_map(Attachment::addresses);
+            addresses.map(|address| (name.as_str(), address))
+        })
+    }
+
+    /// The same container with those of the `exposed` ports that its labels name and its listing lacks. Docker lists none
+    /// for a container in the network of another one.
+    pub(crate) fn exposing(&self, exposed: &[PublishedPort]) -> Self {
+        let is_missing = |port: &&PublishedPort| {
+            let mut listed = self.ports().iter();
+            let is_listed =
+                listed.any(|other| other.private == port.private && other.kind == port.kind);
+            self.port_label(port.private()).is_some() && port.public().is_none() && !is_listed
+        };
+        let ports = self.ports().iter().chain(exposed.iter().filter(is_missing));
+        Self {
+            ports: Some(ports.cloned().collect()),
+            ..self.clone()
+        }
+    }
+}
+
+impl Attachment {
+    fn addresses(&self) -> impl Iterator<Item = IpNet> {
+        let families = [
+            (&self.ipv4, self.ipv4_prefix),
+            (&self.ipv6, self.ipv6_prefix),
+        ];
+        families.into_iter().filter_map(|(ip, prefix)| {
+            let ip: IpAddr = ip.as_deref()?.parse().ok()?;
+            let prefix = prefix.filter(|prefix| *prefix != 0);
+            let subnet = prefix.and_then(|prefix| IpNet::new(ip, prefix).ok());
+            Some(subnet.unwrap_or_else(|| ip.into()))
+        })
+    }
+}
+
+impl PublishedPort {
+    /// Port `private`, such as `80/tcp`, of a container that does not run. Without a fixed number on the host it has
+    /// that of the container.
+    pub(super) fn of_stopped(
+        private: &str,
+        ip: Option<String>,
+        public: Option<u16>,
+    ) -> Option<Self> {
+        let (number, kind) = private.split_once('/').unwrap_or((private, "tcp"));
+        let number = number.parse().ok()?;
+        Some(Self {
+            ip,
+            private: Some(number),
+            public: public.or(Some(number)),
+            kind: Some(kind.to_owned()),
+        })
+    }
+
+    /// The port on the host; `None` when it is not published.
+    pub(crate) fn public(&self) -> Option<u16> {
+        self.public.filter(|port| *port != 0)
+    }
+
+    /// The port inside the container.
+    pub(crate) fn private(&self) -> u16 {
+        self.private.unwrap_or_default()
+    }
+
+    /// `tcp`, `udp`, or the name of another protocol.
+    pub(crate) fn kind(&self) -> &str {
+        self.kind.as_deref().unwrap_or_default()
+    }
+
+    /// The host address of its binding, as listed.
+    pub(crate) fn ip(&self) -> &str {
+        self.ip.as_deref().unwrap_or_default()
+    }
+}
+
+/// The short ID, by which users and records name a container: the first 12 characters.
+pub(crate) fn short_id(id: &str) -> &str {
+    id.char_indices()
+        .nth(SHORT_ID_DIGITS)
+        .map_or(id, |(end, _)| &id[..end])
+}
+
+/// A listing, with unreadable containers set aside.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub(crate) containers: Vec<Container>,
+    pub(crate) unreadable: Vec<Unreadable>,
+}
+
+/// A container with an unexpected description.
+#[derive(Debug)]
+pub(crate) struct Unreadable {
+    /// Its full ID, if at least that could be read.
+    pub(crate) id: Option<String>,
+    pub(crate) reason: String,
+}
+
+/// Parses a listing. Leaves out infra containers of Podman.
+///
+/// # Errors
+/// When it is not a JSON array.
+pub(crate) fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
+    let mut listing = Listing::default();
+    // An engine that marshals an empty list as null means an empty list.
+    for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {
+        let reason = match Container::deserialize(&value) {
+            Ok(container) if container.id.is_empty() => "its Id is empty".to_owned(),
+            Ok(container) if container.is_infra() => continue,
+            Ok(container) => {
+                listing.containers.push(container);
+                continue;
+            }
+            Err(error) => error.to_string(),
+        };
+        let id = value["Id"].as_str().filter(|id| !id.is_empty());
+        let id = id.map(str::to_owned);
+        listing.unreadable.push(Unreadable { id, reason });
+    }
+    Ok(listing)
+}

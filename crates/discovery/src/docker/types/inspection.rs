@@ -1,0 +1,208 @@
+//! Description of one container (`GET /containers/ID/json`).
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use catalog::Protocol;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::PublishedPort;
+use crate::{EngineHealth, binding::HostAddress, docker::stop};
+
+/// Maximum length of the output of the engine's check that is kept, in characters.
+const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
+
+/// Details from `GET /containers/ID/json` that the listing lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Inspected {
+    /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if the container
+    /// does not run.
+    pub(crate) running_since: Option<i64>,
+    /// The container's stop signal, if it is not the default one.
+    pub(crate) stop_signal: Option<u8>,
+    /// Grace period after the stop signal, in seconds, if it is not the default one; negative means no limit.
+    pub(crate) stop_timeout: Option<i64>,
+    /// Result of the engine's check, if the container has one.
+    pub(crate) health: Option<EngineHealth>,
+    /// The image reference with which it was created.
+    pub(crate) image: Option<String>,
+    /// Ports that the container publishes under fixed numbers, also while it does not run.
+    pub(crate) port_bindings: Vec<PortBinding>,
+    /// All ports that it has when it runs. One that is published without a fixed number has that of the container's port.
+    pub(crate) ports: Vec<PublishedPort>,
+    /// End of the last run by the engine's clock, in nanoseconds since the epoch.
+    pub(crate) ended_at: Option<i64>,
+    /// Whether the last run ended for lack of memory.
+    pub(crate) is_out_of_memory: bool,
+    /// Whether the engine has started it again by its restart policy.
+    pub(crate) is_restarted: bool,
+    /// Its first process, in the engine's PID namespace; `None` if the container does not run.
+    pub(crate) process: Option<u32>,
+    /// The value of `--network`; empty if it is unknown.
+    pub(crate) network_mode: String,
+}
+
+/// A port of the host that a container publishes by its settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PortBinding {
+    pub(crate) host: HostAddress,
+    pub(super) protocol: Protocol,
+    /// The engine selects one of these.
+    pub(super) numbers: RangeInclusive<u16>,
+}
+
+impl PortBinding {
+    /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random port.
+    fn read(private: &str, binding: &RawPortBinding) -> Option<Self> {
+        let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
+        let numbers = binding.host_port.as_deref()?;
+        let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+        let first = first.parse().ok().filter(|port| *port != 0)?;
+        Some(Self {
+            host: HostAddress::parse(binding.host_ip.as_deref().unwrap_or_default())?,
+            protocol: Protocol::parse(protocol)?,
+            numbers: first..=last.parse().ok()?,
+        })
+    }
+
+    pub(crate) fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let protocol = self.protocol;
+        self.numbers.clone().map(move |number| (protocol, number))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawInspected {
+    restart_count: Option<u64>,
+    state: Option<RawState>,
+    config: Option<RawConfig>,
+    host_config: Option<RawHostConfig>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawHostConfig {
+    port_bindings: Option<BTreeMap<String, Option<Vec<RawPortBinding>>>>,
+    publish_all_ports: Option<bool>,
+    network_mode: Option<String>,
+}
+
+impl RawHostConfig {
+    fn bindings(&self) -> impl Iterator<Item = (&str, &RawPortBinding)> {
+        let ports = self.port_bindings.iter().flatten();
+        ports.flat_map(|(private, bindings)| {
+            let bindings = bindings.iter().flatten();
+            bindings.map(|binding| (private.as_str(), binding))
+        })
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawPortBinding {
+    host_ip: Option<String>,
+    host_port: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawState {
+    running: Option<bool>,
+    pid: Option<u32>,
+    started_at: Option<String>,
+    finished_at: Option<String>,
+    #[serde(rename = "OOMKilled")]
+    is_out_of_memory: Option<bool>,
+    health: Option<RawHealth>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawHealth {
+    status: Option<String>,
+    log: Option<Vec<RawHealthResult>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawHealthResult {
+    output: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawConfig {
+    /// A number or a name.
+    stop_signal: Option<Value>,
+    stop_timeout: Option<i64>,
+    image: Option<String>,
+    exposed_ports: Option<BTreeMap<String, Value>>,
+}
+
+/// Parses the description of one container.
+///
+/// # Errors
+/// When it has another shape.
+pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
+    let raw: RawInspected = serde_json::from_slice(bytes)?;
+    let state = raw.state.unwrap_or_default();
+    let config = raw.config.unwrap_or_default();
+    let host_config = raw.host_config.unwrap_or_default();
+    let nanos = |time: Option<String>| {
+        let time = time?.parse::<jiff::Timestamp>().ok()?;
+        i64::try_from(time.as_nanosecond()).ok()
+    };
+    let bindings = || host_config.bindings();
+    let port_bindings =
+        bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
+    let fixed = bindings().filter_map(|(private, binding)| {
+        let public = PortBinding::read(private, binding).map(|fixed| *fixed.numbers.start());
+        PublishedPort::of_stopped(private, binding.host_ip.clone(), public)
+    });
+    let publishes_all = host_config.publish_all_ports == Some(true);
+    let exposed = config.exposed_ports.iter().flatten();
+    let others = exposed
+        .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
+        .filter_map(|(private, _)| PublishedPort::of_stopped(private, None, None))
+        .map(|port| PublishedPort {
+            public: port.public.filter(|_| publishes_all),
+            ..port
+        });
+    Ok(Inspected {
+        is_restarted: raw.restart_count > Some(0),
+        process: state.pid.filter(|process| *process != 0),
+        network_mode: host_config.network_mode.clone().unwrap_or_default(),
+        port_bindings: port_bindings.collect(),
+        ports: fixed.chain(others).collect(),
+        ended_at: nanos(state.finished_at),
+        is_out_of_memory: state.is_out_of_memory == Some(true),
+        running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),
+        stop_signal: config.stop_signal.and_then(|signal| match signal {
+            Value::String(text) => stop::parse_signal(&text),
+            other => stop::parse_signal(&other.to_string()),
+        }),
+        stop_timeout: config.stop_timeout,
+        image: config.image,
+        health: state.health.and_then(RawHealth::read),
+    })
+}
+
+impl RawHealth {
+    /// Podman describes the health of every container, with an empty status if it has no check.
+    fn read(self) -> Option<EngineHealth> {
+        let healthy = match self.status.as_deref() {
+            Some("healthy") => Some(true),
+            Some("unhealthy") => Some(false),
+            Some("starting") => None,
+            _ => return None,
+        };
+        let output = self.log.and_then(|mut log| log.pop()?.output);
+        let output = output.unwrap_or_default();
+        let output = output.trim().chars().take(HEALTH_OUTPUT_CHARS_MAX);
+        Some(EngineHealth {
+            healthy,
+            output: output.collect(),
+        })
+    }
+}
