@@ -5,6 +5,8 @@
 #![cfg_attr(not(target_os = "linux"), allow(unused))]
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
+mod common;
+
 #[cfg(not(target_os = "linux"))]
 fn main() {}
 
@@ -15,15 +17,13 @@ fn main() {
 
 #[cfg(target_os = "linux")]
 mod linux {
-    use std::{
-        net::SocketAddr,
-        sync::Arc,
-        time::{Duration, Instant},
-    };
+    use std::{sync::Arc, time::Instant};
 
     use catalog::{ProxyMode, Snapshot};
     use proxy::kernel::{Balancer, Settings, detach};
     use routes::{Endpoint, Route, Routes};
+
+    use crate::common::{self, print_quantiles, route};
 
     const SERVICES: u16 = 2_000;
     const ENDPOINTS: u8 = 5;
@@ -35,7 +35,10 @@ mod linux {
         let changes = std::env::args().find_map(|word| word.parse().ok());
         let changes: u32 = changes.unwrap_or(100_000);
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
-        let mount = mounts.lines().find(|it| it.contains(" cgroup2 ")).unwrap();
+        let mount = mounts
+            .lines()
+            .find(|line| line.contains(" cgroup2 "))
+            .unwrap();
         let group = std::path::Path::new(mount.split(' ').nth(1).unwrap()).join("kernel_apply");
         std::fs::create_dir_all(&group).unwrap();
         let settings = Settings {
@@ -48,15 +51,15 @@ mod linux {
         let mut balancer = Balancer::new(settings, None, &snapshot).unwrap();
         let mut routes = Routes::default();
         for service in 0..SERVICES {
-            let endpoints = (0..ENDPOINTS).map(|it| endpoint(service, it, 0)).collect();
-            let route = Arc::new(route(service, endpoints));
+            let endpoints = (0..ENDPOINTS)
+                .map(|number| endpoint(service, number, 0))
+                .collect();
+            let route = route(service, ProxyMode::Tcp, endpoints);
             routes.by_port.insert(FIRST_PORT + service, route);
         }
         let began = Instant::now();
-        balancer
-            .update(&Arc::new(routes.clone()), &snapshot)
-            .1
-            .unwrap();
+        let (_, outcome) = balancer.update(&Arc::new(routes.clone()), &snapshot);
+        outcome.unwrap();
         println!("all services in {:.1?}", began.elapsed());
         let mut times = Vec::new();
         for change in 0..changes {
@@ -71,49 +74,17 @@ mod linux {
             outcome.unwrap();
             assert_eq!(changed, 1);
         }
-        quantiles("from the routes to the kernel's answer", times);
+        print_quantiles("from the routes to the kernel's answer", &mut times);
         detach(GOSSIP_PORT);
         std::fs::remove_dir(group).unwrap();
     }
 
     fn endpoint(service: u16, number: u8, change: u32) -> Endpoint {
-        let [_, a, b, c] = change.to_be_bytes();
-        let ip = if number < ENDPOINTS {
-            [
-                10,
-                number,
-                service.to_be_bytes()[0],
-                service.to_be_bytes()[1],
-            ]
-        } else {
-            [11 + a, b, c, number]
+        let ([_, a, b, c], [high, low]) = (change.to_be_bytes(), service.to_be_bytes());
+        let ip = match number < ENDPOINTS {
+            true => [10, number, high, low],
+            false => [11 + a, b, c, number],
         };
-        Endpoint {
-            hostname: "there".to_owned(),
-            id: format!("{service}-{number}-{change}"),
-            address: SocketAddr::from((ip, 8080)),
-            weight: 1,
-            tunnel: None,
-        }
-    }
-
-    fn route(service: u16, endpoints: Vec<Endpoint>) -> Route {
-        Route {
-            service: format!("service-{service}"),
-            mode: ProxyMode::Tcp,
-            endpoints,
-            ..Route::default()
-        }
-    }
-
-    fn quantiles(what: &str, mut times: Vec<Duration>) {
-        times.sort_unstable();
-        let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];
-        println!(
-            "{what}: p50 {:.3?}, p99 {:.3?}, worst {:.1?}",
-            at(0.5),
-            at(0.99),
-            at(1.0)
-        );
+        common::endpoint(&format!("{service}-{number}-{change}"), (ip, 8080).into())
     }
 }

@@ -8,20 +8,18 @@
 //! so the ratios understate a proxy that has CPUs of its own.
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 
+mod common;
+
 use std::{
     net::SocketAddr,
     path::Path,
     process::{Child, Command, Stdio},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
 use catalog::ProxyMode;
-use proxy::{
-    builtin::{self, ListenState},
-    plane::Planes,
-};
-use routes::{Endpoint, Route, Routes, View};
+use proxy::{builtin, plane::Planes};
+use routes::{Routes, View};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -120,13 +118,13 @@ async fn serve() -> SocketAddr {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream));
+            tokio::spawn(respond(stream));
         }
     });
     address
 }
 
-async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
+async fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     if stream.read_u8().await? == b'e' {
         let (mut reading, mut writing) = stream.split();
@@ -158,9 +156,9 @@ async fn connections(address: SocketAddr) -> f64 {
                 let mut stream = open(address, b'e').await;
                 stream.write_all(&[1; SMALL]).await.unwrap();
                 stream.shutdown().await.unwrap();
-                let mut got = Vec::with_capacity(SMALL);
-                stream.read_to_end(&mut got).await.unwrap();
-                assert_eq!(got.len(), SMALL);
+                let mut received = Vec::with_capacity(SMALL);
+                stream.read_to_end(&mut received).await.unwrap();
+                assert_eq!(received.len(), SMALL);
             }
         });
     }
@@ -170,11 +168,11 @@ async fn connections(address: SocketAddr) -> f64 {
 
 async fn round_trips(address: SocketAddr) -> f64 {
     let mut stream = open(address, b'e').await;
-    let mut got = [0; SMALL];
+    let mut received = [0; SMALL];
     let start = Instant::now();
     for _ in 0..ROUND_TRIPS {
         stream.write_all(&[1; SMALL]).await.unwrap();
-        stream.read_exact(&mut got).await.unwrap();
+        stream.read_exact(&mut received).await.unwrap();
     }
     ROUND_TRIPS as f64 / start.elapsed().as_secs_f64()
 }
@@ -182,16 +180,16 @@ async fn round_trips(address: SocketAddr) -> f64 {
 async fn download(address: SocketAddr) -> f64 {
     let mut stream = open(address, b'b').await;
     let mut block = vec![0; 256 * 1024];
-    let mut got = 0;
+    let mut received = 0;
     let start = Instant::now();
     loop {
         match stream.read(&mut block).await.unwrap() {
             0 => break,
-            count => got += count as u64,
+            count => received += count as u64,
         }
     }
-    assert_eq!(got, BULK_BYTES);
-    got as f64 / 1e6 / start.elapsed().as_secs_f64()
+    assert_eq!(received, BULK_BYTES);
+    received as f64 / 1e6 / start.elapsed().as_secs_f64()
 }
 
 /// Returns an address in 127.88/16 with a free port.
@@ -205,40 +203,16 @@ fn free_address(last: u8) -> SocketAddr {
 
 fn start_builtin(runtime: &Runtime, to: SocketAddr, shutdown: &CancellationToken) -> SocketAddr {
     let address = free_address(1);
-    let endpoint = Endpoint {
-        hostname: "host".into(),
-        id: "1".into(),
-        address: to,
-        weight: 100,
-        tunnel: None,
-    };
-    let route = Route {
-        service: "it".into(),
-        mode: ProxyMode::Tcp,
-        endpoints: vec![endpoint],
-        ..Route::default()
-    };
-    let by_port = [(address.port(), Arc::new(route))].into();
-    let (_, views_rx) = watch::channel(View::of_routes(Routes {
-        by_port,
-        ..Routes::default()
-    }));
+    let route = common::route(1, ProxyMode::Tcp, vec![common::endpoint("1", to)]);
+    let mut routes = Routes::default();
+    routes.by_port.insert(address.port(), route);
+    let (_, views_rx) = watch::channel(View::of_routes(routes));
     let plane = builtin::BuiltinPlane::new(&builtin::Options::default(), address.ip(), None);
     let mut status_rx = plane.status();
     runtime.spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
-    runtime.block_on(async {
-        let listening = status_rx.wait_for(|it: &Arc<builtin::PlaneStatus>| {
-            it.ports
-                .values()
-                .any(|it| it.listen == ListenState::Listening)
-        });
-        drop(
-            tokio::time::timeout(Duration::from_secs(10), listening)
-                .await
-                .unwrap()
-                .unwrap(),
-        );
-    });
+    let listening = status_rx.wait_for(|status| common::listening(status) == 1);
+    let waiting = async { tokio::time::timeout(Duration::from_secs(10), listening).await };
+    runtime.block_on(waiting).unwrap().unwrap();
     address
 }
 
@@ -246,17 +220,19 @@ fn start_builtin(runtime: &Runtime, to: SocketAddr, shutdown: &CancellationToken
 fn own_threads_time() -> Duration {
     let threads = std::fs::read_dir("/proc/self/task").unwrap();
     threads
-        .map(|it| it.unwrap().path())
-        .filter(|it| std::fs::read_to_string(it.join("comm")).unwrap().trim() == PROXY_THREADS)
-        .map(|it| processor_time(&it.join("stat")))
+        .map(|entry| entry.unwrap().path())
+        .filter(|thread| {
+            std::fs::read_to_string(thread.join("comm")).unwrap().trim() == PROXY_THREADS
+        })
+        .map(|thread| processor_time(&thread.join("stat")))
         .sum()
 }
 
 fn processor_time(stat: &Path) -> Duration {
     let text = std::fs::read_to_string(stat).unwrap();
     let rest = text.rsplit_once(") ").unwrap().1;
-    let words = rest.split_whitespace().skip(11).take(2);
-    let ticks: u64 = words.map(|it| it.parse::<u64>().unwrap()).sum();
+    let fields = rest.split_whitespace().skip(11).take(2);
+    let ticks: u64 = fields.map(|ticks| ticks.parse::<u64>().unwrap()).sum();
     Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
@@ -279,12 +255,8 @@ impl Haproxy {
         );
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new("haproxy");
-        command
-            .arg("-db")
-            .arg("-f")
-            .arg(&file)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
+        command.args(["-db", "-f"]).arg(&file);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().ok()?;
         let this = Self {
             address,
@@ -300,9 +272,7 @@ impl Haproxy {
         });
         Some(this)
     }
-}
 
-impl Haproxy {
     fn processor_time(&self) -> Duration {
         processor_time(Path::new(&format!("/proc/{}/stat", self.child.id())))
     }

@@ -11,6 +11,8 @@
 //! first tenth of the changes.
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 
+mod common;
+
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
@@ -19,12 +21,14 @@ use std::{
 
 use catalog::{Author, Now, Port, Service, State, Status, Timestamp, Upkeep};
 use proxy::{
-    builtin::{self, ListenState, PlaneStatus},
+    builtin::{self, PlaneStatus},
     plane::Planes,
 };
 use routes::{Router, View};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use self::common::{listening, print_quantiles, resident_kib};
 
 const SERVICES: usize = 2_000;
 const HOSTS: usize = 5;
@@ -32,16 +36,9 @@ const HOSTS: usize = 5;
 const FIRST_PORT: usize = 20_000;
 const BIND: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 88, 1, 1));
 
-fn main() {
-    let changes = std::env::var("CHANGES").map_or(20_000, |it| it.parse().unwrap());
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(measure(changes));
-}
-
-async fn measure(changes: usize) {
+#[tokio::main]
+async fn main() {
+    let changes = std::env::var("CHANGES").map_or(20_000, |number| number.parse().unwrap());
     let mut cluster = Cluster::new();
     let mut router = Router::default();
     let first = router.follow(cluster.state.snapshot()).clone();
@@ -51,13 +48,7 @@ async fn measure(changes: usize) {
     let plane = builtin::BuiltinPlane::new(&builtin::Options::default(), BIND, None);
     let mut status_rx = plane.status();
     let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
-    let all_listen = |it: &Arc<PlaneStatus>| {
-        it.ports.len() == SERVICES
-            && it
-                .ports
-                .values()
-                .all(|it| it.listen == ListenState::Listening)
-    };
+    let all_listen = |status: &Arc<PlaneStatus>| listening(status) == SERVICES;
     drop(status_rx.wait_for(all_listen).await.unwrap());
     println!(
         "{SERVICES} services x {HOSTS} endpoints: all ports open after {:?}",
@@ -69,7 +60,7 @@ async fn measure(changes: usize) {
     let mut settled = 0;
     for number in 0..changes {
         if number == changes / 10 {
-            settled = resident_kib();
+            settled = resident_kib(std::process::id());
         }
         let (port, endpoints) = cluster.change(number);
         let begin = Instant::now();
@@ -77,34 +68,18 @@ async fn measure(changes: usize) {
         decide[number] = begin.elapsed();
         let begin = Instant::now();
         views_tx.send_replace(newest);
-        let shown =
-            |it: &Arc<PlaneStatus>| it.ports.get(&port).unwrap().endpoints.len() == endpoints;
-        drop(status_rx.wait_for(shown).await.unwrap());
+        let is_applied = |status: &Arc<PlaneStatus>| {
+            status.ports.get(&port).unwrap().endpoints.len() == endpoints
+        };
+        drop(status_rx.wait_for(is_applied).await.unwrap());
         apply[number] = begin.elapsed();
     }
-    report("decide", &mut decide);
-    report("apply", &mut apply);
-    let grown = resident_kib() as f64 / settled as f64 - 1.0;
+    print_quantiles("decide", &mut decide);
+    print_quantiles("apply", &mut apply);
+    let grown = resident_kib(std::process::id()) as f64 / settled as f64 - 1.0;
     println!("memory {settled} KiB, {:+.1} % since", grown * 100.0);
     shutdown.cancel();
     plane.await.unwrap();
-}
-
-fn report(what: &str, times: &mut [Duration]) {
-    times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-    println!(
-        "{what:7} p50 {:?}, p99 {:?}, max {:?}",
-        at(50),
-        at(99),
-        at(100)
-    );
-}
-
-fn resident_kib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|it| it.starts_with("VmRSS:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
 struct Cluster {
@@ -176,7 +151,7 @@ impl Cluster {
             Status::Unhealthy
         };
         self.put(host, service, status);
-        let endpoints = self.alive[service].iter().filter(|it| **it).count();
+        let endpoints = self.alive[service].iter().filter(|alive| **alive).count();
         (u16::try_from(FIRST_PORT + service).unwrap(), endpoints)
     }
 }
