@@ -203,12 +203,8 @@ impl ResponseWriter<'_> {
             }
             (RecordType::SOA, Node::Apex) => self.write_answers([&zone.soa], rotation),
             (RecordType::NS, Node::Apex) => self.write_answers([&zone.ns], rotation),
-            (RecordType::A, Node::Addresses(addresses)) => {
-                self.write_answers(&addresses.v4, rotation)
-            }
-            (RecordType::AAAA, Node::Addresses(addresses)) => {
-                self.write_answers(&addresses.v6, rotation)
-            }
+            (RecordType::A, Node::Addresses(ips)) => self.write_answers(&ips.v4, rotation),
+            (RecordType::AAAA, Node::Addresses(ips)) => self.write_answers(&ips.v6, rotation),
             (RecordType::A | RecordType::AAAA, Node::Address(target))
                 if target.ip.is_ipv4() == (kind == RecordType::A) =>
             {

@@ -120,12 +120,12 @@ mod tests {
     proptest! {
         #[test]
         fn labels_are_valid_and_idempotent(name in ".{0,80}") {
-            if let Some(found) = label(&name) {
+            if let Some(converted) = label(&name) {
                 let is_good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-                prop_assert!(found.chars().all(is_good));
-                prop_assert!(!found.starts_with('-') && !found.ends_with('-'));
-                prop_assert!((1..=LABEL_BYTES_MAX).contains(&found.len()));
-                prop_assert_eq!(label(&found), Some(found.clone()));
+                prop_assert!(converted.chars().all(is_good));
+                prop_assert!(!converted.starts_with('-') && !converted.ends_with('-'));
+                prop_assert!((1..=LABEL_BYTES_MAX).contains(&converted.len()));
+                prop_assert_eq!(label(&converted), Some(converted.clone()));
             }
         }
     }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_answers_are_limited_per_second_and_short_ones_are_not() {
+    fn only_long_answers_are_limited_per_second() {
         let mut rate_limiter = ResponseRateLimiter::default();
         let mut long = |source: &str, second| {
             let source = source.parse().unwrap();

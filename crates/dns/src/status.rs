@@ -100,9 +100,8 @@ impl Board {
     }
 
     pub(super) fn count_answer(&self, answer: &AnsweredQuery) {
-        let kind = RECORD_TYPES
-            .iter()
-            .position(|kind| Some(*kind) == answer.kind);
+        let mut kinds = RECORD_TYPES.iter();
+        let kind = kinds.position(|kind| Some(*kind) == answer.kind);
         let counts = &self.queries[kind.unwrap_or(RECORD_TYPES.len())];
         counts[answer.outcome as usize].fetch_add(1, Ordering::Relaxed);
         if answer.truncated {

@@ -9,7 +9,10 @@ use catalog::{
 };
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
-    rr::{DNSClass, Name, RData, Record, RecordType},
+    rr::{
+        DNSClass, Name, RData,
+        RecordType::{self, A, AAAA, SRV},
+    },
 };
 
 use super::{
@@ -52,14 +55,18 @@ fn facts() -> Facts {
     }
 }
 
-fn next(zone: &Zone, services: &[Service]) -> Zone {
-    let mut state = State::new("here", "test");
-    let now = Now {
+fn now() -> Now {
+    Now {
         wall: Timestamp::from_unix_nanos(3),
         monotonic: Instant::now(),
-    };
+    }
+}
+
+fn next(zone: &Zone, services: &[Service]) -> Zone {
+    let mut state = State::new("here", "test");
+
     for service in services {
-        state.apply(service.clone(), Author::Own, now).unwrap();
+        state.apply(service.clone(), Author::Own, now()).unwrap();
     }
     zone.next(&Routes::of(state.snapshot()), state.snapshot())
 }
@@ -70,26 +77,17 @@ fn zone(services: &[Service]) -> Zone {
 
 /// A zone with every kind of record.
 fn lab() -> Zone {
+    let two_ports = [("tcp", 10080, 8001), ("tcp", 10081, 9001)];
+    let udp = [("udp", 0, 514), ("udp", 10514, 1514)];
+    let mut sick = instance("sick", "6", "10.0.0.5", &[("tcp", 10090, 80)]);
+    sick.status = Status::Unhealthy;
     zone(&[
-        instance(
-            "web",
-            "1",
-            "10.0.0.1",
-            &[("tcp", 10080, 8001), ("tcp", 10081, 9001)],
-        ),
+        instance("web", "1", "10.0.0.1", &two_ports),
         instance("web", "2", "10.0.0.2", &[("tcp", 10080, 8002)]),
         instance("web", "3", "2001:db8::1", &[("tcp", 10080, 8003)]),
         instance("Orders_DB:16", "4", "10.0.0.3", &[("tcp", 10432, 5432)]),
-        instance(
-            "syslog",
-            "5",
-            "10.0.0.4",
-            &[("udp", 0, 514), ("udp", 10514, 1514)],
-        ),
-        Service {
-            status: Status::Unhealthy,
-            ..instance("sick", "6", "10.0.0.5", &[("tcp", 10090, 80)])
-        },
+        instance("syslog", "5", "10.0.0.4", &udp),
+        sick,
     ])
 }
 
@@ -133,97 +131,74 @@ fn ask(zone: &Zone, name: &str, kind: RecordType) -> Message {
     answer
 }
 
-fn texts(records: &[Record]) -> Vec<String> {
-    records.iter().map(|it| it.data.to_string()).collect()
+/// The answers, or else the response code and the zone of the SOA record in the authority section.
+fn resolve(zone: &Zone, name: &str, kind: RecordType) -> Vec<String> {
+    let response = ask(zone, name, kind);
+    let code = response.metadata.response_code;
+    assert_eq!(
+        response.metadata.authoritative,
+        code != ResponseCode::Refused
+    );
+    if response.answers.is_empty() {
+        let zones = response.authorities.iter().map(|record| {
+            assert_eq!(record.record_type(), RecordType::SOA);
+            format!(" {}", record.name)
+        });
+        return vec![format!("{code:?}{}", String::from_iter(zones))];
+    }
+    assert!(code == ResponseCode::NoError && response.authorities.is_empty());
+    let records = response.answers.iter();
+    records.map(|record| record.data.to_string()).collect()
 }
 
-/// Response code, answers, and the name of the zone in the authority section.
-fn told(zone: &Zone, name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, Option<String>) {
-    let answer = ask(zone, name, kind);
-    let is_ours = answer.metadata.response_code != ResponseCode::Refused;
-    assert_eq!(answer.metadata.authoritative, is_ours);
-    let soa = answer.authorities.first().map(|it| {
-        assert_eq!(it.record_type(), RecordType::SOA);
-        it.name.to_string()
-    });
-    (answer.metadata.response_code, texts(&answer.answers), soa)
-}
+const NO_DATA: &str = "NoError sidecar.";
+const NO_NAME: &str = "NXDomain sidecar.";
 
 #[test]
 fn service_name_resolves_while_the_service_is_routed() {
     let zone = lab();
-    let answered = |ip: &str| (ResponseCode::NoError, vec![ip.to_owned()], None);
-    let no_data = (ResponseCode::NoError, vec![], Some("sidecar.".to_owned()));
-    let no_name = (ResponseCode::NXDomain, vec![], Some("sidecar.".to_owned()));
     for (name, kind, expected) in [
-        (
-            "web.service.sidecar.",
-            RecordType::A,
-            answered("192.168.168.168"),
-        ),
-        (
-            "WEB.Service.sidecar.",
-            RecordType::A,
-            answered("192.168.168.168"),
-        ),
-        ("web.service.sidecar.", RecordType::AAAA, no_data.clone()),
-        ("web.service.sidecar.", RecordType::TXT, no_data.clone()),
-        (
-            "orders-db-16.service.sidecar.",
-            RecordType::A,
-            answered("192.168.168.168"),
-        ),
-        (
-            "orders_db_16.service.sidecar.",
-            RecordType::A,
-            answered("192.168.168.168"),
-        ),
-        (
-            "services.sidecar.",
-            RecordType::A,
-            answered("192.168.168.168"),
-        ),
-        ("ns.sidecar.", RecordType::A, answered("10.0.0.9")),
+        ("web.service.sidecar.", A, "192.168.168.168"),
+        ("WEB.Service.sidecar.", A, "192.168.168.168"),
+        ("web.service.sidecar.", AAAA, NO_DATA),
+        ("web.service.sidecar.", RecordType::TXT, NO_DATA),
+        ("orders-db-16.service.sidecar.", A, "192.168.168.168"),
+        ("orders_db_16.service.sidecar.", A, "192.168.168.168"),
+        ("services.sidecar.", A, "192.168.168.168"),
+        ("ns.sidecar.", A, "10.0.0.9"),
         // Unhealthy, not routed, unknown.
-        ("sick.service.sidecar.", RecordType::A, no_name.clone()),
-        ("syslog.service.sidecar.", RecordType::A, no_name.clone()),
-        ("nobody.service.sidecar.", RecordType::AAAA, no_name.clone()),
-        ("a.web.service.sidecar.", RecordType::A, no_name.clone()),
-        ("a.b.c.d.e.service.sidecar.", RecordType::A, no_name.clone()),
-        ("web.sidecar.", RecordType::A, no_name),
+        ("sick.service.sidecar.", A, NO_NAME),
+        ("syslog.service.sidecar.", A, NO_NAME),
+        ("unknown.service.sidecar.", AAAA, NO_NAME),
+        ("a.web.service.sidecar.", A, NO_NAME),
+        ("a.b.c.d.e.service.sidecar.", A, NO_NAME),
+        ("web.sidecar.", A, NO_NAME),
         // Names with others below them.
-        ("service.sidecar.", RecordType::A, no_data.clone()),
-        ("instances.service.sidecar.", RecordType::A, no_data.clone()),
-        ("_tcp.service.sidecar.", RecordType::SRV, no_data.clone()),
-        ("sidecar.", RecordType::A, no_data),
+        ("service.sidecar.", A, NO_DATA),
+        ("instances.service.sidecar.", A, NO_DATA),
+        ("_tcp.service.sidecar.", SRV, NO_DATA),
+        ("sidecar.", A, NO_DATA),
+        // Other zones.
+        (".", A, "Refused"),
+        ("example.com.", A, "Refused"),
+        ("web.service.consul.", A, "Refused"),
+        ("local.", A, "Refused"),
+        ("xsidecar.", A, "Refused"),
     ] {
-        assert_eq!(told(&zone, name, kind), expected, "{name} {kind}");
-    }
-    let refused = (ResponseCode::Refused, vec![], None);
-    for name in [
-        ".",
-        "example.com.",
-        "web.service.consul.",
-        "local.",
-        "xsidecar.",
-    ] {
-        assert_eq!(told(&zone, name, RecordType::A), refused, "{name}");
+        assert_eq!(resolve(&zone, name, kind), [expected], "{name} {kind}");
     }
 }
 
 /// Returns the SRV records, by TCP and by UDP, of one instance on this host and one on a peer.
 fn contacts(facts: Facts, access: Access, is_peer_private: bool) -> [Vec<String>; 2] {
     let mut state = State::new("here", "test");
-    let now = Now {
-        wall: Timestamp::from_unix_nanos(3),
-        monotonic: Instant::now(),
-    };
+
     for (hostname, ip) in [("here", "10.0.0.1"), ("there", "10.0.0.2")] {
         let mut record = instance("web", "1", ip, &[("tcp", 9500, 80), ("udp", 9500, 80)]);
         record.hostname = hostname.into();
         let ports = record.ports.iter_mut().flatten();
         ports.for_each(|port| port.access = access);
-        state.apply(record, Author::Own, now).unwrap();
+        state.apply(record, Author::Own, now()).unwrap();
     }
     let peer = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -237,65 +212,51 @@ fn contacts(facts: Facts, access: Access, is_peer_private: bool) -> [Vec<String>
         ..LocalHost::default()
     });
     let zone = Zone::new(facts).next(router.follow(state.snapshot()), state.snapshot());
-    ["_tcp", "_udp"].map(|protocol| {
-        let name = format!("_web.{protocol}.service.sidecar.");
-        told(&zone, &name, RecordType::SRV).1
-    })
+    ["_tcp", "_udp"]
+        .map(|protocol| resolve(&zone, &format!("_web.{protocol}.service.sidecar."), SRV))
 }
 
 #[test]
-fn private_and_tunneled_instances_have_the_address_of_the_services() {
+fn private_and_tunneled_instances_have_the_bind_address() {
     let own = "0 100 80 10-0-0-1.web.instances.service.sidecar.";
     let peer = "0 100 80 10-0-0-2.web.instances.service.sidecar.";
     let proxy = "0 100 9500 192-168-168-168.web.instances.service.sidecar.";
-    let private = Facts {
-        is_private: true,
-        ..facts()
-    };
-    let no_plane = Facts {
-        services: None,
-        ..facts()
-    };
+    let (mut private, mut no_plane) = (facts(), facts());
+    (private.is_private, no_plane.services) = (true, None);
     for (facts, access, is_peer_private, expected) in [
         (facts(), Access::Public, false, &[own, peer][..]),
         (facts(), Access::Public, true, &[own, proxy]),
         (private, Access::Public, false, &[proxy]),
         (facts(), Access::Tunnel, false, &[proxy]),
         (facts(), Access::Local, false, &[proxy]),
-        (no_plane, Access::Tunnel, false, &[]),
+        (no_plane, Access::Tunnel, false, &[NO_NAME]),
     ] {
         let case = format!("{facts:?} {access:?} {is_peer_private}");
-        assert_eq!(
-            contacts(facts, access, is_peer_private),
-            [expected; 2],
-            "{case}"
-        );
+        let records = contacts(facts, access, is_peer_private);
+        assert_eq!(records, [expected; 2], "{case}");
     }
 }
 
 #[test]
 fn names_have_no_address_without_a_data_plane() {
-    let nowhere = Facts {
-        services: None,
-        ..facts()
-    };
+    let mut nowhere = facts();
+    nowhere.services = None;
     let web = instance("web", "1", "10.0.0.1", &[("tcp", 10080, 8001)]);
     let zone = next(&Zone::new(nowhere), &[web]);
     for name in ["web.service.sidecar.", "services.sidecar."] {
-        let (code, answers, _) = told(&zone, name, RecordType::A);
-        assert_eq!((code, answers.len()), (ResponseCode::NoError, 0), "{name}");
+        assert_eq!(resolve(&zone, name, A), [NO_DATA], "{name}");
     }
-    let (_, answers, _) = told(&zone, "web.instances.service.sidecar.", RecordType::A);
-    assert_eq!(answers, ["10.0.0.1"]);
+    let records = resolve(&zone, "web.instances.service.sidecar.", A);
+    assert_eq!(records, ["10.0.0.1"]);
 }
 
 #[test]
 fn srv_records_have_ports_and_weights_of_instances() {
     let zone = lab();
-    let (_, found, _) = told(&zone, "web.instances.service.sidecar.", RecordType::A);
-    assert_eq!(found, ["10.0.0.1", "10.0.0.2"]);
-    let (_, found, _) = told(&zone, "web.instances.service.sidecar.", RecordType::AAAA);
-    assert_eq!(found, ["2001:db8::1"]);
+    let records = resolve(&zone, "web.instances.service.sidecar.", A);
+    assert_eq!(records, ["10.0.0.1", "10.0.0.2"]);
+    let records = resolve(&zone, "web.instances.service.sidecar.", AAAA);
+    assert_eq!(records, ["2001:db8::1"]);
     let one = "0 100 8001 10-0-0-1.web.instances.service.sidecar.";
     let other = "0 100 9001 10-0-0-1.web.instances.service.sidecar.";
     let two = "0 100 8002 10-0-0-2.web.instances.service.sidecar.";
@@ -315,20 +276,18 @@ fn srv_records_have_ports_and_weights_of_instances() {
             vec!["0 100 1514 10-0-0-4.syslog.instances.service.sidecar."],
         ),
     ] {
-        let answer = ask(&zone, name, RecordType::SRV);
-        assert_eq!(texts(&answer.answers), expected, "{name}");
+        let answer = ask(&zone, name, SRV);
+        assert_eq!(resolve(&zone, name, SRV), expected, "{name}");
         // Every target has its address beside it, once, and resolves by itself.
         for record in &answer.answers {
             let RData::SRV(srv) = &record.data else {
                 panic!("{record}");
             };
-            let beside = answer.additionals.iter().filter(|it| it.name == srv.target);
-            let beside: Vec<_> = beside.map(|it| it.data.clone()).collect();
+            let additionals = answer.additionals.iter();
+            let beside = Vec::from_iter(additionals.filter(|record| record.name == srv.target));
             assert_eq!(beside.len(), 1, "{name}: {:?}", answer.additionals);
-            let kind = beside[0].record_type();
-            let target = srv.target.to_string();
-            let (_, found, _) = told(&zone, &target, kind);
-            assert_eq!(found, [beside[0].to_string()]);
+            let addresses = resolve(&zone, &srv.target.to_string(), beside[0].record_type());
+            assert_eq!(addresses, [beside[0].data.to_string()]);
         }
     }
     let no_name = [
@@ -341,11 +300,10 @@ fn srv_records_have_ports_and_weights_of_instances() {
         "_web._tcp.sidecar.",
     ];
     for name in no_name {
-        let (code, ..) = told(&zone, name, RecordType::SRV);
-        assert_eq!(code, ResponseCode::NXDomain, "{name}");
+        assert_eq!(resolve(&zone, name, SRV), [NO_NAME], "{name}");
     }
-    let (_, _, soa) = told(&zone, "_1._web._tcp.sidecar.local.", RecordType::SRV);
-    assert_eq!(soa.as_deref(), Some("sidecar.local."));
+    let local = resolve(&zone, "_1._web._tcp.sidecar.local.", SRV);
+    assert_eq!(local, ["NXDomain sidecar.local."]);
 }
 
 #[test]
@@ -356,26 +314,24 @@ fn zone_has_the_records_that_resolvers_expect() {
         ("sidecar.local.", RecordType::NS, "ns.sidecar."),
         // A minimal answer instead of all records.
         ("web.service.sidecar.", RecordType::ANY, "RFC8482 "),
+        ("sidecar.", RecordType::AXFR, "Refused"),
+        ("sidecar.", RecordType::IXFR, "Refused"),
     ] {
-        let (_, found, _) = told(&zone, name, kind);
-        assert_eq!(found.concat().replace('"', ""), expected, "{name} {kind}");
+        let records = resolve(&zone, name, kind);
+        assert_eq!(records.concat().replace('"', ""), expected, "{name} {kind}");
     }
     let answer = ask(&zone, "sidecar.", RecordType::SOA);
     let RData::SOA(soa) = &answer.answers[0].data else {
         panic!("{answer}");
     };
     assert_eq!((soa.minimum, answer.answers[0].ttl), (1, 1));
-    for kind in [RecordType::AXFR, RecordType::IXFR] {
-        let (code, ..) = told(&zone, "sidecar.", kind);
-        assert_eq!(code, ResponseCode::Refused);
-    }
 }
 
 #[test]
 fn case_of_the_query_name_is_preserved() {
-    let answer = ask(&lab(), "wEb.SERVICE.sideCar.", RecordType::A);
+    let answer = ask(&lab(), "wEb.SERVICE.sideCar.", A);
     assert!(answer.queries[0].name.eq_case(&answer.answers[0].name));
-    let answer = ask(&lab(), "nObody.SERVICE.sideCar.", RecordType::A);
+    let answer = ask(&lab(), "unKnown.SERVICE.sideCar.", A);
     let zone = Name::from_ascii("sideCar.").unwrap();
     assert!(answer.authorities[0].name.eq_case(&zone));
 }
@@ -390,15 +346,12 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
         })
         .collect();
     let zone = zone(&many);
-    let srv = question("_web._tcp.service.sidecar.", RecordType::SRV);
+    let srv = question("_web._tcp.service.sidecar.", SRV);
     for (question, longest) in [
         (srv.clone(), 512),
         (with_edns(srv.clone(), 100), 512),
         (with_edns(srv.clone(), 900), 900),
-        (
-            with_edns(srv.clone(), 4096),
-            usize::from(DATAGRAM_BYTES_MAX),
-        ),
+        (with_edns(srv.clone(), 4096), DATAGRAM_BYTES_MAX.into()),
     ] {
         let (answer, length) = ask_by(Transport::Datagram, &zone, &question, 0);
         assert!(answer.metadata.truncation);
@@ -413,7 +366,7 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
     assert!(answer.metadata.truncation && answer.answers.is_empty());
     assert_eq!(length, srv.to_vec().unwrap().len());
 
-    let question = question("web.instances.service.sidecar.", RecordType::A);
+    let question = question("web.instances.service.sidecar.", A);
     let first = |rotation| {
         let (answer, _) = ask_by(Transport::Stream, &zone, &question, rotation);
         answer.answers[0].data.to_string()
@@ -426,7 +379,7 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
 #[test]
 fn invalid_queries_get_their_response_codes() {
     let zone = lab();
-    let good = question("web.service.sidecar.", RecordType::A);
+    let good = question("web.service.sidecar.", A);
     let code = |message: &Message| {
         let (answer, _) = ask_by(Transport::Datagram, &zone, message, 0);
         answer.metadata.response_code
@@ -449,10 +402,8 @@ fn invalid_queries_get_their_response_codes() {
     let mut out = Vec::new();
     let response = good.clone().into_response().to_vec().unwrap();
     for silent in [&response[..], &response[..11], b""] {
-        assert_eq!(
-            answer(silent, Transport::Datagram, &zone, 0, &mut out),
-            None
-        );
+        let answered = answer(silent, Transport::Datagram, &zone, 0, &mut out);
+        assert_eq!(answered, None);
     }
     // Cut in the middle of the question.
     let bytes = good.to_vec().unwrap();
@@ -470,30 +421,30 @@ fn zone_follows_changed_and_removed_services() {
     assert_eq!(zone.len(), 2);
     let moved = instance("web", "1", "10.0.0.3", &[("tcp", 10080, 8001)]);
     let zone = next(&zone, &[moved]);
-    let (_, found, _) = told(&zone, "web.instances.service.sidecar.", RecordType::A);
-    assert_eq!(found, ["10.0.0.3"]);
-    let (code, ..) = told(&zone, "db.service.sidecar.", RecordType::A);
-    assert_eq!(code, ResponseCode::NXDomain);
+    let records = resolve(&zone, "web.instances.service.sidecar.", A);
+    assert_eq!(records, ["10.0.0.3"]);
+    assert_eq!(resolve(&zone, "db.service.sidecar.", A), [NO_NAME]);
     // Two services with the same label are ranked by age, then by name.
     let twins = ["my.db", "my_db"].map(|name| instance(name, name, "10.0.0.1", &[("tcp", 1, 1)]));
     let mut twins = twins.to_vec();
     twins[1].ports.as_mut().unwrap()[0].service_port = 2;
     twins[1].ports.as_mut().unwrap()[0].port = 2;
     let zone = next(&zone, &twins);
+    assert_eq!((zone.len(), zone.nameless.len()), (1, 1));
+    let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);
     assert_eq!(
-        (zone.len(), zone.nameless.len()),
-        (1, 1),
-        "{:?}",
-        zone.nameless
+        records,
+        ["0 100 1 10-0-0-1.my-db.instances.service.sidecar."]
     );
-    let (_, found, _) = told(&zone, "_my-db._tcp.service.sidecar.", RecordType::SRV);
-    assert_eq!(found, ["0 100 1 10-0-0-1.my-db.instances.service.sidecar."]);
     // An unhealthy service keeps its name.
     twins[0].status = Status::Unhealthy;
     let zone = next(&zone, &twins);
     assert_eq!((zone.len(), zone.nameless.len()), (0, 1));
     twins[0].status = Status::Tombstone;
     let zone = next(&zone, &twins);
-    let (_, found, _) = told(&zone, "_my-db._tcp.service.sidecar.", RecordType::SRV);
-    assert_eq!(found, ["0 100 2 10-0-0-1.my-db.instances.service.sidecar."]);
+    let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);
+    assert_eq!(
+        records,
+        ["0 100 2 10-0-0-1.my-db.instances.service.sidecar."]
+    );
 }

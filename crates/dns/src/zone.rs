@@ -165,11 +165,7 @@ impl Zone {
                 .udp
                 .extend(direct.filter_map(|(port, endpoint)| self.contact(*port, endpoint, true)));
         }
-        let existing = || {
-            snapshot
-                .services()
-                .filter(|service| !service.is_tombstone())
-        };
+        let existing = || snapshot.services().filter(|record| !record.is_tombstone());
         let oldest = |name: &str| {
             let services = existing().filter(|service| service.name == name);
             let created = services.map(|service| service.created);

@@ -66,11 +66,7 @@ pub fn choose(
     exclude: &[IpAddr],
     current: Option<IpAddr>,
 ) -> Option<Advertised> {
-    let is_own = |ip: &IpAddr| {
-        interfaces
-            .iter()
-            .any(|interface| interface.addresses.contains(ip))
-    };
+    let is_own = |ip: &IpAddr| interfaces.iter().any(|link| link.addresses.contains(ip));
     let fits = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified() && !exclude.contains(ip);
     let pick = |candidates: Vec<IpAddr>, rule| {
         let current = current.filter(|ip| candidates.contains(ip));
@@ -81,8 +77,7 @@ pub fn choose(
     let named = named.filter(|ip| fits(ip) && is_own(ip)).collect();
     let routed = seeds.iter().filter(|route| !route.seed.is_loopback());
     let routed = routed
-        .filter_map(|route| route.source)
-        .filter(fits)
+        .filter_map(|route| route.source.filter(fits))
         .collect();
     pick(named, Rule::Seed)
         .or_else(|| pick(routed, Rule::Route))
@@ -140,7 +135,7 @@ mod tests {
             kind: kind.to_owned(),
             is_up: true,
             is_loopback: name == "lo",
-            addresses: addresses.iter().map(|it| it.parse().unwrap()).collect(),
+            addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
             ..Interface::default()
         }
     }
@@ -157,74 +152,41 @@ mod tests {
     fn chosen(interfaces: &[Interface], routes: &[(&str, &str)], current: &str) -> String {
         let exclude = ["192.168.168.168".parse().unwrap()];
         let chosen = choose(interfaces, &seeds(routes), &exclude, current.parse().ok());
-        chosen.map_or_else(String::new, |it| format!("{} {:?}", it.ip, it.rule))
+        chosen.map_or_else(String::new, |choice| {
+            format!("{} {:?}", choice.ip, choice.rule)
+        })
     }
 
     #[test]
     fn hosts_advertise_the_address_that_peers_reach() {
-        let lo = || interface(1, "lo", "", &["127.0.0.1", "192.168.168.168", "::1"]);
+        let host = |interfaces: &[Interface], routes: &[(&str, &str)]| {
+            let lo = interface(1, "lo", "", &["127.0.0.1", "192.168.168.168", "::1"]);
+            chosen(&[&[lo], interfaces].concat(), routes, "")
+        };
         let docker0 = || interface(2, "docker0", "bridge", &["172.17.0.1"]);
-        let nat = || interface(3, "eth0", "", &["10.0.2.15"]);
-        for (case, interfaces, routes, expected) in [
-            (
-                "eth0 is younger than docker0",
-                vec![lo(), docker0(), interface(3, "eth0", "", &["10.0.0.1"])],
-                &[][..],
-                "10.0.0.1 Interface",
-            ),
-            (
-                "a public address beside docker0",
-                vec![lo(), docker0(), interface(3, "eth0", "", &["203.0.113.1"])],
-                &[],
-                "203.0.113.1 Interface",
-            ),
-            (
-                "Vagrant: this host is a seed",
-                vec![lo(), nat(), interface(4, "eth1", "", &["192.168.56.11"])],
-                &[
-                    ("192.168.56.11", "192.168.56.11"),
-                    ("192.168.56.12", "192.168.56.11"),
-                ],
-                "192.168.56.11 Seed",
-            ),
-            (
-                "Vagrant: another host is the seed",
-                vec![lo(), nat(), interface(4, "eth1", "", &["192.168.56.11"])],
-                &[("192.168.56.12", "192.168.56.11")],
-                "192.168.56.11 Route",
-            ),
-            (
-                "seeds of this host alone say nothing of the network",
-                vec![lo(), docker0(), interface(3, "eth0", "", &["10.0.0.1"])],
-                &[("127.0.0.1", "127.0.0.1")],
-                "10.0.0.1 Interface",
-            ),
-            (
-                "a seed without a route",
-                vec![lo(), interface(3, "eth0", "", &["10.0.0.1"])],
-                &[("fd00::1", "")],
-                "10.0.0.1 Interface",
-            ),
-            (
-                "IPv6 only",
-                vec![lo(), interface(2, "eth0", "", &["fe80::1", "fd00:1::1"])],
-                &[],
-                "fd00:1::1 Interface",
-            ),
-            (
-                "pods' networks come last",
-                vec![
-                    lo(),
-                    interface(2, "kube-ipvs0", "dummy", &["10.96.0.1"]),
-                    interface(3, "eth0", "", &["198.51.100.7"]),
-                ],
-                &[],
-                "198.51.100.7 Interface",
-            ),
-            ("no network", vec![lo(), docker0()], &[], ""),
-        ] {
-            assert_eq!(chosen(&interfaces, routes, ""), expected, "{case}");
+        let eth0 = |addresses: &[&str]| interface(3, "eth0", "", addresses);
+        // Interfaces that are older than eth0.
+        let usual = [docker0(), eth0(&["10.0.0.1"])];
+        assert_eq!(host(&usual, &[]), "10.0.0.1 Interface");
+        let public = [docker0(), eth0(&["203.0.113.1"])];
+        assert_eq!(host(&public, &[]), "203.0.113.1 Interface");
+        let pods = interface(2, "kube-ipvs0", "dummy", &["10.96.0.1"]);
+        let node = [pods, eth0(&["198.51.100.7"])];
+        assert_eq!(host(&node, &[]), "198.51.100.7 Interface");
+        // Seeds that say nothing of the network: this host alone, and one without a route.
+        for route in [("127.0.0.1", "127.0.0.1"), ("fd00::1", "")] {
+            assert_eq!(host(&usual, &[route]), "10.0.0.1 Interface");
         }
+        // Vagrant, where eth0 is behind NAT.
+        let (own, other) = ("192.168.56.11", "192.168.56.12");
+        let vagrant = [eth0(&["10.0.2.15"]), interface(4, "eth1", "", &[own])];
+        let routes = [(own, own), (other, own)];
+        assert_eq!(host(&vagrant, &routes), "192.168.56.11 Seed");
+        assert_eq!(host(&vagrant, &routes[1..]), "192.168.56.11 Route");
+
+        let ipv6_only = [eth0(&["fe80::1", "fd00:1::1"])];
+        assert_eq!(host(&ipv6_only, &[]), "fd00:1::1 Interface");
+        assert_eq!(host(&[docker0()], &[]), "");
     }
 
     #[test]
@@ -235,9 +197,9 @@ mod tests {
             interface(4, "eth1", "", &["192.168.56.11", "192.168.168.168"]),
         ];
         let exclude = ["192.168.168.168".parse().unwrap()];
-        let found = equally_good(&interfaces, &exclude).into_iter();
-        let found: Vec<String> = found.map(|ip| ip.to_string()).collect();
-        assert_eq!(found, ["10.0.2.15", "192.168.56.11"]);
+        let candidates = equally_good(&interfaces, &exclude).into_iter();
+        let candidates: Vec<String> = candidates.map(|ip| ip.to_string()).collect();
+        assert_eq!(candidates, ["10.0.2.15", "192.168.56.11"]);
     }
 
     #[test]

@@ -137,10 +137,6 @@ fn add(_wanted: IpAddr) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn addresses(texts: &[&str]) -> Vec<IpAddr> {
-        texts.iter().map(|text| text.parse().unwrap()).collect()
-    }
-
     #[test]
     fn loopback_and_unspecified_addresses_are_always_present() {
         for text in ["127.0.0.1", "0.0.0.0", "::", "::1"] {
@@ -156,24 +152,17 @@ mod tests {
     }
 
     #[test]
-    fn fallback_is_the_loopback_address_with_a_command_that_adds_the_address() {
+    fn missing_address_has_a_fallback_and_a_command() {
         let v4 = "192.168.168.168".parse().unwrap();
         let v6 = "fd00::168".parse().unwrap();
-        assert_eq!(
-            [loopback(v4), loopback(v6)],
-            *addresses(&["127.0.0.1", "::1"])
-        );
+        assert_eq!(loopback(v4).to_string(), "127.0.0.1");
+        assert_eq!(loopback(v6).to_string(), "::1");
+        let command = command_to_add(v4);
         if cfg!(target_os = "linux") {
-            assert_eq!(
-                command_to_add(v4),
-                "ip address add 192.168.168.168/32 dev lo"
-            );
+            assert_eq!(command, "ip address add 192.168.168.168/32 dev lo");
             assert_eq!(command_to_add(v6), "ip address add fd00::168/128 dev lo");
         } else {
-            assert_eq!(
-                command_to_add(v4),
-                "ifconfig lo0 inet 192.168.168.168/32 alias"
-            );
+            assert_eq!(command, "ifconfig lo0 inet 192.168.168.168/32 alias");
         }
     }
 }

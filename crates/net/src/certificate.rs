@@ -112,14 +112,10 @@ impl Certificate {
                 }) => {}
             Ok(Some(_)) | Err(_) => return false,
         }
-        let attributes = self
-            .subject()
-            .iter()
-            .filter(|attribute| attribute.oid == COMMON_NAME);
+        let attributes = self.subject().iter();
+        let common = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
         // The last one is the most specific.
-        let name = attributes
-            .last()
-            .map(|attribute| str::from_utf8(attribute.value.value()));
+        let name = common.last().map(|name| str::from_utf8(name.value.value()));
         let Some(Ok(name)) = name else {
             return false;
         };
@@ -128,9 +124,7 @@ impl Certificate {
             ServerName::DnsName(_) => text.split_once('.').map(|(_, domain)| domain),
             _ => None,
         };
-        let pattern = name
-            .strip_prefix("*.")
-            .filter(|domain| domain.contains('.'));
+        let pattern = name.strip_prefix("*.").filter(|rest| rest.contains('.'));
         name.eq_ignore_ascii_case(&text)
             || pattern
                 .zip(domain)
@@ -186,20 +180,13 @@ fn is(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::trusted_certs::tests::vector;
 
     #[test]
     fn authorities_are_marked_or_self_signed_with_version_1() {
-        let is_authority = |der: &[u8]| Certificate::parse(der).unwrap().is_authority();
-        assert!(is_authority(include_bytes!(
-            "../tests/vectors/tls/authority.der"
-        )));
-        assert!(is_authority(include_bytes!("../tests/vectors/tls/v1.der")));
-        assert!(!is_authority(include_bytes!(
-            "../tests/vectors/tls/v1-issued.der"
-        )));
-        // Version 3 without a mark.
-        assert!(!is_authority(include_bytes!(
-            "../tests/vectors/tls/wildcard.der"
-        )));
+        let is_authority = |name| Certificate::parse(&vector(name)).unwrap().is_authority();
+        assert!(is_authority("authority") && is_authority("v1"));
+        // The second has version 3 without a mark.
+        assert!(!is_authority("v1-issued") && !is_authority("wildcard"));
     }
 }

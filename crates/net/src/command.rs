@@ -225,12 +225,14 @@ mod tests {
     /// Far more than any program here takes; only a failing test reaches it.
     const AMPLE: Duration = Duration::from_secs(30);
 
+    async fn run_line(line: String) -> Result<String, CommandError> {
+        let words = shell_words::split(&line).unwrap();
+        run(&words, AMPLE, &ProcessReaper::default()).await
+    }
+
     async fn outcome(line: &str) -> Result<(), String> {
-        let words = shell_words::split(line).unwrap();
-        let output = run(&words, AMPLE, &ProcessReaper::default()).await;
-        output
-            .map(drop)
-            .map_err(|error| format!("{error}: {:?}", error.output()))
+        let describe = |error: CommandError| format!("{error}: {:?}", error.output());
+        run_line(line.to_owned()).await.map(drop).map_err(describe)
     }
 
     #[tokio::test]
@@ -255,10 +257,8 @@ mod tests {
     #[tokio::test]
     async fn missing_program_error_names_the_program() {
         let error = outcome("/no/such/check -v").await.unwrap_err();
-        assert!(
-            error.starts_with("cannot run \"/no/such/check\""),
-            "{error}"
-        );
+        let expected = "cannot run \"/no/such/check\"";
+        assert!(error.starts_with(expected), "{error}");
         assert!(run(&[], AMPLE, &ProcessReaper::default()).await.is_err());
     }
 
@@ -270,13 +270,9 @@ mod tests {
     #[tokio::test]
     async fn output_is_truncated_and_never_blocks_the_program() {
         let line = "/bin/sh -c 'head -c 1000000 /dev/zero | tr \"\\\\0\" x; exit 1'";
-        let words = shell_words::split(line).unwrap();
-        let Err(CommandError::Failed { output, .. }) =
-            run(&words, AMPLE, &ProcessReaper::default()).await
-        else {
-            panic!("it fails");
-        };
-        assert_eq!(output, "x".repeat(OUTPUT_BYTES_MAX));
+        let error = run_line(line.to_owned()).await.unwrap_err();
+        assert!(matches!(error, CommandError::Failed { .. }), "{error}");
+        assert_eq!(error.output(), "x".repeat(OUTPUT_BYTES_MAX));
     }
 
     #[tokio::test]
@@ -294,9 +290,7 @@ mod tests {
     #[tokio::test]
     async fn timeout_kills_grandchildren() {
         let witness = Witness::new();
-        let words = shell_words::split(&witness.command_line()).unwrap();
-        let check =
-            tokio::spawn(async move { run(&words, AMPLE, &ProcessReaper::default()).await });
+        let check = tokio::spawn(run_line(witness.command_line()));
         let (_, fifo, _witness) = witness.born().await;
         tokio::time::pause();
         tokio::time::advance(AMPLE).await;
@@ -310,9 +304,7 @@ mod tests {
     #[tokio::test]
     async fn dropped_check_kills_grandchildren() {
         let witness = Witness::new();
-        let words = shell_words::split(&witness.command_line()).unwrap();
-        let check =
-            tokio::spawn(async move { run(&words, AMPLE, &ProcessReaper::default()).await });
+        let check = tokio::spawn(run_line(witness.command_line()));
         let (_, fifo, _witness) = witness.born().await;
         check.abort();
         dead(fifo).await;

@@ -423,7 +423,7 @@ mod tests {
     use crate::descriptors::is_caused_by_shortage;
 
     #[tokio::test]
-    async fn a_shortage_is_reported_although_another_address_refuses() {
+    async fn shortage_is_reported_although_another_address_refuses() {
         let addresses = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let deadline = Deadline::after(Duration::from_secs(30));
         let connect = async |address: SocketAddr| -> io::Result<()> {

@@ -13,9 +13,7 @@ pub const RECOMMENDED_MIN: usize = 4096;
 /// Maximum number of open files of this process.
 pub fn limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
-    limit.map_or(usize::MAX, |limit| {
-        usize::try_from(limit).unwrap_or(usize::MAX)
-    })
+    usize::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
 }
 
 /// Whether an operation failed because this process or host has no free file descriptor, or no memory for a socket.
@@ -42,13 +40,13 @@ mod tests {
             address: ([127, 0, 0, 1], 80).into(),
             cause: errno.into(),
         };
-        for (errno, is_ours) in [
+        for (errno, expected) in [
             (Errno::MFILE, true),
             (Errno::NFILE, true),
             (Errno::CONNREFUSED, false),
             (Errno::TIMEDOUT, false),
         ] {
-            assert_eq!(is_caused_by_shortage(&dial(errno)), is_ours, "{errno:?}");
+            assert_eq!(is_caused_by_shortage(&dial(errno)), expected, "{errno:?}");
         }
     }
 }

@@ -95,7 +95,7 @@ mod tests {
         let path = directory.path().join("file");
         let (reload_tx, reload_rx) = watch::channel(0);
         let mut watcher = FileWatcher::new(&[&path]).reloaded_by(reload_rx);
-        assert!(!watcher.changed().await, "a missing file is news, too");
+        assert!(!watcher.changed().await, "a missing file is reported, too");
         let quiet = Duration::from_secs(60);
         let next = tokio::time::timeout(quiet, watcher.changed());
         assert!(next.await.is_err());

@@ -57,9 +57,8 @@ pub fn reach(interface: &Interface, all: &[Interface]) -> Reach {
         let mut ports = all.iter().filter(is_port);
         ports.any(|port| UPLINKS.contains(&port.kind.as_str()))
     };
-    let is_host_only = HOST_ONLY
-        .iter()
-        .any(|prefix| interface.name.starts_with(prefix));
+    let name = &interface.name;
+    let is_host_only = HOST_ONLY.iter().any(|prefix| name.starts_with(prefix));
     if is_host_only || (interface.kind == "bridge" && !has_uplink()) {
         Reach::Inside
     } else if interface.is_loopback || OVERLAYS.contains(&interface.kind.as_str()) {
@@ -156,7 +155,7 @@ mod tests {
             ("eth0", Reach::Network),
             ("vboxnet0", Reach::Inside),
         ] {
-            let interface = all.iter().find(|it| it.name == name).unwrap();
+            let interface = all.iter().find(|interface| interface.name == name).unwrap();
             assert_eq!(reach(interface, &all), expected, "{name}");
         }
     }

@@ -72,8 +72,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invisible_characters_are_removed_at_the_edges_and_found_inside() {
-        for (text, trimmed, found) in [
+    fn invisible_characters_are_trimmed_and_found_inside() {
+        for (text, trimmed, expected) in [
             ("web", "web", None),
             ("größe 1", "größe 1", None),
             ("\u{feff}web\u{200b}", "web", None),
@@ -82,20 +82,20 @@ mod tests {
             ("ü\u{a0}b", "ü\u{a0}b", Some((2, '\u{a0}'))),
         ] {
             assert_eq!(trim(text), trimmed);
-            let inside = find(trim(text)).map(|found| (found.position, found.char));
-            assert_eq!(inside, found, "{text:?}");
+            let inside = find(trim(text)).map(|invisible| (invisible.position, invisible.char));
+            assert_eq!(inside, expected, "{text:?}");
         }
-        let shown = find("w\u{a0}").unwrap().to_string();
-        assert_eq!(shown, "character 2 is invisible (U+00A0)");
+        let message = find("w\u{a0}").unwrap().to_string();
+        assert_eq!(message, "character 2 is invisible (U+00A0)");
     }
 
     #[test]
-    fn files_may_have_them_in_comments_only() {
+    fn invisible_characters_are_allowed_in_comments_only() {
         for text in ["a: b\n", "#\u{a0}note\na: b #\u{a0}note", ""] {
             assert_eq!(check_lines(text), Ok(()), "{text:?}");
         }
-        let (line, found) = check_lines("a:\n\u{a0}\u{a0}b: c").unwrap_err();
-        assert_eq!((line, found.position), (2, 1));
+        let (line, invisible) = check_lines("a:\n\u{a0}\u{a0}b: c").unwrap_err();
+        assert_eq!((line, invisible.position), (2, 1));
         assert!(check_lines("a: b\u{200b} # note").is_err());
     }
 }

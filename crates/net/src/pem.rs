@@ -136,22 +136,16 @@ fn sections(text: &[u8]) -> Vec<Section<'_>> {
 mod tests {
     use data_encoding::BASE64;
 
-    use super::*;
+    use super::{PemError::*, *};
 
     const CERTIFICATE: &[u8] = include_bytes!("../tests/vectors/tls/localhost.der");
     const KEY: &[u8] = include_bytes!("../tests/vectors/tls/localhost.key.der");
 
     fn pem(label: &str, der: &[u8]) -> String {
         let text = BASE64.encode(der);
-        let lines: Vec<&str> = text
-            .as_bytes()
-            .chunks(64)
-            .map(|chunk| str::from_utf8(chunk).unwrap())
-            .collect();
-        format!(
-            "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
-            lines.join("\n")
-        )
+        let lines = text.as_bytes().chunks(64).collect::<Vec<_>>().join(&b'\n');
+        let lines = String::from_utf8(lines).unwrap();
+        format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
     }
 
     #[test]
@@ -167,8 +161,8 @@ mod tests {
             // The key has lost its line breaks.
             text.replace(&key, &format!("{}\n", key.replace('\n', " "))),
         ] {
-            let found = certificates(text.as_bytes()).unwrap();
-            assert_eq!(found, [CERTIFICATE, CERTIFICATE].map(CertificateDer::from));
+            let parsed = certificates(text.as_bytes()).unwrap();
+            assert_eq!(parsed, [CERTIFICATE, CERTIFICATE].map(CertificateDer::from));
         }
         assert_eq!(private_key(text.as_bytes()).unwrap().secret_der(), KEY);
     }
@@ -178,45 +172,25 @@ mod tests {
         let (certificate, key) = (pem("CERTIFICATE", CERTIFICATE), pem("PRIVATE KEY", KEY));
         let joined = format!("{key}{certificate}").replace('\n', " ");
         let name = "friendlyName: a\n";
-        for (text, for_certificates, for_key) in [
+        let request = key.replace("PRIVATE KEY", "CERTIFICATE REQUEST");
+        for (text, error) in [
+            (String::new(), None),
+            (request, None),
+            (joined, Some(Joined(1))),
+            (format!("{name}{}", &key[..99]), Some(Unfinished(2))),
             (
-                String::new(),
-                PemError::NoCertificate,
-                PemError::NoPrivateKey,
-            ),
-            (joined, PemError::Joined(1), PemError::Joined(1)),
-            (
-                format!("{name}{}", &key[..99]),
-                PemError::Unfinished(2),
-                PemError::Unfinished(2),
-            ),
-            (
-                format!("{name}{}", key.replace("\nM", "\n%")),
-                PemError::NotBase64(2),
-                PemError::NotBase64(2),
-            ),
-            (
-                request_of(&key),
-                PemError::NoCertificate,
-                PemError::NoPrivateKey,
+                format!("{name}{key}").replace("\nM", "\n%"),
+                Some(NotBase64(2)),
             ),
         ] {
-            let text = text.as_bytes();
-            assert_eq!(certificates(text).unwrap_err(), for_certificates);
-            assert_eq!(authorities(text).unwrap_err(), for_certificates);
-            assert_eq!(private_key(text).unwrap_err(), for_key);
+            let (text, or) = (text.as_bytes(), |absence| error.unwrap_or(absence));
+            assert_eq!(certificates(text).unwrap_err(), or(NoCertificate));
+            assert_eq!(authorities(text).unwrap_err(), or(NoCertificate));
+            assert_eq!(private_key(text).unwrap_err(), or(NoPrivateKey));
         }
-        assert_eq!(certificates(key.as_bytes()), Err(PemError::NoCertificate));
+        assert_eq!(certificates(key.as_bytes()), Err(NoCertificate));
         let half = format!("{certificate}{}", &certificate[..99]);
-        assert!(matches!(
-            certificates(half.as_bytes()),
-            Err(PemError::Unfinished(_))
-        ));
+        assert!(matches!(certificates(half.as_bytes()), Err(Unfinished(_))));
         assert_eq!(authorities(half.as_bytes()).unwrap().len(), 1);
-    }
-
-    /// The same text under a label that nothing here reads.
-    fn request_of(text: &str) -> String {
-        text.replace("PRIVATE KEY", "CERTIFICATE REQUEST")
     }
 }

@@ -107,11 +107,7 @@ mod tests {
     fn this_process_is_found_by_its_port() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let owner = of(listener.local_addr().unwrap().port()).unwrap();
-        assert!(
-            owner
-                .to_string()
-                .ends_with(&format!("(pid {})", std::process::id())),
-            "{owner}"
-        );
+        let pid = format!("(pid {})", std::process::id());
+        assert!(owner.to_string().ends_with(&pid), "{owner}");
     }
 }

@@ -58,10 +58,10 @@ mod tests {
         let (before, open) = (memory().unwrap(), descriptors().unwrap());
         let file = std::fs::File::open("/proc/self/statm").unwrap();
         let taken = vec![1_u8; 64 << 20];
-        let held = std::hint::black_box(&taken).len() as u64;
+        let bytes = std::hint::black_box(&taken).len() as u64;
         let after = memory().unwrap();
         assert!(
-            after.anonymous >= before.anonymous + held / 2,
+            after.anonymous >= before.anonymous + bytes / 2,
             "{before:?} {after:?}"
         );
         assert!(after.resident >= after.anonymous);

@@ -38,16 +38,11 @@ mod tests {
         let start = Instant::now();
         let mut failure = RepeatedFailure::default();
         assert_eq!(failure.ends(start), None);
-        let begins: Vec<bool> = (0..700)
-            .map(|at| {
-                let now = start + Duration::from_millis(100 * at);
-                let begins = failure.begins(now);
-                assert_eq!(failure.ends(now), None);
-                begins
-            })
-            .collect();
-        assert_eq!(begins.iter().filter(|it| **it).count(), 1);
-        assert!(begins[0]);
+        for number in 0..700 {
+            let now = start + Duration::from_millis(100 * number);
+            assert_eq!(failure.begins(now), number == 0);
+            assert_eq!(failure.ends(now), None);
+        }
         let end = start + Duration::from_secs(80);
         assert_eq!(failure.ends(end), Some(700));
         assert_eq!(failure.ends(end), None);

@@ -62,9 +62,8 @@ impl ShellWord {
             return false;
         }
         let text = self.text.as_str();
-        let is_operator = ["||", "&&"]
-            .iter()
-            .any(|operator| text.starts_with(operator))
+        let is_operator = text.starts_with("||")
+            || text.starts_with("&&")
             || ["|", "&"].contains(&text)
             || text.ends_with(';');
         let target = text
@@ -169,39 +168,16 @@ mod tests {
 
     #[test]
     fn unclosed_quotes_are_reported_with_their_position() {
-        for (line, error) in [
-            (
-                "it's",
-                WordsError::UnclosedQuote {
-                    quote: '\'',
-                    position: 3,
-                },
-            ),
-            (
-                "a \"b",
-                WordsError::UnclosedQuote {
-                    quote: '"',
-                    position: 3,
-                },
-            ),
-            (
-                "a \"b\\",
-                WordsError::UnclosedQuote {
-                    quote: '"',
-                    position: 3,
-                },
-            ),
-            (
-                "a '\\' '",
-                WordsError::UnclosedQuote {
-                    quote: '\'',
-                    position: 7,
-                },
-            ),
-            ("a \\", WordsError::TrailingBackslash),
+        for (line, quote, position) in [
+            ("it's", '\'', 3),
+            ("a \"b", '"', 3),
+            ("a \"b\\", '"', 3),
+            ("a '\\' '", '\'', 7),
         ] {
+            let error = WordsError::UnclosedQuote { quote, position };
             assert_eq!(split(line), Err(error), "{line}");
         }
+        assert_eq!(split("a \\"), Err(WordsError::TrailingBackslash));
         let error = split("it's").unwrap_err().to_string();
         assert_eq!(
             error,

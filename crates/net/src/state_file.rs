@@ -273,7 +273,7 @@ fn unwritable(directory: &Path, kind: ErrorKind) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
 
@@ -303,16 +303,13 @@ mod tests {
         assert_eq!(directory.load(secret, text), None);
         assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
         assert_eq!(directory.load(secret, text).unwrap(), "two");
-        let mode = fs::metadata(path.join("file"))
-            .unwrap()
-            .permissions()
-            .mode();
+        let mode = fs::metadata(path.join("file")).unwrap().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(fs::read_dir(&path).unwrap().count(), 1);
     }
 
     #[test]
-    fn old_copy_of_a_current_file_is_removed_if_it_cannot_be_replaced() {
+    fn outdated_file_is_removed_if_it_cannot_be_replaced() {
         for (kind, left) in [(Kind::Current, None), (Kind::Plain, Some("old"))] {
             let path = tempfile::tempdir().unwrap();
             let directory = StateDirectory::open(path.path(), true);

@@ -66,14 +66,14 @@ mod tests {
 
     #[test]
     fn nearest_word_is_suggested_within_the_maximum_distance() {
-        let known = ["SIDECAR_SEEDS", "SIDECAR_PROXY", "SIDECAR_BIND_IP"];
-        let known = Vocabulary::from_iter(known);
-        let meant = |word| known.closest(word);
-        assert_eq!(meant("SIDECAR_SEED"), Some("SIDECAR_SEEDS"));
-        assert_eq!(meant("SIDECR_PROXI"), Some("SIDECAR_PROXY"));
-        assert_eq!(meant("sidecar-bind-ip"), Some("SIDECAR_BIND_IP"));
-        assert_eq!(meant("SIDECAR_NONSENSE"), None);
-        assert_eq!(meant(&"SIDECAR_SEEDS".repeat(100_000)), None);
+        let vocabulary = ["SIDECAR_SEEDS", "SIDECAR_PROXY", "SIDECAR_BIND_IP"];
+        let vocabulary = Vocabulary::from_iter(vocabulary);
+        let closest = |word| vocabulary.closest(word);
+        assert_eq!(closest("SIDECAR_SEED"), Some("SIDECAR_SEEDS"));
+        assert_eq!(closest("SIDECR_PROXI"), Some("SIDECAR_PROXY"));
+        assert_eq!(closest("sidecar-bind-ip"), Some("SIDECAR_BIND_IP"));
+        assert_eq!(closest("SIDECAR_NONSENSE"), None);
+        assert_eq!(closest(&"SIDECAR_SEEDS".repeat(100_000)), None);
     }
 
     proptest::proptest! {

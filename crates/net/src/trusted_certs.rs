@@ -279,12 +279,10 @@ impl ServerCertVerifier for TrustedCertVerifier {
             return verify_tls12_signature(message, cert, dss, &self.algorithms);
         };
         let mut schemes = self.algorithms.mapping.iter();
-        let algorithms = schemes.find(|(scheme, _)| *scheme == dss.scheme);
-        let mut algorithms = algorithms
-            .map_or(&[][..], |(_, algorithms)| algorithms)
-            .iter();
-        if algorithms.any(|algorithm| certificate.has_signed(*algorithm, message, dss.signature()))
-        {
+        let scheme = schemes.find(|(scheme, _)| *scheme == dss.scheme);
+        let has_signed =
+            |algorithm: &_| certificate.has_signed(*algorithm, message, dss.signature());
+        if scheme.is_some_and(|(_, algorithms)| algorithms.iter().any(has_signed)) {
             Ok(HandshakeSignatureValid::assertion())
         } else {
             Err(CertificateError::BadSignature.into())
@@ -327,4 +325,4 @@ fn verify_name(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

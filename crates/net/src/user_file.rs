@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn messages_keep_place_and_expectation_but_no_value() {
-        for (message, shown) in [
+        for (message, expected) in [
             (
                 r#"[0].Port: invalid type: string "a, expected \"b\"", expected a port"#,
                 "[0].Port: invalid type: string, expected a port",
@@ -165,7 +165,7 @@ mod tests {
             ),
             ("missing field `b`", "missing field `b`"),
         ] {
-            assert_eq!(without_value(message), shown);
+            assert_eq!(without_value(message), expected);
         }
     }
 

@@ -7,60 +7,44 @@ use super::*;
 
 /// Names that exist in the zone, almost exist, and do not exist.
 fn names() -> impl Strategy<Value = Name> {
-    let known = [
-        "service",
-        "instances",
-        "_tcp",
-        "_udp",
-        "web",
-        "_WEB",
-        "_10080",
-        "10-0-0-1",
-        "sidecar",
-    ];
-    let known = prop::sample::select(known.to_vec()).prop_map(|it| it.as_bytes().to_vec());
-    let label = prop_oneof![3 => known, 1 => prop::collection::vec(any::<u8>(), 1..63)];
+    let existing = "(service|instances|_tcp|_udp|web|_WEB|_10080|10-0-0-1|sidecar)";
+    let existing = existing.prop_map(String::into_bytes);
+    let label = prop_oneof![3 => existing, 1 => prop::collection::vec(any::<u8>(), 1..63)];
     let below = ["service.sidecar", "sidecar.local", "sidecar", ""];
     let below = prop::sample::select(below.to_vec());
     (prop::collection::vec(label, 0..4), below).prop_map(|(mut labels, below)| {
-        let below = below.split('.').filter(|it| !it.is_empty());
-        labels.extend(below.map(|it| it.as_bytes().to_vec()));
+        let below = below.split('.').filter(|label| !label.is_empty());
+        labels.extend(below.map(|label| label.as_bytes().to_vec()));
         Name::from_labels(labels.iter().map(Vec::as_slice)).unwrap()
     })
 }
 
 /// A valid question with mutations: bytes replaced, and the end cut off or extended.
-fn spoilt() -> impl Strategy<Value = Vec<u8>> {
+fn corrupted() -> impl Strategy<Value = Vec<u8>> {
     let kinds = prop::sample::select(vec![1_u16, 2, 6, 12, 28, 33, 41, 250, 251, 252, 255, 999]);
     let payload = prop::option::of(any::<u16>());
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4);
     let end = prop::collection::vec(any::<u8>(), 0..40);
-    (
-        names(),
-        kinds,
-        payload,
-        changes,
-        end,
-        any::<prop::sample::Index>(),
-    )
-        .prop_map(|(name, kind, payload, changes, end, cut)| {
-            let message = question_of(name, RecordType::from(kind));
-            let message = match payload {
-                Some(payload) => with_edns(message, payload),
-                None => message,
-            };
-            let mut bytes = message.to_vec().unwrap();
-            for (place, byte) in changes {
-                let place = place.index(bytes.len());
-                bytes[place] = byte;
-            }
-            if end.len() % 4 == 1 {
-                bytes.truncate(cut.index(bytes.len()));
-            } else if end.len() % 4 == 2 {
-                bytes.extend(end);
-            }
-            bytes
-        })
+    let cut = any::<prop::sample::Index>();
+    let parts = (names(), kinds, payload, changes, end, cut);
+    parts.prop_map(|(name, kind, payload, changes, end, cut)| {
+        let message = question_of(name, RecordType::from(kind));
+        let message = match payload {
+            Some(payload) => with_edns(message, payload),
+            None => message,
+        };
+        let mut bytes = message.to_vec().unwrap();
+        for (place, byte) in changes {
+            let place = place.index(bytes.len());
+            bytes[place] = byte;
+        }
+        if end.len() % 4 == 1 {
+            bytes.truncate(cut.index(bytes.len()));
+        } else if end.len() % 4 == 2 {
+            bytes.extend(end);
+        }
+        bytes
+    })
 }
 
 fn check(zone: &Zone, bytes: &[u8], rotation: usize) -> Result<(), TestCaseError> {
@@ -98,7 +82,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4 * ProptestConfig::default().cases))]
 
     #[test]
-    fn corrupted_queries_get_valid_responses(bytes in spoilt(), rotation: usize) {
+    fn corrupted_queries_get_valid_responses(bytes in corrupted(), rotation: usize) {
         thread_local!(static ZONE: Zone = lab());
         ZONE.with(|zone| check(zone, &bytes, rotation))?;
     }
@@ -117,10 +101,10 @@ proptest! {
             .map(|name| instance(name, name, "10.0.0.1", &ports))
             .collect();
         let zone = zone(&services);
-        for name in names.iter().filter_map(|it| super::super::names::label(it)) {
+        for name in names.iter().filter_map(|name| crate::names::label(name)) {
             let name = format!("_{name}").into_bytes();
             let labels: [&[u8]; 4] = [&name, b"_udp", b"service", b"sidecar"];
-            let question = question_of(Name::from_labels(labels).unwrap(), RecordType::SRV);
+            let question = question_of(Name::from_labels(labels).unwrap(), SRV);
             let (answer, _) = ask_by(Transport::Datagram, &zone, &question, 0);
             prop_assert_eq!(answer.answers.len(), 1);
         }

@@ -242,56 +242,36 @@ mod tests {
 
     #[test]
     fn urls_are_split_into_address_and_request_target() {
-        for (url, host, port, authority, path) in [
+        // Host, port, authority and path.
+        for (url, expected) in [
             (
-                "http://10.0.0.1:8080/health",
-                "10.0.0.1",
-                8080,
-                "10.0.0.1:8080",
-                "/health",
+                "http://10.0.0.1:81/health",
+                "10.0.0.1 81 10.0.0.1:81 /health",
             ),
-            ("http://web", "web", 80, "web", "/"),
-            ("HTTPS://web/", "web", 443, "web", "/"),
-            ("http://web:/x", "web", 80, "web:", "/x"),
-            ("http://web?x=1#part", "web", 80, "web", "/?x=1"),
-            ("http://:9090/x", "", 9090, ":9090", "/x"),
-            ("http://[::1]:81/", "::1", 81, "[::1]:81", "/"),
-            ("http://[::1]/", "::1", 80, "[::1]", "/"),
-            (
-                "http://fd00::12:8080/",
-                "fd00::12",
-                8080,
-                "[fd00::12]:8080",
-                "/",
-            ),
+            ("http://web", "web 80 web /"),
+            ("HTTPS://web/", "web 443 web /"),
+            ("http://web:/x", "web 80 web: /x"),
+            ("http://web?x=1#part", "web 80 web /?x=1"),
+            ("http://:9090/x", " 9090 :9090 /x"),
+            ("http://[::1]:81/", "::1 81 [::1]:81 /"),
+            ("http://[::1]/", "::1 80 [::1] /"),
+            ("http://fd00::12:8080/", "fd00::12 8080 [fd00::12]:8080 /"),
             (
                 "http://1:2:3:4:5:6:7:8/",
-                "1:2:3:4:5:6:7:8",
-                80,
-                "[1:2:3:4:5:6:7:8]",
-                "/",
+                "1:2:3:4:5:6:7:8 80 [1:2:3:4:5:6:7:8] /",
             ),
-            ("http://fd00::12/", "fd00::12", 80, "[fd00::12]", "/"),
+            ("http://fd00::12/", "fd00::12 80 [fd00::12] /"),
             (
                 "http://u:p@web:1/a b/ü?{x}",
-                "web",
-                1,
-                "web:1",
-                "/a%20b/%C3%BC?%7Bx%7D",
+                "web 1 web:1 /a%20b/%C3%BC?%7Bx%7D",
             ),
-            (" http://web/%41%zz ", "web", 80, "web", "/%41%zz"),
+            (" http://web/%41%zz ", "web 80 web /%41%zz"),
+            ("http://web/\n", "web 80 web /"),
         ] {
             let target = parse(url);
-            assert_eq!(
-                (
-                    &*target.address.host,
-                    target.address.port,
-                    &*target.authority,
-                    &*target.path
-                ),
-                (host, port, authority, path),
-                "{url}"
-            );
+            let Address { host, port } = target.address;
+            let parts = format!("{host} {port} {} {}", target.authority, target.path);
+            assert_eq!(parts, expected, "{url}");
         }
     }
 
@@ -303,14 +283,14 @@ mod tests {
             "ftp://me:secret@web/",
         ] {
             let text =
-                HttpUrl::parse(url).map_or_else(|error| error.to_string(), |it| it.to_string());
+                HttpUrl::parse(url).map_or_else(|error| error.to_string(), |url| url.to_string());
             assert!(!text.contains("secret") && text.contains("web"), "{text}");
         }
     }
 
     #[test]
     fn passwords_are_hidden_wherever_they_end() {
-        for (url, shown) in [
+        for (url, expected) in [
             ("http://me:secret@web:1/x", "http://…@web:1/x"),
             ("http://secret@web", "http://…@web"),
             ("http://me:se/cret@web/x", "http://…@web/x"),
@@ -331,7 +311,7 @@ mod tests {
             ("ops@example", "ops@example"),
             ("http://web:1/x", "http://web:1/x"),
         ] {
-            assert_eq!(without_credentials(url), shown, "{url}");
+            assert_eq!(without_credentials(url), expected, "{url}");
             if let Err(error) = HttpUrl::parse(url) {
                 let text = format!("{error} {error:?}");
                 assert!(!text.contains("se/cr") && !text.contains("\"se"), "{text}");
@@ -354,16 +334,10 @@ mod tests {
             ("http://[web]/", "IPv6"),
             ("http://[::1]x/", "\"x\""),
             ("http://we b/", "\"we b\""),
-            ("http://web/\n", "it is fine"),
             ("http://web/\nx", "control character"),
             ("http://{{ host }}/", "host"),
         ] {
-            let outcome = HttpUrl::parse(url);
-            if reason == "it is fine" {
-                assert!(outcome.is_ok(), "{url}");
-                continue;
-            }
-            let error = outcome.unwrap_err().to_string();
+            let error = HttpUrl::parse(url).unwrap_err().to_string();
             assert!(error.contains(reason), "{url}: {error}");
             assert!(error.contains(&format!("{url:?}")), "{url}: {error}");
         }
@@ -388,7 +362,7 @@ mod tests {
         ] {
             let joined = base
                 .join(location)
-                .map_or_else(|_| "error".to_owned(), |it| it.to_string());
+                .map_or_else(|_| "error".to_owned(), |url| url.to_string());
             assert_eq!(joined, url, "{location}");
         }
         assert!(base.join("y").unwrap().credentials().is_some());

@@ -69,10 +69,7 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
 /// # Errors
 /// When the kernel cannot be asked.
 pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
-    Ok(all_addresses()?
-        .into_iter()
-        .map(|address| address.ip)
-        .collect())
+    Ok(all_addresses()?.iter().map(|address| address.ip).collect())
 }
 
 struct InterfaceAddress {
@@ -224,14 +221,14 @@ mod tests {
 
     #[test]
     fn address_of_a_point_to_point_link_is_the_local_one() {
-        let (ours, theirs) = ("10.8.0.2".parse().unwrap(), "10.8.0.1".parse().unwrap());
-        let mut message = address_header(ours, 0, 7);
-        let address = |message: &[u8]| read_address(message).map(|it| it.ip);
+        let (local, peer) = ("10.8.0.2".parse().unwrap(), "10.8.0.1".parse().unwrap());
+        let mut message = address_header(local, 0, 7);
+        let address = |message: &[u8]| read_address(message).map(|address| address.ip);
         assert_eq!(address(&message), None);
-        AttributeWriter::new(&mut message).bytes(ADDRESS, &ip_bytes(theirs));
-        assert_eq!(address(&message), Some(theirs));
-        AttributeWriter::new(&mut message).bytes(ADDRESS_LOCAL, &ip_bytes(ours));
-        assert_eq!(address(&message), Some(ours));
+        AttributeWriter::new(&mut message).bytes(ADDRESS, &ip_bytes(peer));
+        assert_eq!(address(&message), Some(peer));
+        AttributeWriter::new(&mut message).bytes(ADDRESS_LOCAL, &ip_bytes(local));
+        assert_eq!(address(&message), Some(local));
     }
 
     #[test]
@@ -242,7 +239,9 @@ mod tests {
         let own = socket.local_addr().unwrap().ip();
         assert!(addresses().unwrap().contains(&own));
         let interfaces = interfaces().unwrap();
-        let owner = interfaces.iter().find(|it| it.addresses.contains(&own));
+        let owner = interfaces
+            .iter()
+            .find(|interface| interface.addresses.contains(&own));
         let owner = owner.expect("an interface has the address");
         assert!(
             owner.is_loopback && owner.is_up && owner.name == "lo",

@@ -64,9 +64,7 @@ impl<'a> AttributeReader<'a> {
 
     /// The value of the first attribute of this kind.
     pub fn value(&self, kind: u16) -> Option<&'a [u8]> {
-        self.clone()
-            .find(|(other, _)| *other == kind)
-            .map(|(_, value)| value)
+        Some(self.clone().find(|(other, _)| *other == kind)?.1)
     }
 
     pub fn within(&self, kind: u16) -> Option<Self> {
@@ -107,9 +105,9 @@ mod tests {
         let mut attributes = AttributeWriter::new(&mut bytes);
         attributes.text(1, "inet");
         attributes.number(2, 0x0102_0304);
-        attributes.nested(3, |it| {
-            it.number(1, 7);
-            it.bytes(2, &[9]);
+        attributes.nested(3, |inner| {
+            inner.number(1, 7);
+            inner.bytes(2, &[9]);
         });
         assert_eq!(bytes.len() % 4, 0);
         // "inet" with its zero is five bytes, and three fill it up.

@@ -57,13 +57,15 @@ mod tests {
     use super::*;
 
     fn sorted(addresses: &[&str], sources: &[&str]) -> Vec<String> {
-        let sources: Vec<IpAddr> = sources.iter().map(|it| it.parse().unwrap()).collect();
-        let mut addresses: Vec<IpAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
-        let source = |it: IpAddr| {
+        let parse = |texts: &[&str]| -> Vec<IpAddr> {
+            texts.iter().map(|ip| ip.parse().unwrap()).collect()
+        };
+        let (mut addresses, sources) = (parse(addresses), parse(sources));
+        let source = |to: IpAddr| {
             sources
                 .iter()
                 .copied()
-                .find(|s| s.is_ipv4() == it.is_ipv4())
+                .find(|from| from.is_ipv4() == to.is_ipv4())
         };
         sort(&mut addresses, source);
         addresses.iter().map(IpAddr::to_string).collect()
@@ -75,20 +77,10 @@ mod tests {
         let v4_first = ["10.0.0.2", "10.0.0.1", "2001:db8::1"];
         assert_eq!(sorted(&both, &["10.0.0.9"]), v4_first, "no route for IPv6");
         assert_eq!(sorted(&both, &["10.0.0.9", "2001:db8::9"]), both);
-        assert_eq!(
-            sorted(&both, &["10.0.0.9", "fe80::9"]),
-            v4_first,
-            "only a link-local source"
-        );
-        assert_eq!(
-            sorted(&both, &["10.0.0.9", "fd00::9"]),
-            v4_first,
-            "only a private source"
-        );
-        assert_eq!(
-            sorted(&["fd00::1", "10.0.0.1"], &["10.0.0.9", "fd00::9"]),
-            ["10.0.0.1", "fd00::1"],
-            "as in the default table"
-        );
+        // Only a link-local or a private source.
+        assert_eq!(sorted(&both, &["10.0.0.9", "fe80::9"]), v4_first);
+        assert_eq!(sorted(&both, &["10.0.0.9", "fd00::9"]), v4_first);
+        let private = sorted(&["fd00::1", "10.0.0.1"], &["10.0.0.9", "fd00::9"]);
+        assert_eq!(private, ["10.0.0.1", "fd00::1"], "as in the default table");
     }
 }

@@ -95,11 +95,7 @@ impl ResolvConf {
 fn server(ip: &ScopedIp, port: u16) -> SocketAddr {
     match ip {
         ScopedIp::V6(ip, Some(scope)) => {
-            let by_name = || {
-                interfaces()
-                    .into_iter()
-                    .find(|interface| interface.name == *scope)
-            };
+            let by_name = || interfaces().into_iter().find(|link| link.name == *scope);
             let index = scope.parse().ok().or_else(|| Some(by_name()?.index));
             SocketAddrV6::new(*ip, port, 0, index.unwrap_or_default()).into()
         }
@@ -111,50 +107,33 @@ fn server(ip: &ScopedIp, port: u16) -> SocketAddr {
 mod tests {
     use super::*;
 
-    fn candidates(text: &str, name: &str) -> Vec<String> {
-        let names = ResolvConf::parse(text.as_bytes(), 53)
-            .candidates(name)
-            .unwrap();
-        names.iter().map(Name::to_ascii).collect()
+    fn candidates(text: &str, name: &str) -> String {
+        let names = ResolvConf::parse(text.as_bytes(), 53).candidates(name);
+        Vec::from_iter(names.unwrap().iter().map(Name::to_ascii)).join(" ")
     }
 
     #[test]
     fn names_are_searched_in_the_order_of_resolv_conf() {
         let text = "search one.lab two.lab\n";
-        assert_eq!(
-            candidates(text, "db"),
-            ["db.one.lab.", "db.two.lab.", "db."]
-        );
-        assert_eq!(
-            candidates(text, "db.eu"),
-            ["db.eu.", "db.eu.one.lab.", "db.eu.two.lab."]
-        );
-        assert_eq!(candidates(text, "db."), ["db."]);
-        let text = "search a b c d e f g h\n";
-        let all = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|domain| format!("db.{domain}."));
-        assert_eq!(
-            candidates(text, "db"),
-            [&all[..], &["db.".to_owned()]].concat()
-        );
+        assert_eq!(candidates(text, "db"), "db.one.lab. db.two.lab. db.");
+        assert_eq!(candidates(text, "a.b"), "a.b. a.b.one.lab. a.b.two.lab.");
+        assert_eq!(candidates(text, "db."), "db.");
+        let all = "x.a. x.b. x.c. x.d. x.e. x.f. x.g. x.h. x.";
+        assert_eq!(candidates("search a b c d e f g h\n", "x"), all);
         let text = "domain lab\noptions ndots:2\n";
-        assert_eq!(candidates(text, "db.eu"), ["db.eu.lab.", "db.eu."]);
+        assert_eq!(candidates(text, "db.eu"), "db.eu.lab. db.eu.");
     }
 
     #[test]
     fn servers_and_options_have_the_limits_and_defaults_of_libc() {
-        let settings = ResolvConf::parse(
-            b"options timeout:99 attempts:0 rotate use-vc no-aaaa\nfoo\n",
-            53,
-        );
+        let text = b"options timeout:99 attempts:0 rotate use-vc no-aaaa\nfoo\n";
+        let settings = ResolvConf::parse(text, 53);
         assert_eq!(settings.servers, ["127.0.0.1:53".parse().unwrap()]);
-        assert_eq!(
-            (settings.timeout, settings.attempts),
-            (Duration::from_secs(30), 1)
-        );
+        assert_eq!((settings.timeout.as_secs(), settings.attempts), (30, 1));
         assert!(settings.rotates && settings.is_tcp_only && settings.is_v4_only);
         let text = b"nameserver 10.0.0.1\nnameserver fe80::1%7\nnameserver x\nnameserver fd00::3\nnameserver 10.0.0.4";
         let expected = ["10.0.0.1:53", "[fe80::1%7]:53", "[fd00::3]:53"];
         let servers = ResolvConf::parse(text, 53).servers;
-        assert_eq!(servers, expected.map(|it| it.parse().unwrap()));
+        assert_eq!(servers, expected.map(|server| server.parse().unwrap()));
     }
 }

@@ -1,6 +1,6 @@
 //! Lookups with name servers on loopback addresses of this machine.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use hickory_proto::{
     op::{Message, ResponseCode},
@@ -15,6 +15,10 @@ use tokio::{
 };
 
 use super::*;
+use crate::{
+    connector::Dialer,
+    http_client::{HeaderMap, HttpClient},
+};
 
 /// The behaviour of a name server.
 #[derive(Debug, Clone)]
@@ -28,14 +32,17 @@ enum Script {
 }
 
 fn zone(records: &[(&'static str, &[RData])]) -> BTreeMap<&'static str, Vec<RData>> {
-    records
-        .iter()
-        .map(|(name, data)| (*name, data.to_vec()))
-        .collect()
+    let entry = |&(name, data): &(_, &[RData])| (name, data.to_vec());
+    records.iter().map(entry).collect()
 }
 
 fn v4(text: &str) -> RData {
     RData::A(A(text.parse().unwrap()))
+}
+
+/// A server with one address for `db.lab`.
+fn db_at(address: &str) -> Script {
+    Script::Zone(zone(&[("db.lab.", &[v4(address)])]))
 }
 
 fn name(text: &str) -> Name {
@@ -47,7 +54,7 @@ impl Script {
         let query = Message::from_vec(query).unwrap();
         let mut response = Message::response(query.metadata.id, query.metadata.op_code);
         response.add_query(query.queries[0].clone());
-        let asked = &query.queries[0];
+        let question = &query.queries[0];
         let zone = match self {
             Self::Silent => return None,
             Self::Code(code) => {
@@ -60,13 +67,13 @@ impl Script {
             }
             Self::Zone(zone) | Self::Large(zone) => zone,
         };
-        let mut owner = asked.name().clone();
+        let mut owner = question.name().clone();
         match zone.get(owner.to_ascii().as_str()) {
             None => response.metadata.response_code = ResponseCode::NXDomain,
             Some(records) => {
                 for data in records {
                     let kind = data.record_type();
-                    if kind == asked.query_type() || kind == RecordType::CNAME {
+                    if kind == question.query_type() || kind == RecordType::CNAME {
                         response.add_answer(Record::from_rdata(owner.clone(), 60, data.clone()));
                     }
                     if let RData::CNAME(target) = data {
@@ -102,10 +109,7 @@ async fn serve(scripts: &[Script]) -> u16 {
                     let mut query = vec![0; stream.read_u16().await.unwrap().into()];
                     stream.read_exact(&mut query).await.unwrap();
                     let response = by_tcp.response(&query, false).unwrap();
-                    stream
-                        .write_u16(response.len().try_into().unwrap())
-                        .await
-                        .unwrap();
+                    stream.write_u16(response.len() as u16).await.unwrap();
                     stream.write_all(&response).await.unwrap();
                 }
             });
@@ -123,12 +127,15 @@ async fn serve(scripts: &[Script]) -> u16 {
     }
 }
 
-fn resolver(folder: &Path, resolv_conf: &str, port: u16) -> Resolver {
-    std::fs::write(folder.join("resolv.conf"), resolv_conf).unwrap();
-    Resolver::reading(folder.join("resolv.conf"), folder.join("hosts"), port)
+/// Starts servers, and returns a resolver with the directory of its files.
+async fn resolver(scripts: &[Script], resolv_conf: &str) -> (Resolver, tempfile::TempDir) {
+    let (folder, port) = (tempfile::tempdir().unwrap(), serve(scripts).await);
+    let [settings, hosts] = ["resolv.conf", "hosts"].map(|name| folder.path().join(name));
+    std::fs::write(&settings, resolv_conf).unwrap();
+    (Resolver::reading(settings, hosts, port), folder)
 }
 
-async fn found(resolver: &Resolver, name: &str) -> String {
+async fn lookup(resolver: &Resolver, name: &str) -> String {
     match resolver.lookup(name).await {
         Ok(addresses) => Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(" "),
         Err(error) => error.reason,
@@ -138,91 +145,83 @@ async fn found(resolver: &Resolver, name: &str) -> String {
 const TWO: &str = "nameserver 127.0.0.1\nnameserver 127.0.0.2\n";
 
 #[tokio::test]
-async fn next_server_is_queried_after_a_refusal_a_failure_or_a_timeout() {
-    let folder = tempfile::tempdir().unwrap();
-    let known = Script::Zone(zone(&[("db.lab.", &[v4("10.0.0.7")])]));
+async fn next_server_is_queried_after_an_error_or_a_timeout() {
+    let working = db_at("10.0.0.7");
     for first in [
         Script::Code(ResponseCode::Refused),
         Script::Code(ResponseCode::ServFail),
         Script::Silent,
     ] {
-        let port = serve(&[first.clone(), known.clone()]).await;
-        let resolver = resolver(folder.path(), TWO, port);
-        assert_eq!(found(&resolver, "db.lab").await, "10.0.0.7", "{first:?}");
+        let (resolver, _files) = resolver(&[first.clone(), working.clone()], TWO).await;
+        assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7", "{first:?}");
     }
 }
 
 #[tokio::test]
 async fn first_answer_is_final_including_a_missing_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Script::Zone(zone(&[("db.lab.", &[v4("10.0.0.7")])]));
+    let first = db_at("10.0.0.7");
     let second = Script::Zone(zone(&[
         ("db.lab.", &[v4("10.0.0.8")]),
         ("other.lab.", &[v4("10.0.0.9")]),
     ]));
-    let port = serve(&[first, second]).await;
-    let resolver = resolver(folder.path(), TWO, port);
-    assert_eq!(found(&resolver, "db.lab").await, "10.0.0.7");
-    let error = found(&resolver, "other.lab").await;
+    let (resolver, _files) = resolver(&[first, second], TWO).await;
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7");
+    let error = lookup(&resolver, "other.lab").await;
     assert_eq!(error, "the name servers have no address for it");
 }
 
 #[tokio::test]
 async fn error_lists_each_server_with_its_answer() {
-    let folder = tempfile::tempdir().unwrap();
     let refusing = Script::Code(ResponseCode::Refused);
-    let port = serve(&[refusing, Script::Silent]).await;
-    let resolver = resolver(folder.path(), &format!("{TWO}options timeout:1\n"), port);
-    let error = found(&resolver, "db.lab").await;
-    assert_eq!(
-        error,
-        "name server 127.0.0.1: Query Refused, 127.0.0.2: no answer"
-    );
+    let settings = format!("{TWO}options timeout:1\n");
+    let (resolver, _files) = resolver(&[refusing, Script::Silent], &settings).await;
+    let expected = "name server 127.0.0.1: Query Refused, 127.0.0.2: no answer";
+    assert_eq!(lookup(&resolver, "db.lab").await, expected);
 }
 
 #[tokio::test]
 async fn cname_truncated_and_srv_answers_are_resolved() {
-    let folder = tempfile::tempdir().unwrap();
     let alias = RData::CNAME(CNAME(name("db-1.lab.")));
     let service = |priority, port, host| RData::SRV(SRV::new(priority, 1, port, name(host)));
-    let port = serve(&[Script::Large(zone(&[
+    let services = [service(2, 7946, "b.lab."), service(1, 7950, "a.lab.")];
+    let server = Script::Large(zone(&[
         ("db.lab.", &[alias, v4("10.0.0.7"), v4("10.0.0.8")]),
         ("b.lab.", &[RData::AAAA(AAAA("fd00::7".parse().unwrap()))]),
         ("a.lab.", &[v4("10.0.0.7")]),
-        (
-            "_sidecar._tcp.lab.",
-            &[service(2, 7946, "b.lab."), service(1, 7950, "a.lab.")],
-        ),
-    ]))])
-    .await;
-    let resolver = resolver(folder.path(), "nameserver 127.0.0.1\nsearch lab\n", port);
-    assert_eq!(found(&resolver, "db").await, "10.0.0.7 10.0.0.8");
-    assert_eq!(found(&resolver, "b.lab").await, "fd00::7");
+        ("_sidecar._tcp.lab.", &services),
+    ]));
+    let (resolver, _files) = resolver(&[server], "nameserver 127.0.0.1\nsearch lab\n").await;
+    assert_eq!(lookup(&resolver, "db").await, "10.0.0.7 10.0.0.8");
+    assert_eq!(lookup(&resolver, "b.lab").await, "fd00::7");
     let endpoints = resolver.endpoints("_sidecar._tcp.lab", 1).await.unwrap();
     let expected = ["10.0.0.7:7950", "[fd00::7]:7946"];
-    assert_eq!(endpoints, expected.map(|it| it.parse().unwrap()));
-    assert_eq!(
-        resolver.endpoints("a.lab", 1).await.unwrap(),
-        ["10.0.0.7:1".parse().unwrap()]
+    assert_eq!(endpoints, expected.map(|address| address.parse().unwrap()));
+    let endpoints = resolver.endpoints("a.lab", 1).await.unwrap();
+    assert_eq!(endpoints, ["10.0.0.7:1".parse().unwrap()]);
+}
+
+#[tokio::test]
+async fn unknown_host_error_names_the_host() {
+    let (resolver, _files) = resolver(&[db_at("10.0.0.7")], "nameserver 127.0.0.1\n").await;
+    let (client, limit) = (
+        HttpClient::new(Dialer::new(resolver)),
+        Duration::from_secs(30),
     );
+    let response = client.get("http://other.lab/", HeaderMap::new(), limit);
+    let error = response.await.unwrap_err().to_string();
+    assert!(error.contains("resolve \"other.lab\""), "{error}");
 }
 
 #[tokio::test]
 async fn changed_resolv_conf_and_hosts_are_reloaded() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Script::Zone(zone(&[("db.lab.", &[v4("10.0.0.7")])]));
-    let second = Script::Zone(zone(&[("db.lab.", &[v4("10.0.0.8")])]));
-    let port = serve(&[first, second]).await;
-    let resolver = resolver(folder.path(), "nameserver 127.0.0.1\n", port);
-    assert_eq!(found(&resolver, "db.lab").await, "10.0.0.7");
-    std::fs::write(
-        folder.path().join("resolv.conf"),
-        "# moved\nnameserver 127.0.0.2\n",
-    )
-    .unwrap();
-    assert_eq!(found(&resolver, "db.lab").await, "10.0.0.8");
-    std::fs::write(folder.path().join("hosts"), "10.0.0.9 db.lab\n").unwrap();
-    assert_eq!(found(&resolver, "db.lab").await, "10.0.0.9");
+    let servers = [db_at("10.0.0.7"), db_at("10.0.0.8")];
+    let (resolver, files) = resolver(&servers, "nameserver 127.0.0.1\n").await;
+    let write = |name, text| std::fs::write(files.path().join(name), text).unwrap();
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7");
+    write("resolv.conf", "# moved\nnameserver 127.0.0.2\n");
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.8");
+    write("hosts", "10.0.0.9 db.lab\n");
+    assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.9");
 }
 
 #[tokio::test]
@@ -230,8 +229,8 @@ async fn localhost_and_addresses_resolve_without_files_and_servers() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing");
     let resolver = Resolver::reading(missing.clone(), missing, 1);
-    let found = resolver.lookup("app.LOCALHOST").await.unwrap();
-    assert!(found.contains(&Ipv4Addr::LOCALHOST.into()));
+    let addresses = resolver.lookup("app.LOCALHOST").await.unwrap();
+    assert!(addresses.contains(&Ipv4Addr::LOCALHOST.into()));
     for text in ["10.0.0.1", "[fd00::1]", "fd00::1"] {
         assert_eq!(resolver.lookup(text).await.unwrap().len(), 1, "{text}");
     }
