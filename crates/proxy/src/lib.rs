@@ -12,6 +12,8 @@ mod lost_host;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;
+#[cfg(test)]
+mod test_data;
 pub mod traffic;
 
 use std::net::{IpAddr, SocketAddr};

@@ -5,7 +5,7 @@ use std::{fs::File, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::ProxyMode;
 use proxy::{
-    builtin::{self, Limits, ListenState},
+    builtin::{self, ListenState},
     plane::Planes,
 };
 use routes::{Endpoint, Route, Routes, View};
@@ -24,40 +24,26 @@ const PATIENCE: Duration = Duration::from_secs(20);
 async fn proxy_without_free_descriptors_waits_and_then_serves() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = server.local_addr().unwrap();
-    let free = TcpListener::bind("127.77.1.1:0")
-        .await
+    let free = std::net::TcpListener::bind("127.77.1.1:0")
         .unwrap()
-        .local_addr()
-        .unwrap();
-    let (views_rx, _views_tx) = routes_to(endpoint, free.port());
-    let limits = Limits {
-        status_interval: Duration::from_millis(10),
-        ..Limits::default()
-    };
+        .local_addr();
+    let free = free.unwrap();
+    let (_, views_rx) = watch::channel(view(endpoint, free.port()));
     let shutdown = CancellationToken::new();
-    let options = builtin::Options {
-        limits,
-        ..builtin::Options::default()
-    };
+    let mut options = builtin::Options::default();
+    options.limits.status_interval = Duration::from_millis(10);
     let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
     let mut status_rx = plane.status();
     let plane = Planes::new(views_rx, shutdown.clone()).drive(plane);
     let plane = tokio::spawn(plane);
-    let listening = status_rx.wait_for(|it| {
-        it.ports
-            .get(&free.port())
-            .is_some_and(|it| it.listen == ListenState::Listening)
+    let listening = status_rx.wait_for(|status| {
+        let mut ports = status.ports.values();
+        ports.any(|port| port.listen == ListenState::Listening)
     });
     drop(timeout(PATIENCE, listening).await.unwrap().unwrap());
 
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: Some(128),
-            maximum: Some(128),
-        },
-    )
-    .unwrap();
+    let (current, maximum) = (Some(128), Some(128));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
     let mut files = Vec::new();
     while let Ok(file) = File::open("/dev/null") {
         files.push(file);
@@ -68,10 +54,9 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     let mut client = TcpStream::connect(free).await.unwrap();
     client.write_all(b"patience").await.unwrap();
     let start = Instant::now();
-    let seen = timeout(PATIENCE, status_rx.wait_for(|it| it.accept_failures >= 5))
-        .await
-        .unwrap();
-    let failures = seen.unwrap().accept_failures;
+    let failing = status_rx.wait_for(|status| status.accept_failures >= 5);
+    let status = timeout(PATIENCE, failing).await.unwrap();
+    let failures = status.unwrap().accept_failures;
     let most = start.elapsed().as_millis() / 50 + 2;
     assert!(
         u128::from(failures) <= most,
@@ -80,21 +65,14 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
 
     files.clear();
     let (mut served, _) = timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
-    let mut got = [0; 8];
-    timeout(PATIENCE, served.read_exact(&mut got))
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(&got, b"patience");
+    let received = timeout(PATIENCE, served.read_u64()).await.unwrap();
+    assert_eq!(&received.unwrap().to_be_bytes(), b"patience");
     drop((client, served));
     shutdown.cancel();
     timeout(PATIENCE, plane).await.unwrap().unwrap();
 }
 
-fn routes_to(
-    address: SocketAddr,
-    port: u16,
-) -> (watch::Receiver<Arc<View>>, watch::Sender<Arc<View>>) {
+fn view(address: SocketAddr, port: u16) -> Arc<View> {
     let endpoint = Endpoint {
         hostname: "host".into(),
         id: "1".into(),
@@ -109,9 +87,8 @@ fn routes_to(
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    let (views_tx, views_rx) = watch::channel(View::of_routes(Routes {
+    View::of_routes(Routes {
         by_port,
         ..Routes::default()
-    }));
-    (views_rx, views_tx)
+    })
 }

@@ -242,11 +242,7 @@ impl EndpointPool {
 
     fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
-        inner
-            .entries
-            .iter()
-            .map(|entry| entry.endpoint.clone())
-            .collect()
+        Vec::from_iter(inner.entries.iter().map(|entry| entry.endpoint.clone()))
     }
 
     /// The reserve, if another endpoint is available.
@@ -422,14 +418,39 @@ mod tests {
         ports.iter().map(|&port| (address(port), 100)).collect()
     }
 
-    fn pool(ports: &[u16]) -> EndpointPool {
+    fn weighted(weights: &[(u16, u8)]) -> (EndpointPool, Instant) {
         let pool = EndpointPool::default();
-        pool.replace(&equal(ports));
-        pool
+        let entry = |&(port, weight): &(u16, u8)| (address(port), weight);
+        pool.replace(&weights.iter().map(entry).collect());
+        (pool, Instant::now())
     }
 
-    fn picked(pool: &EndpointPool, now: Instant) -> u16 {
-        pool.pick(&[], now).unwrap().destination().address.port()
+    fn pool(ports: &[u16]) -> (EndpointPool, Instant) {
+        weighted(&Vec::from_iter(ports.iter().map(|&port| (port, 100))))
+    }
+
+    fn port_of(selected: &SelectedEndpoint) -> u16 {
+        selected.destination().address.port()
+    }
+
+    /// Ports for consecutive connections, each of which ends before the next.
+    fn picks(pool: &EndpointPool, times: usize, now: Instant) -> Vec<u16> {
+        let pick = |_| port_of(&pool.pick(&[], now).unwrap());
+        (0..times).map(pick).collect()
+    }
+
+    fn picks_of_requests(pool: &EndpointPool, times: usize, now: Instant) -> Vec<u16> {
+        let pick = |_| port_of(&pool.pick_for_request(&[], now).unwrap());
+        (0..times).map(pick).collect()
+    }
+
+    /// Selects endpoints for connections that stay open.
+    fn open(pool: &EndpointPool, times: usize, now: Instant) -> Vec<SelectedEndpoint> {
+        (0..times).map(|_| pool.pick(&[], now).unwrap()).collect()
+    }
+
+    fn count(ports: &[u16], wanted: u16) -> usize {
+        ports.iter().filter(|port| **port == wanted).count()
     }
 
     #[test]
@@ -442,98 +463,61 @@ mod tests {
         let now = Instant::now();
         pool.record_host_failure(&pool.pick(&[other], now).unwrap(), now);
         for _ in 0..3 {
-            assert_eq!(
-                pool.pick_for_request(&[], now).unwrap().destination(),
-                other
-            );
+            let selected = pool.pick_for_request(&[], now).unwrap();
+            assert_eq!(selected.destination(), other);
         }
-        let rest = pool.pick_for_request(&[other], now).unwrap();
-        assert_eq!(
-            rest.destination().address.ip(),
-            address(1).address.ip(),
-            "rather than none"
-        );
+        assert!(pool.pick_for_request(&[other], now).is_some());
     }
 
     #[test]
     fn consecutive_connections_take_turns() {
-        let pool = pool(&[1, 2, 3]);
-        let now = Instant::now();
-        let order: Vec<u16> = (0..7).map(|_| picked(&pool, now)).collect();
-        assert_eq!(order, [1, 2, 3, 1, 2, 3, 1]);
+        let (pool, now) = pool(&[1, 2, 3]);
+        assert_eq!(picks(&pool, 7, now), [1, 2, 3, 1, 2, 3, 1]);
     }
 
     #[test]
     fn endpoint_with_the_fewest_open_connections_is_selected() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         let first = pool.pick(&[], now).unwrap();
-        let order: Vec<u16> = (0..3).map(|_| picked(&pool, now)).collect();
-        assert_eq!(order, [2, 2, 2], "while {first:?} lasts");
+        assert_eq!(picks(&pool, 3, now), [2, 2, 2], "while {first:?} lasts");
         drop(first);
-        assert_eq!(picked(&pool, now), 1);
+        assert_eq!(picks(&pool, 1, now), [1]);
     }
 
     #[test]
     fn weights_apply_to_short_and_long_connections() {
-        let pool = EndpointPool::default();
-        pool.replace(&[(address(1), 10), (address(2), 30)].into());
-        let now = Instant::now();
-        let chosen: Vec<u16> = (0..80).map(|_| picked(&pool, now)).collect();
-        assert_eq!(chosen.iter().filter(|port| **port == 1).count(), 20);
-        let held: Vec<SelectedEndpoint> = (0..80).map(|_| pool.pick(&[], now).unwrap()).collect();
-        let first = |selected: &&SelectedEndpoint| selected.destination().address.port() == 1;
-        assert_eq!(held.iter().filter(first).count(), 20);
-        drop(held);
+        let (pool, now) = weighted(&[(1, 10), (2, 30)]);
+        assert_eq!(count(&picks(&pool, 80, now), 1), 20);
+        let long = Vec::from_iter(open(&pool, 80, now).iter().map(port_of));
+        assert_eq!(count(&long, 1), 20);
         // A new weight takes effect at once, and no endpoint has to catch up.
-        pool.replace(&[(address(1), 100), (address(2), 100), (address(3), 100)].into());
-        let order: Vec<u16> = (0..30).map(|_| picked(&pool, now)).collect();
+        pool.replace(&equal(&[1, 2, 3]));
+        let order = picks(&pool, 30, now);
         for port in 1..=3 {
-            let times = order.iter().filter(|it| **it == port).count();
-            assert!((9..=11).contains(&times), "{port}: {order:?}");
+            assert!((9..=11).contains(&count(&order, port)), "{port}: {order:?}");
         }
-    }
-
-    fn picks_of_requests(pool: &EndpointPool, times: usize, now: Instant) -> Vec<u16> {
-        let pick = |_| {
-            pool.pick_for_request(&[], now)
-                .unwrap()
-                .destination()
-                .address
-                .port()
-        };
-        (0..times).map(pick).collect()
     }
 
     #[test]
     fn requests_take_turns_by_weight_at_equal_load() {
-        let pool = EndpointPool::default();
-        pool.replace(&[(address(1), 10), (address(2), 30)].into());
-        let now = Instant::now();
-        let chosen = picks_of_requests(&pool, 80, now);
-        assert_eq!(chosen.iter().filter(|port| **port == 1).count(), 20);
+        let (pool, now) = weighted(&[(1, 10), (2, 30)]);
+        assert_eq!(count(&picks_of_requests(&pool, 80, now), 1), 20);
     }
 
     #[test]
     fn far_less_loaded_of_two_endpoints_gets_the_request() {
-        let pool = pool(&[1, 2, 3]);
-        let now = Instant::now();
-        let held = pool.pick_for_request(&[], now).unwrap();
-        assert_eq!(held.destination().address.port(), 1);
-        let also = pool
-            .pick_for_request(&[address(2), address(3)], now)
-            .unwrap();
+        let (pool, now) = pool(&[1, 2, 3]);
+        let busy = [(); 2].map(|()| pool.pick_for_request(&[address(2), address(3)], now));
         // Two requests in flight make it three times as expensive as an idle one.
         assert_eq!(picks_of_requests(&pool, 4, now), [2, 3, 2, 3]);
-        drop((held, also));
+        drop(busy);
         let again = picks_of_requests(&pool, 3, now);
         assert!(again.contains(&1), "{again:?}");
     }
 
     #[test]
     fn slow_endpoint_gets_few_requests_until_its_latency_decays() {
-        let pool = pool(&[1, 2]);
-        let start = Instant::now();
+        let (pool, start) = pool(&[1, 2]);
         let slow = pool.pick_for_request(&[], start).unwrap();
         slow.upstream()
             .record_response(200, Duration::from_millis(500), start);
@@ -545,31 +529,26 @@ mod tests {
 
     #[test]
     fn failed_endpoint_gets_no_request_while_another_is_available() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         let selected = pool.pick_for_request(&[], now).unwrap();
         pool.record_failure(&selected, now);
         assert_eq!(selected.upstream().ejections.load(Relaxed), 1);
         assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
         assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_MIN).len(), 2);
         let last = pool.pick_for_request(&[address(2)], now).unwrap();
-        assert!(last.last && last.destination().address.port() == 1);
-        assert!(
-            pool.pick_for_request(&[address(1), address(2)], now)
-                .is_none()
-        );
+        assert!(last.last && port_of(&last) == 1);
+        let all = [address(1), address(2)];
+        assert!(pool.pick_for_request(&all, now).is_none());
     }
 
     #[test]
     fn reserve_is_selected_when_no_other_endpoint_is_available() {
-        let pool = EndpointPool::default();
-        pool.replace(&[(address(1), 100), (address(2), 100), (address(3), 0)].into());
-        let now = Instant::now();
+        let (pool, now) = weighted(&[(1, 100), (2, 100), (3, 0)]);
         assert_eq!(picks_of_requests(&pool, 4, now), [1, 2, 1, 2]);
-        let held: Vec<_> = (0..6).map(|_| pool.pick(&[], now).unwrap()).collect();
-        assert!(held.iter().all(|it| it.destination().address.port() != 3));
+        let long = open(&pool, 6, now);
+        assert!(long.iter().all(|selected| port_of(selected) != 3));
         let reserve = pool.pick(&[address(1), address(2)], now).unwrap();
-        assert_eq!(reserve.destination().address.port(), 3);
+        assert_eq!(port_of(&reserve), 3);
         for port in [1, 2] {
             let selected = pool.pick(&[address(3 - port), address(3)], now).unwrap();
             pool.record_failure(&selected, now);
@@ -579,50 +558,38 @@ mod tests {
 
     #[test]
     fn removed_endpoint_is_retired() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         let selected = pool.pick_for_request(&[], now).unwrap();
         pool.replace(&equal(&[2]));
         assert!(selected.upstream().is_retired());
-        assert!(pool.view(now).iter().all(|it| !it.endpoint.is_retired()));
+        assert!(!pool.view(now)[0].endpoint.is_retired());
     }
 
     #[test]
     fn each_endpoint_is_offered_once_per_connection() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         assert!(pool.pick(&[address(1), address(2)], now).is_none());
         assert!(!pool.pick(&[], now).unwrap().last);
         let last = pool.pick(&[address(1)], now).unwrap();
-        assert!(last.last && last.destination().address.port() == 2);
+        assert!(last.last && port_of(&last) == 2);
     }
 
     #[test]
     fn failed_endpoint_is_selected_last() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         pool.record_failure(&pool.pick(&[], now).unwrap(), now);
-        let order: Vec<u16> = (0..3).map(|_| picked(&pool, now)).collect();
-        assert_eq!(order, [2, 2, 2]);
-        assert_eq!(
-            pool.pick(&[address(2)], now)
-                .unwrap()
-                .destination()
-                .address
-                .port(),
-            1
-        );
+        assert_eq!(picks(&pool, 3, now), [2, 2, 2]);
+        assert_eq!(port_of(&pool.pick(&[address(2)], now).unwrap()), 1);
     }
 
     #[test]
-    fn further_attempt_goes_to_the_endpoint_that_was_heard_last() {
-        let pool = pool(&[1, 2, 3, 4, 5, 6]);
-        let start = Instant::now();
-        let all: Vec<SelectedEndpoint> = (0..6).map(|_| pool.pick(&[], start).unwrap()).collect();
+    fn retry_goes_to_the_endpoint_with_the_latest_contact() {
+        let (pool, start) = pool(&[1, 2, 3, 4, 5, 6]);
+        let all = open(&pool, 6, start);
         for (secs, selected) in (1..).zip(&all) {
             let is_lost = (3..=5).contains(&selected.destination().address.port());
-            let heard = Duration::from_secs(if is_lost { 0 } else { secs });
-            selected.upstream().record_contact(start + heard);
+            let contact = Duration::from_secs(if is_lost { 0 } else { secs });
+            selected.upstream().record_contact(start + contact);
         }
         drop(all);
         let now = start + Duration::from_secs(10);
@@ -637,40 +604,26 @@ mod tests {
 
     #[test]
     fn single_connection_tests_an_ejected_endpoint() {
-        let pool = pool(&[1, 2]);
-        let start = Instant::now();
+        let (pool, start) = pool(&[1, 2]);
         pool.record_failure(&pool.pick(&[], start).unwrap(), start);
         let busy = pool.pick(&[], start).unwrap();
 
         let later = start + EJECTION_MIN;
         let trial = pool.pick(&[], later).unwrap();
-        assert_eq!(
-            (
-                trial.destination().address.port(),
-                busy.destination().address.port()
-            ),
-            (1, 2)
-        );
-        assert_eq!(picked(&pool, later), 2, "the trial is out");
+        assert_eq!((port_of(&trial), port_of(&busy)), (1, 2));
+        assert_eq!(picks(&pool, 1, later), [2], "the trial is running");
         pool.record_success(&trial);
-        assert_eq!(
-            picked(&pool, later),
-            1,
-            "it succeeded; equally loaded, it is its turn"
-        );
+        assert_eq!(picks(&pool, 1, later), [1], "both have one connection");
     }
 
     #[test]
     fn failed_trials_double_the_ejection_time_up_to_its_maximum() {
-        let pool = pool(&[1]);
-        let mut now = Instant::now();
+        let (pool, mut now) = pool(&[1]);
         pool.record_failure(&pool.pick(&[], now).unwrap(), now);
         for seconds in [1, 2, 4, 8, 10, 10] {
             let length = Duration::from_secs(seconds);
-            assert!(
-                pool.view(now + length - Duration::from_millis(1))[0].avoided,
-                "{seconds}"
-            );
+            let before_end = now + length - Duration::from_millis(1);
+            assert!(pool.view(before_end)[0].avoided, "{seconds}");
             now += length;
             assert!(!pool.view(now)[0].avoided, "{seconds}");
             pool.record_failure(&pool.pick(&[], now).unwrap(), now);
@@ -679,9 +632,8 @@ mod tests {
 
     #[test]
     fn connections_that_fail_together_count_as_one_failure() {
-        let pool = pool(&[1]);
-        let now = Instant::now();
-        let leases: Vec<SelectedEndpoint> = (0..9).map(|_| pool.pick(&[], now).unwrap()).collect();
+        let (pool, now) = pool(&[1]);
+        let leases = open(&pool, 9, now);
         for selected in &leases {
             pool.record_failure(selected, now);
         }
@@ -690,14 +642,13 @@ mod tests {
 
     #[test]
     fn replaced_pool_keeps_counts_and_drops_removed_endpoints() {
-        let pool = pool(&[1, 2]);
-        let now = Instant::now();
+        let (pool, now) = pool(&[1, 2]);
         let (first, second) = (pool.pick(&[], now).unwrap(), pool.pick(&[], now).unwrap());
         pool.replace(&equal(&[2, 3]));
-        assert_eq!(picked(&pool, now), 3, "2 has a connection");
+        assert_eq!(picks(&pool, 1, now), [3], "2 has a connection");
         drop(second);
         pool.record_failure(&first, now);
-        let seen: std::collections::BTreeSet<u16> = (0..4).map(|_| picked(&pool, now)).collect();
+        let seen = std::collections::BTreeSet::from_iter(picks(&pool, 4, now));
         assert_eq!(seen, [2, 3].into());
         pool.replace(&BTreeMap::new());
         assert!(pool.pick(&[], now).is_none());

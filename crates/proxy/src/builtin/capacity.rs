@@ -126,15 +126,15 @@ mod tests {
             (64, 1, 11),
             (1, 1, 1),
         ] {
-            let found = clients_max(descriptors, ports);
-            assert_eq!(found, clients, "{descriptors} {ports}");
+            let limit = clients_max(descriptors, ports);
+            assert_eq!(limit, clients, "{descriptors} {ports}");
         }
         assert!(clients_max(1 << 20, 1000) > 65_536);
         assert!(clients_max(usize::MAX, 1000) > 65_536);
     }
 
     #[test]
-    fn permits_follow_the_ports_and_those_in_use_are_withdrawn_later() {
+    fn permits_in_use_are_withdrawn_after_their_release() {
         let capacity = Capacity::new(1024, 65_536);
         assert_eq!((capacity.max(), capacity.in_use()), (432, 0));
         let used = capacity.permits.try_acquire_many(400).unwrap();

@@ -258,9 +258,8 @@ impl Relay {
     }
 
     fn forward(&mut self, client: Client, datagram: &[u8]) {
-        let existing = self.sessions.get(&client);
-        if let Some(session) =
-            existing.filter(|session| session.forward(datagram, self.batch, &self.port))
+        if let Some(session) = self.sessions.get(&client)
+            && session.forward(datagram, self.batch, &self.port)
         {
             session.is_single.store(false, Relaxed);
             return;
@@ -332,9 +331,7 @@ struct Target {
 impl Session {
     /// The link, until the session ends.
     fn link(&self) -> Option<Arc<Link>> {
-        lock(&self.target)
-            .as_ref()
-            .map(|target| target.link.clone())
+        Some(lock(&self.target).as_ref()?.link.clone())
     }
 
     fn touch(&self) {

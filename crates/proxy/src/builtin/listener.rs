@@ -143,10 +143,8 @@ impl Port {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // The weight 0 marks the reserve.
         let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
-        let endpoints = route
-            .endpoints
-            .iter()
-            .map(|endpoint| (endpoint, endpoint.weight));
+        let endpoints = route.endpoints.iter();
+        let endpoints = endpoints.map(|endpoint| (endpoint, endpoint.weight));
         for (endpoint, wanted) in endpoints.chain(reserve) {
             if endpoint.tunnel.is_none() && is_listener(self.address, endpoint.address) {
                 own.insert(endpoint.address);

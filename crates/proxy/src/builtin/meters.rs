@@ -158,22 +158,15 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
-    use routes::Route;
 
     use super::*;
-
-    fn serve(port: &Port, service: &str) {
-        port.follow(&Route {
-            service: service.to_owned(),
-            ..Route::default()
-        });
-    }
+    use crate::test_data::route;
 
     #[test]
-    fn kept_connection_stays_a_caller_and_follows_the_owner_of_its_port() {
+    fn open_connection_counts_for_the_current_service_of_its_port() {
         let (meters, port) = (Meters::default(), ([192, 168, 168, 168], 80).into());
         let port = Arc::new(Port::new(port));
-        serve(&port, "old");
+        port.follow(&route("old", ProxyMode::default(), &[]));
         let meter = meters.open(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: Calls| (calls.service, calls.total, calls.open);
@@ -181,7 +174,7 @@ mod tests {
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
-        serve(&port, "new");
+        port.follow(&route("new", ProxyMode::default(), &[]));
         assert_eq!(take(), [("new".to_owned(), 0, 1)]);
         meter.count_call();
         drop((meter, port));

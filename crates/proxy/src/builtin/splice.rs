@@ -135,27 +135,23 @@ mod tests {
 
     async fn pair() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap();
-        (near, listener.accept().await.unwrap().0)
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await;
+        (near.unwrap(), listener.accept().await.unwrap().0)
     }
 
     /// Checks all bytes, their order and the end of the half, with a receiver that is slower than the sender.
     #[tokio::test]
     async fn splice_preserves_order_and_end_of_stream() {
-        const BYTES: usize = 5_000_000;
+        const BYTES: usize = 251 * 20_000;
         let (mut sender, from) = pair().await;
         let (to, mut receiver) = pair().await;
-        let sent: Vec<u8> = (0..BYTES).map(|at| (at * 7 + at / 251) as u8).collect();
+        let sent: Vec<u8> = Vec::from_iter(0..251).repeat(BYTES / 251);
         let expected = sent.clone();
-        let sending = tokio::spawn(async move {
-            sender.write_all(&sent).await.unwrap();
-        });
+        let sending = tokio::spawn(async move { sender.write_all(&sent).await.unwrap() });
         let receiving = tokio::spawn(async move {
-            let mut got = Vec::new();
-            receiver.read_to_end(&mut got).await.unwrap();
-            got
+            let mut received = Vec::new();
+            receiver.read_to_end(&mut received).await.unwrap();
+            received
         });
         let carried = AtomicU64::new(0);
         let moved = |count: usize| {
@@ -176,9 +172,7 @@ mod tests {
     async fn closed_receiver_is_an_error() {
         let (mut sender, from) = pair().await;
         let (to, receiver) = pair().await;
-        socket2::SockRef::from(&receiver)
-            .set_linger(Some(std::time::Duration::ZERO))
-            .unwrap();
+        receiver.set_zero_linger().unwrap();
         drop(receiver);
         to.readable().await.unwrap();
         sender.write_all(&[1; 1000]).await.unwrap();

@@ -146,29 +146,17 @@ mod tests {
     use super::*;
 
     fn read(last: &mut LastStats, counters: &[(&str, u64)], histograms: &Value) -> Vec<Calls> {
-        let mut routes = Routes::default();
-        for (port, service, mode) in [
-            (80, "acme/web:1.2", ProxyMode::Http),
-            (5432, "db", ProxyMode::Tcp),
-        ] {
-            let route = Route {
-                service: service.to_owned(),
-                mode,
-                ..Route::default()
-            };
-            routes.by_port.insert(port, route.into());
-        }
+        let web = (80, "acme/web:1.2", ProxyMode::Http);
+        let routes = crate::test_data::routes(&[web, (5432, "db", ProxyMode::Tcp)]);
         let stat = |(name, value): &(&str, u64)| json!({"name": format!("cluster.{name}"), "value": value});
-        let stats = counters
-            .iter()
-            .map(stat)
-            .chain([json!({"histograms": histograms})]);
+        let histograms = json!({"histograms": histograms});
+        let stats = counters.iter().map(stat).chain([histograms]);
         let stats = Stats::deserialize(json!({"stats": Value::from_iter(stats)})).unwrap();
         stats.take_calls(last, &routes)
     }
 
     #[test]
-    fn clusters_of_a_service_add_up_with_the_counters_of_its_mode() {
+    fn clusters_of_a_service_add_up_by_its_mode() {
         let mut last = LastStats::default();
         // The histograms of an Envoy without buckets.
         let summary = json!({"supported_quantiles": [50], "computed_quantiles": []});

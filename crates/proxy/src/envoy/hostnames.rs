@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn host_names_are_resolved_once_and_failures_have_no_address() {
+    async fn names_are_resolved_once_and_failures_have_no_address() {
         let mut hosts = HostResolver::new(Resolver::default());
         // IP addresses resolve without a DNS server. The other text is not a valid name.
         hosts.want(&BTreeSet::from(["10.0.0.7", "not a name"]));

@@ -163,11 +163,7 @@ impl Resources {
         for (kind, name, resource) in changes {
             let resources = &mut self.by_kind[kind.index()];
             match resource {
-                Some(resource)
-                    if resources
-                        .get(&name)
-                        .is_some_and(|existing| **existing == resource) =>
-                {
+                Some(resource) if resources.get(&name).map(Arc::as_ref) == Some(&resource) => {
                     continue;
                 }
                 Some(resource) => resources.insert_mut(name.clone(), Arc::new(resource)),
@@ -342,14 +338,11 @@ impl Composer {
         let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
         // Draining endpoints would count as failed ones among those that clients prefer.
         let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
-        let all = alive
-            .map(|(endpoint, is_reserve)| (endpoint, false, is_reserve))
-            .chain(
-                draining
-                    .iter()
-                    .map(|endpoint| (endpoint, true, has_reserve)),
-            );
-        for (endpoint, drains, is_reserve) in all {
+        let alive = alive.map(|(endpoint, is_reserve)| (endpoint, false, is_reserve));
+        let leaving = draining
+            .iter()
+            .map(|endpoint| (endpoint, true, has_reserve));
+        for (endpoint, drains, is_reserve) in alive.chain(leaving) {
             let mut address = endpoint.address;
             if is_listener(listener, address) {
                 continue;

@@ -163,19 +163,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_parsed_by_service_and_errors_name_the_problem() {
+    fn settings_are_parsed_by_service_and_validated() {
         let service_settings = SettingsByService::parse(
             r#"{"web": {"request_timeout": "30s", "max_requests_per_connection": 100},
                 "*": {"max_connections": 7, "outlier_detection": {"consecutive_5xx": 3}}}"#,
         )
         .unwrap();
-        assert_eq!(
-            service_settings.of("web").request_timeout,
-            Some(Duration::from_secs(30))
-        );
-        assert_eq!(service_settings.of("web").max_connections, None);
+        let web = service_settings.of("web");
+        assert_eq!(web.request_timeout, Some(Duration::from_secs(30)));
+        assert_eq!(web.max_connections, None);
         assert_eq!(service_settings.of("db").max_connections, Some(7));
-        for (text, words) in [
+        for (text, reason) in [
             ("[", "line 1"),
             (
                 "{\n\"web\u{200b}\": {}}",
@@ -193,7 +191,7 @@ mod tests {
             ),
         ] {
             let error = SettingsByService::parse(text).unwrap_err();
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

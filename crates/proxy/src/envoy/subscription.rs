@@ -192,9 +192,7 @@ impl Subscription {
         let kinds = self.kinds.iter();
         // Names that were due at the last poll wait for another event.
         let deadlines = kinds.flat_map(KindState::deadlines);
-        deadlines
-            .filter(|deadline| Some(*deadline) > self.polled)
-            .min()
+        deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
     fn next(&mut self, kind: Kind, now: Instant) -> Option<Response> {
@@ -401,13 +399,11 @@ impl Subscription {
                 (sets.collect(), removed, String::new())
             }
             Protocol::Sotw => {
-                let applied = state
-                    .client
-                    .iter()
-                    .filter_map(|(name, client)| match client {
-                        ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
-                        ClientState::Version(_) | ClientState::Nothing => None,
-                    });
+                let states = state.client.iter();
+                let applied = states.filter_map(|(name, client)| match client {
+                    ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
+                    ClientState::Version(_) | ClientState::Nothing => None,
+                });
                 let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect();
                 for (name, resource) in &changes {
                     match resource {
@@ -447,4 +443,4 @@ pub(super) fn shortened(message: &str) -> &str {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -232,13 +232,13 @@ mod tests {
 
     #[test]
     fn response_times_are_parsed_from_the_metrics() {
-        let found = sums(
+        let times = sums(
             "# TYPE envoy_cluster_upstream_rq_time histogram\n\
              envoy_cluster_upstream_rq_time_bucket{envoy_cluster_name=\"web_80\",le=\"0.5\"} 1\n\
              envoy_cluster_upstream_rq_time_sum{envoy_cluster_name=\"web_80\"} 12.5\n\
              envoy_cluster_upstream_rq_time_count{envoy_cluster_name=\"web_80\"} 3\n",
         );
-        assert_eq!(found, HashMap::from([("web_80".to_owned(), 12.5)]));
+        assert_eq!(times, HashMap::from([("web_80".to_owned(), 12.5)]));
     }
 
     #[test]
@@ -248,7 +248,7 @@ mod tests {
             "stats": [{ "name": "rq_total" }, { "name": "rq_error", "value": "2" }],
             "health_status": { "eds_health_status": "HEALTHY" }
         }"#;
-        let host: Host = serde_json::from_str(host).expect("a host as Envoy tells it");
+        let host: Host = serde_json::from_str(host).unwrap();
         let endpoint = endpoint(&host, false).expect("it has an address");
         assert_eq!((endpoint.requests_total, endpoint.failed), (0, Some(2)));
         assert!(!endpoint.avoided);
@@ -265,17 +265,10 @@ mod tests {
         let clusters = serde_json::json!({ "cluster_statuses": [
             cluster("web:80", 2), cluster("web:80:grpc", 3), cluster("xds_cluster", 9),
         ] });
-        let clusters: Clusters =
-            serde_json::from_value(clusters).expect("clusters as Envoy reports them");
+        let clusters: Clusters = serde_json::from_value(clusters).unwrap();
         let times = HashMap::from([("web_80".to_owned(), 1.5), ("web_80_grpc".to_owned(), 2.0)]);
-        let route = routes::Route {
-            service: "web".to_owned(),
-            mode: ProxyMode::Http,
-            endpoints: Vec::new(),
-            ..routes::Route::default()
-        };
-        let (mut routes, mut traffic) = (Routes::default(), Traffic::default());
-        routes.by_port.insert(80, route.into());
+        let routes = crate::test_data::routes(&[(80, "web", ProxyMode::Http)]);
+        let mut traffic = Traffic::default();
         clusters.count(&times, &routes, &mut traffic);
         assert_eq!(traffic.ports.len(), 1);
         let port = &traffic.ports[&80];

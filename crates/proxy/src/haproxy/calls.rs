@@ -232,6 +232,7 @@ fn parse(table: &str, service_of: impl Fn(&str) -> Option<String>) -> HashMap<St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_data::assert_contains;
 
     const HEAD: &str = "# pxname,svname,scur,stot,econ,mode,hrsp_5xx,req_tot,\n";
 
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_of_a_service_add_up_and_a_frontend_counts_only_without_them() {
+    fn backends_add_up_and_a_frontend_counts_only_without_them() {
         let rows = "\
 web-80,FRONTEND,4,5,,http,3,17,
 web-80,BACKEND,1,10,1,http,2,10,
@@ -273,7 +274,7 @@ stats,BACKEND,0,9,0,http,0,9,";
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_process_that_is_younger_than_the_last_reading_counts_from_zero() {
+    async fn only_a_new_process_counts_from_zero() {
         let mut ledger = Ledger::default();
         for (process, total, expected) in [
             ((1, 900), 5000, None),
@@ -294,7 +295,7 @@ stats,BACKEND,0,9,0,http,0,9,";
     }
 
     #[test]
-    fn reused_pool_gives_its_new_service_no_call_of_the_former_one() {
+    fn reused_pool_does_not_carry_calls_over() {
         let mut ledger = Ledger::default();
         for (service, total, expected) in [
             (Some("web"), 100, Some("web 100 0 0")),
@@ -317,9 +318,6 @@ stats,BACKEND,0,9,0,http,0,9,";
             ..CallCounters::default()
         };
         let error = counters.take(&Routes::default()).await.unwrap_err();
-        assert!(
-            error.contains("has no admin socket: stats socket /"),
-            "{error}"
-        );
+        assert_contains(&error, "has no admin socket: stats socket /");
     }
 }

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_of_a_failure_is_the_same_each_time_and_has_a_remedy() {
+    fn failure_reason_omits_process_ids_and_has_a_remedy() {
         let output = |pid| {
             format!(
                 "[NOTICE]   ({pid}) : haproxy version is 3.4.7\n[ALERT]    ({pid}) : \
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_path_is_exchanged() {
+    fn only_whole_paths_are_replaced() {
         let exchanged = |command| with_other_path(command, "/etc/haproxy.cfg", "/etc/new");
         assert_eq!(
             exchanged("haproxy -c -f '/etc/haproxy.cfg' && true").as_deref(),

@@ -143,24 +143,13 @@ fn replace(from: &Path, to: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(
-        clippy::unwrap_used,
-        reason = "outside of test functions clippy does not see that this is a test"
-    )]
 
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
-    fn names(dir: &Path) -> Vec<String> {
-        let entries = fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name());
-        let mut names: Vec<_> = entries.map(|it| it.into_string().unwrap()).collect();
-        names.sort();
-        names
-    }
-
     #[test]
-    fn a_successor_takes_the_place_or_gives_it_back() {
+    fn new_file_is_installed_and_confirmed_or_reverted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("haproxy.cfg");
         let file = ConfigFile::new(&path);
@@ -183,11 +172,11 @@ mod tests {
         assert!(!file.restore());
         assert_eq!(file.text(), "three");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
-        assert_eq!(names(dir.path()), ["haproxy.cfg"]);
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_link_leads_to_the_file_that_is_replaced() {
+    fn target_of_a_symlink_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("real.cfg"), dir.path().join("link.cfg"));
         fs::write(&path, "one").unwrap();
@@ -201,12 +190,10 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_named() {
+    fn missing_directory_is_named() {
         let file = ConfigFile::new(Path::new("/nonexistent/haproxy.cfg"));
         let error = file.write("x").unwrap_err().to_string();
-        assert!(
-            error.contains("cannot write /nonexistent/.haproxy.cfg.sidecar-new"),
-            "{error}"
-        );
+        let expected = "cannot write /nonexistent/.haproxy.cfg.sidecar-new";
+        assert!(error.contains(expected), "{error}");
     }
 }

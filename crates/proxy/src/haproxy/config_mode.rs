@@ -256,61 +256,48 @@ fn handover_socket(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Instant};
+    use std::sync::Arc;
 
-    use catalog::{
-        Author, LocalHost, Locality, LocalityPolicy, Now, Service, State as Catalog, Upkeep,
-    };
+    use catalog::{Author, LocalHost, Locality, LocalityPolicy, State as Catalog, Upkeep};
     use routes::RouteDeriver;
 
-    use super::{super::template::tests::service, *};
+    use super::*;
     use crate::{
         haproxy::test_script::{config, plane},
         plane::Plane as _,
+        test_data::{now, service},
     };
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_configuration_ends_its_last_line_where_the_template_does_not() {
+    async fn missing_final_newline_is_added() {
         let dir = tempfile::tempdir().unwrap();
         let template_file = dir.path().join("template");
         std::fs::write(&template_file, "global\n    daemon").unwrap();
-        let config = HaproxyConfig {
-            template_file: Some(template_file),
-            ..config(dir.path())
-        };
-        plane(&config)
-            .apply(&Arc::new(View::empty("here", "lab")))
-            .await;
+        let mut config = config(dir.path());
+        config.template_file = Some(template_file);
+        let view = Arc::new(View::empty("here", "lab"));
+        plane(&config).apply(&view).await;
         let text = std::fs::read_to_string(&config.config_file).unwrap();
         assert_eq!(text, "global\n    daemon\n");
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_host_that_changes_its_place_changes_the_configuration() {
+    async fn changed_zone_of_a_host_changes_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         let mut catalog = Catalog::new("here", "lab");
-        let now = Now {
-            wall: SystemTime::now().into(),
-            monotonic: Instant::now(),
-        };
         for host in ["here", "far"] {
-            catalog.member_up(host, Upkeep::Membership, now);
-            let instance = Service {
-                locality: Some(LocalityPolicy::Zone),
-                ..service(host, "1", "web", &[(10_000, 8001)])
-            };
-            catalog.apply(instance, Author::Own, now).unwrap();
+            catalog.member_up(host, Upkeep::Membership, now());
+            let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
+            instance.locality = Some(LocalityPolicy::Zone);
+            catalog.apply(instance, Author::Own, now()).unwrap();
         }
         let mut deriver = RouteDeriver::of_host_at([10, 0, 0, 1].into());
         let mut plane = plane(&config);
         for (zone, servers) in [("b", 1), ("a", 2), ("b", 1)] {
             for (host, zone) in [("here", "a"), ("far", zone)] {
-                let locality = Locality {
-                    zone: zone.to_owned(),
-                    region: String::new(),
-                };
-                catalog.set_locality(host, Some(locality));
+                let (zone, region) = (zone.to_owned(), String::new());
+                catalog.set_locality(host, Some(Locality { zone, region }));
             }
             let routes = deriver.derive(catalog.snapshot(), &LocalHost::default());
             let number = routes.number;

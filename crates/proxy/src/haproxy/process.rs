@@ -146,12 +146,9 @@ fn has_name(pid: Pid, program: &str) -> bool {
     name.trim_end().bytes().eq(program.bytes().take(15))
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
-    #![allow(
-        clippy::unwrap_used,
-        reason = "outside of test functions clippy does not see that this is a test"
-    )]
 
     use std::{
         io::{BufRead as _, BufReader},
@@ -162,17 +159,22 @@ mod tests {
     use crate::haproxy::test_script;
 
     /// A program with HAProxy's name, and the processes started from it.
-    struct Stage {
+    struct Processes {
         dir: tempfile::TempDir,
         children: Vec<Child>,
     }
 
-    impl Stage {
+    impl Processes {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             test_script::haproxy(dir.path(), "#!/bin/sh\necho up\nread word\n");
             let children = Vec::new();
             Self { dir, children }
+        }
+
+        fn start_haproxy(&mut self, arguments: &[&str]) -> u32 {
+            let program = self.dir.path().join("haproxy");
+            self.start(program.to_str().unwrap(), arguments)
         }
 
         fn start(&mut self, program: &str, arguments: &[&str]) -> u32 {
@@ -198,7 +200,7 @@ mod tests {
             })
         }
 
-        fn look(&self, pids: &str) -> Vec<Pid> {
+        fn pids(&self, pids: &str) -> Vec<Pid> {
             let process = self.process();
             fs::write(&process.config.pid_file, pids).unwrap();
             assert_eq!(process.is_running(), Some(!process.pids().is_empty()));
@@ -206,7 +208,7 @@ mod tests {
         }
     }
 
-    impl Drop for Stage {
+    impl Drop for Processes {
         fn drop(&mut self) {
             for child in &mut self.children {
                 let _ = child.kill();
@@ -216,33 +218,31 @@ mod tests {
     }
 
     #[test]
-    fn only_haproxy_with_our_file_counts_as_running() {
-        let mut stage = Stage::new();
-        let program = stage.dir.path().join("haproxy");
-        let program = program.to_str().unwrap().to_owned();
-        let ours = stage.start(&program, &["-f", "/etc/a.cfg"]);
-        let other_file = stage.start(&program, &["-f", "/etc/b.cfg"]);
-        let foreign = stage.start("sh", &["-c", "echo up; read word", "/etc/a.cfg"]);
-        let all = format!("{foreign}\n{other_file} {ours}\n0 -1 x 99999999999\n");
-        let ours = Pid::from_raw(i32::try_from(ours).unwrap()).unwrap();
-        assert_eq!(stage.look(&all), [ours]);
-        assert_eq!(stage.look(&format!("{foreign}")), []);
-        assert_eq!(stage.look(""), []);
-        assert_eq!(Stage::new().process().is_running(), None);
+    fn only_haproxy_with_the_configured_file_counts_as_running() {
+        let mut processes = Processes::new();
+
+        let own = processes.start_haproxy(&["-f", "/etc/a.cfg"]);
+        let other_file = processes.start_haproxy(&["-f", "/etc/b.cfg"]);
+        let foreign = processes.start("sh", &["-c", "echo up; read word", "/etc/a.cfg"]);
+        let all = format!("{foreign}\n{other_file} {own}\n0 -1 x 99999999999\n");
+        let own = Pid::from_raw(i32::try_from(own).unwrap()).unwrap();
+        assert_eq!(processes.pids(&all), [own]);
+        assert_eq!(processes.pids(&format!("{foreign}")), []);
+        assert_eq!(processes.pids(""), []);
+        assert_eq!(Processes::new().process().is_running(), None);
     }
 
     #[test]
-    fn a_zombie_does_not_run() {
-        let mut stage = Stage::new();
-        let program = stage.dir.path().join("haproxy");
-        let program = program.to_str().unwrap().to_owned();
-        let id = stage.start(&program, &["/etc/a.cfg"]);
-        let child = stage.children.last_mut().unwrap();
+    fn zombie_does_not_count_as_running() {
+        let mut processes = Processes::new();
+
+        let id = processes.start_haproxy(&["/etc/a.cfg"]);
+        let child = processes.children.last_mut().unwrap();
         let options =
             rustix::process::WaitIdOptions::EXITED | rustix::process::WaitIdOptions::NOWAIT;
         child.kill().unwrap();
         let pid = Pid::from_child(child);
         rustix::process::waitid(rustix::process::WaitId::Pid(pid), options).unwrap();
-        assert_eq!(stage.look(&id.to_string()), []);
+        assert_eq!(processes.pids(&id.to_string()), []);
     }
 }

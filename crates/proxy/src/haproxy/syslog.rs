@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receiver_has_port_514_of_the_loopback_address_or_of_all_addresses() {
+    fn receiver_listens_at_port_514_of_loopback() {
         for (local, receives) in [
             ("0100007F:0202", true),
             ("00000000:0202", true),

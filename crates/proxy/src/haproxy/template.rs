@@ -147,10 +147,8 @@ fn functions<'a>(
         })
         .with("weightOf", &[Parameter::Object(TYPE_NAME)], |arguments| {
             let instance = arguments[0].downcast::<Instance>();
-            let weight = instance.map_or(catalog::DEFAULT_WEIGHT, |instance| {
-                instance.service().weight()
-            });
-            Ok(weight.to_string().into())
+            let weight = instance.map(|instance| instance.service().weight());
+            Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
         })
         .with("sanitizeName", &[Parameter::String], |arguments| {
             Ok(sanitized(arguments[0].as_str().unwrap_or_default()).into())
@@ -167,10 +165,8 @@ struct InstanceAddresses<'a>(BTreeMap<(&'a str, &'a str, &'a str), &'a BTreeMap<
 
 impl<'a> InstanceAddresses<'a> {
     fn of(catalog: &'a TemplateCatalog) -> Self {
-        let instances = catalog
-            .services
-            .values()
-            .flat_map(|service| &service.instances);
+        let services = catalog.services.values();
+        let instances = services.flat_map(|service| &service.instances);
         let places = instances.map(|instance| {
             let record = &instance.record;
             let key = (&*record.name, &*record.hostname, &*record.id);
@@ -217,4 +213,4 @@ pub(super) fn sanitized(name: &str) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

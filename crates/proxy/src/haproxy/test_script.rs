@@ -56,10 +56,6 @@ pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
 pub(super) fn plane(config: &HaproxyConfig) -> HaproxyPlane {
     let (_, views_rx) = tokio::sync::watch::channel(Arc::new(routes::View::empty("here", "lab")));
     let planes = Planes::new(views_rx, tokio_util::sync::CancellationToken::new());
-    HaproxyPlane::new(
-        config.clone(),
-        [192, 168, 168, 168].into(),
-        Vec::new(),
-        &planes,
-    )
+    let bind = [192, 168, 168, 168].into();
+    HaproxyPlane::new(config.clone(), bind, Vec::new(), &planes)
 }

@@ -290,11 +290,9 @@ mod tests {
         let mounts = "25 24 0:22 / /sys/fs/cgroup rw shared:4 - tmpfs tmpfs rw,mode=755\n\
                       26 25 0:23 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       27 25 0:24 / /sys/fs/cgroup/unified rw,nosuid shared:5 - cgroup2 cgroup2 rw\n";
-        let found = mounted_groups(mounts);
-        assert_eq!(found, Some("/sys/fs/cgroup/unified".into()));
-        assert_eq!(
-            mounted_groups("25 24 0:22 / /sys rw - sysfs sysfs rw"),
-            None
-        );
+        let path = mounted_groups(mounts);
+        assert_eq!(path, Some("/sys/fs/cgroup/unified".into()));
+        let without = "25 24 0:22 / /sys rw - sysfs sysfs rw";
+        assert_eq!(mounted_groups(without), None);
     }
 }

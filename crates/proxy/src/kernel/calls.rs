@@ -116,7 +116,6 @@ fn decode_key([control_group, service]: CallKey) -> (Source, PortKey) {
 
 #[cfg(test)]
 mod tests {
-    use routes::Route;
 
     use super::{super::tables::tests::Limited, *};
 
@@ -135,22 +134,14 @@ mod tests {
 
     /// Source, total and open connections of the calls to `db`, at TCP port 80.
     fn read(reader: &mut Reader, has_route: bool) -> Vec<(Source, u64, u64)> {
-        let route = Route {
-            service: "db".to_owned(),
-            ..Route::default()
-        };
-        let mut routes = Routes::default();
-        if has_route {
-            routes.by_port.insert(80, route.into());
-        }
+        let db = [(80, "db", catalog::ProxyMode::Tcp)];
+        let routes = crate::test_data::routes(if has_route { &db } else { &[] });
         let calls = reader.read(routes).unwrap().into_iter();
-        calls
-            .map(|calls| (calls.source, calls.total, calls.open))
-            .collect()
+        Vec::from_iter(calls.map(|calls| (calls.source, calls.total, calls.open)))
     }
 
     #[test]
-    fn idle_entries_are_removed_and_count_from_zero_when_they_return() {
+    fn idle_entries_are_removed_and_restart_from_zero() {
         let mut reader = reader();
         let [job, pool] = [7, 8].map(Source::ControlGroup);
         for (key, counts) in [([7, TCP], [3, 3]), ([8, TCP], [5, 1]), ([9, UDP], [2, 0])] {

@@ -101,31 +101,22 @@ fn is_scoped(ip: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_data;
     use catalog::ProxyMode;
-    use routes::Endpoint;
 
     fn route(addresses: &[(&str, u8)]) -> Route {
-        Route {
-            service: "db".to_owned(),
-            mode: ProxyMode::Tcp,
-            endpoints: addresses
-                .iter()
-                .map(|(address, weight)| Endpoint {
-                    hostname: "a".to_owned(),
-                    id: "1".to_owned(),
-                    address: address.parse().unwrap(),
-                    weight: *weight,
-                    tunnel: None,
-                })
-                .collect(),
-            ..Route::default()
-        }
+        let endpoint = |&(address, weight): &(&str, u8)| {
+            test_data::endpoint("1", address.parse().unwrap(), weight)
+        };
+        let mut route = test_data::route("db", ProxyMode::Tcp, &[]);
+        route.endpoints.extend(addresses.iter().map(endpoint));
+        route
     }
 
     fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
         let unlistened = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
-        endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses)).map(|it| it.len())
+        Ok(endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses))?.len())
     }
 
     #[test]

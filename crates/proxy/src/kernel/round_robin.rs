@@ -53,10 +53,7 @@ fn lowest(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
         .values()
         .fold(0, |a, b| gcd(a, u64::from(*b)))
         .max(1);
-    let total: u64 = weights
-        .values()
-        .map(|weight| u64::from(*weight) / divisor)
-        .sum();
+    let total = weights.values().copied().map(u64::from).sum::<u64>() / divisor;
     let weights = weights.iter();
     weights
         .map(|(address, weight)| {
@@ -80,18 +77,13 @@ mod tests {
     use super::*;
 
     fn turns(weights: &[u8]) -> Turns {
-        let endpoint = |(host, weight): (usize, &u8)| {
-            (
-                SocketAddr::from(([10, 0, 0, u8::try_from(host).unwrap()], 80)),
-                *weight,
-            )
-        };
-        Turns::new(&weights.iter().enumerate().map(endpoint).collect())
+        let addresses = (0..=255).map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
+        Turns::new(&addresses.zip(weights.iter().copied()).collect())
     }
 
     fn order(weights: &[u8]) -> String {
         let turns = turns(weights);
-        let host = |it: &SocketAddr| it.ip().to_string().rsplit('.').next().unwrap().to_owned();
+        let host = |address: &SocketAddr| address.ip().to_string().replace("10.0.0.", "");
         turns.order.iter().map(host).collect()
     }
 
@@ -106,10 +98,10 @@ mod tests {
 
     #[test]
     fn turns_are_bounded_and_include_every_endpoint() {
-        let weights: Vec<u8> = (0..40).map(|it| 255 - it % 3).chain([1]).collect();
+        let weights: Vec<u8> = (0..40).map(|host| 255 - host % 3).chain([1]).collect();
         let turns = turns(&weights);
         assert!(turns.order.len() <= 1100, "{}", turns.order.len());
         let last = SocketAddr::from(([10, 0, 0, 40], 80));
-        assert_eq!(turns.order.iter().filter(|it| **it == last).count(), 1);
+        assert_eq!(turns.order.iter().filter(|turn| **turn == last).count(), 1);
     }
 }

@@ -282,8 +282,8 @@ mod tests {
     #[test]
     fn closed_listener_leaves_its_port_to_others() {
         // No other test uses this address.
-        let held = TcpListener::bind("127.77.0.3:0").unwrap();
-        let address = held.local_addr().unwrap();
+        let listener = TcpListener::bind("127.77.0.3:0").unwrap();
+        let address = listener.local_addr().unwrap();
         assert!(TcpListener::bind(address).is_err());
         close_listener(address);
         TcpListener::bind(address).unwrap();
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn listener_is_found_at_its_address_only() {
-        for (bound, found, other) in [
+        for (bound, own, other) in [
             ("127.0.0.1:0", "127.0.0.1", "127.0.0.2"),
             ("0.0.0.0:0", "127.0.0.2", "127.0.0.2"),
         ] {
@@ -302,10 +302,10 @@ mod tests {
                 let left = unaccepted(Protocol::Tcp, [at(ip)].into());
                 left.unwrap().is_empty()
             };
-            assert!(is_accepted(found));
-            assert_eq!(is_accepted(other), found == other);
+            assert!(is_accepted(own));
+            assert_eq!(is_accepted(other), own == other);
             drop(listener);
-            assert!(!is_accepted(found));
+            assert!(!is_accepted(own));
         }
     }
 }

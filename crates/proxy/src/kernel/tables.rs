@@ -257,11 +257,8 @@ impl Tables {
             .push_back((Instant::now(), before.generation, before.order.len()));
         let current = self.written.get(&port);
         let current = current.map_or(&[][..], |service| &service.order);
-        let left = before
-            .order
-            .iter()
-            .filter(|address| !current.contains(address));
-        let left: BTreeSet<SocketAddr> = left.copied().collect();
+        let mut left = BTreeSet::from_iter(before.order);
+        left.retain(|address| !current.contains(address));
         self.remove_endpoints(port, &left)
     }
 
@@ -441,7 +438,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_service_that_does_not_fit_leaves_nothing_behind() {
+    fn service_that_does_not_fit_leaves_no_entries() {
         let mut tables = Tables {
             services: Box::new(Limited(BTreeMap::new(), 8)),
             turns: Box::new(Limited(BTreeMap::new(), 4)),
@@ -458,7 +455,7 @@ pub(super) mod tests {
             tables.set(web, &[at(2), at(3)], false).unwrap_err();
             assert_eq!(tables.services.keys().unwrap(), [service_key(other)]);
             let endpoints = tables.endpoints.keys().unwrap();
-            assert_eq!(endpoints, [1, 2].map(|it| endpoint_key(other, at(it))));
+            assert_eq!(endpoints, [1, 2].map(|host| endpoint_key(other, at(host))));
             assert_eq!(tables.turns.keys().unwrap().len(), 3);
         }
         assert!(!tables.set(web, &[], false).unwrap());
@@ -474,18 +471,14 @@ pub(super) mod tests {
         let address: SocketAddr = "10.0.0.9:258".parse().unwrap();
         let key = endpoint_key(port, address);
         assert_eq!(key[..4], [2, 1, 17, 0]);
-        assert_eq!(
-            key[4..20],
-            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 9]
-        );
+        let mapped = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 9];
+        assert_eq!(key[4..20], mapped);
         assert_eq!(key[20..], [1, 2, 0, 0]);
         assert_eq!(decode_endpoint(&key), (port, address));
         let value = encode_service(7, 3, true);
         assert_eq!(value[16..], [1, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(
-            value[..16],
-            [7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0]
-        );
+        assert_eq!(value[..8], [7, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(value[8..16], [3, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(decode_service(&value), (7, 3, true));
         assert_eq!(turn_generation(&turn_key(7, 3)), 7);
     }

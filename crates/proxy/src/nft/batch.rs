@@ -134,24 +134,22 @@ mod tests {
     fn batch_has_delimiters_and_requests_one_acknowledgement() {
         let mut batch = Batch::new(7);
         assert!(batch.is_empty());
-        batch.add(kind::NEW_TABLE, CREATE, |it| it.text(1, "t"));
-        batch.add(kind::DELETE_TABLE, 0, |it| it.text(1, "t"));
+        batch.add(kind::NEW_TABLE, CREATE, |table| table.text(1, "t"));
+        batch.add(kind::DELETE_TABLE, 0, |table| table.text(1, "t"));
         let (bytes, first, last) = batch.finish();
         assert_eq!((first, last), (7, 9));
         let seen: Vec<_> = Messages(&bytes)
-            .map(|it| (it.kind, it.flags, it.sequence))
+            .map(|message| (message.kind, message.flags, message.sequence))
             .collect();
         let new = SUBSYSTEM << 8 | u16::from(kind::NEW_TABLE);
         let delete = SUBSYSTEM << 8 | u16::from(kind::DELETE_TABLE);
-        assert_eq!(
-            seen,
-            [
-                (BATCH_BEGIN, REQUEST, 7),
-                (new, REQUEST | CREATE, 8),
-                (delete, REQUEST | ACK, 9),
-                (BATCH_END, REQUEST, 10),
-            ]
-        );
+        let expected = [
+            (BATCH_BEGIN, REQUEST, 7),
+            (new, REQUEST | CREATE, 8),
+            (delete, REQUEST | ACK, 9),
+            (BATCH_END, REQUEST, 10),
+        ];
+        assert_eq!(seen, expected);
         assert_eq!(bytes[16..20], [0, 0, 0, 10]);
     }
 }

@@ -322,8 +322,9 @@ mod tests {
     fn full_disk_leaves_no_broken_line() {
         for is_pipe in [false, true] {
             for free in 0..40 {
+                let bytes = Vec::new();
                 let mut writer = LineWriter::new(Disk {
-                    bytes: Vec::new(),
+                    bytes,
                     free,
                     is_pipe,
                 });
@@ -340,10 +341,8 @@ mod tests {
                 writer.add(&"the last line").unwrap();
                 writer.flush().unwrap();
                 let text = String::from_utf8(writer.file.bytes).unwrap();
-                let lines: Vec<String> = text
-                    .lines()
-                    .map(|line| serde_json::from_str(line).unwrap())
-                    .collect();
+                let parse = |line| serde_json::from_str(line).unwrap();
+                let lines: Vec<String> = text.lines().map(parse).collect();
                 assert_eq!(lines[..2], ["line 0", "line 1"]);
                 assert_eq!(lines.last().unwrap(), "the last line");
             }

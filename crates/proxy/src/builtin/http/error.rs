@@ -154,37 +154,21 @@ mod tests {
 
     #[test]
     fn errors_have_a_status_and_a_proxy_status() {
-        let unreachable = ProxyError::Unreachable { tried: 2 };
+        use ProxyError::*;
         for (error, status, kind) in [
-            (ProxyError::NoEndpoint, 503, "destination_not_found"),
-            (unreachable, 503, "destination_unavailable"),
-            (
-                ProxyError::ConnectionTerminated,
-                502,
-                "connection_terminated",
-            ),
-            (ProxyError::ResponseTimeout, 504, "http_response_timeout"),
-            (
-                ProxyError::ResponseTooLarge,
-                502,
-                "http_response_header_section_size",
-            ),
-            (
-                ProxyError::Refused(Refusal::NoHost),
-                400,
-                "http_request_error",
-            ),
-            (
-                ProxyError::Refused(Refusal::Connect),
-                405,
-                "http_request_denied",
-            ),
+            (NoEndpoint, 503, "destination_not_found"),
+            (Unreachable { tried: 2 }, 503, "destination_unavailable"),
+            (ConnectionTerminated, 502, "connection_terminated"),
+            (ResponseTimeout, 504, "http_response_timeout"),
+            (ResponseTooLarge, 502, "http_response_header_section_size"),
+            (Refused(Refusal::NoHost), 400, "http_request_error"),
+            (Refused(Refusal::Connect), 405, "http_request_denied"),
         ] {
-            let answer = error.response();
-            assert_eq!(answer.status(), status, "{error:?}");
-            let field = answer.headers()["proxy-status"].to_str().unwrap();
+            let response = error.response();
+            assert_eq!(response.status(), status, "{error:?}");
+            let field = response.headers()["proxy-status"].to_str().unwrap();
             assert!(field.ends_with(kind), "{field}");
-            let retry = answer.headers().contains_key("retry-after");
+            let retry = response.headers().contains_key("retry-after");
             assert_eq!(retry, status == 503, "{error:?}");
         }
     }

@@ -174,15 +174,15 @@ mod tests {
 
     #[test]
     fn ntlm_and_negotiate_authenticate_a_connection() {
-        for (credentials, is_so) in [
+        for (credentials, expected) in [
             ("NTLM TlRMTVNTUAAB", true),
             ("negotiate YII=", true),
             ("Basic TlRMTQ==", false),
             ("Bearer NTLM", false),
             ("", false),
         ] {
-            let found = authenticates_connection(credentials.as_bytes());
-            assert_eq!(found, is_so, "{credentials}");
+            let authenticates = authenticates_connection(credentials.as_bytes());
+            assert_eq!(authenticates, expected, "{credentials}");
         }
     }
 

@@ -278,38 +278,29 @@ mod tests {
     /// Prepares a request, and checks that the relay without hyper types has the same result.
     fn prepared(mut head: request::Parts) -> Result<request::Parts, Refusal> {
         let server = "192.168.168.168:10000".parse().unwrap();
-        let relayed = crate::builtin::http::h1::tests::relayed(&head, CLIENT, server);
+        let relayed = crate::builtin::http::h1::tests::relayed(&head);
         let prepared = prepare_request(&mut head, &HeaderValue::from_static(CLIENT), server);
         let prepared = prepared.map(|()| head);
-        match (&prepared, &relayed) {
-            (Ok(head), Ok((target, fields))) => {
-                assert_eq!(head.uri.to_string(), *target);
-                let mut expected: Vec<(String, String)> = head
-                    .headers
-                    .iter()
-                    .map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()))
-                    .collect();
-                let mut fields = fields.clone();
-                // The relay adds its own framing.
-                fields.retain(|(name, value)| {
-                    name != "transfer-encoding"
-                        && (name.as_str(), value.as_str()) != ("connection", "te")
-                });
-                fields.sort();
-                expected.sort();
-                assert_eq!(fields, expected);
-            }
-            (prepared, relayed) => {
-                let refusals = (prepared.as_ref().err(), relayed.as_ref().err());
-                assert_eq!(refusals.0, refusals.1);
-            }
+        assert_eq!(prepared.as_ref().err(), relayed.as_ref().err());
+        if let (Ok(head), Ok((target, mut fields))) = (&prepared, relayed) {
+            assert_eq!(head.uri.to_string(), target);
+            // The relay adds its own framing.
+            fields.retain(|field| {
+                !field.starts_with("transfer-encoding:") && field != "connection: te"
+            });
+            let line =
+                |(name, value): (_, &HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
+            let mut expected = Vec::from_iter(head.headers.iter().map(line));
+            fields.sort();
+            expected.sort();
+            assert_eq!(fields, expected);
         }
         prepared
     }
 
     fn field<'a>(head: &'a request::Parts, name: &str) -> Vec<&'a str> {
         let values = head.headers.get_all(name).iter();
-        values.map(|it| it.to_str().unwrap()).collect()
+        values.map(|value| value.to_str().unwrap()).collect()
     }
 
     #[test]
@@ -366,10 +357,8 @@ mod tests {
             ("content-length", "3"),
             ("cookie", "a=b"),
             ("x-forwarded-for", "1.1.1.1"),
-            (
-                "connection",
-                "host, content-length, cookie, x-forwarded-for",
-            ),
+            ("connection", "host, content-length"),
+            ("connection", "cookie, x-forwarded-for"),
         ];
         let head = prepared(request("POST", "/", &fields)).unwrap();
         for name in ["host", "content-length", "cookie"] {
@@ -393,9 +382,8 @@ mod tests {
 
     #[test]
     fn cookies_in_several_fields_become_one() {
-        let mut head = request("GET", "/", &[("host", "web"), ("cookie", "a=1")]);
-        head.headers
-            .append("cookie", HeaderValue::from_static("b=2"));
+        let fields = [("host", "web"), ("cookie", "a=1"), ("cookie", "b=2")];
+        let mut head = request("GET", "/", &fields);
         let server = "192.168.168.168:10000".parse().unwrap();
         prepare_request(&mut head, &HeaderValue::from_static(CLIENT), server).unwrap();
         assert_eq!(field(&head, "cookie"), ["a=1; b=2"]);
@@ -413,7 +401,7 @@ mod tests {
         ] {
             let fields = [("host", "web"), ("max-forwards", hops)];
             let head = prepared(request(method, "/", &fields));
-            let seen = head.as_ref().map(|it| field(it, "max-forwards")[0]);
+            let seen = head.as_ref().map(|head| field(head, "max-forwards")[0]);
             assert_eq!(seen.map_err(|refusal| *refusal), left, "{method} {hops}");
         }
     }

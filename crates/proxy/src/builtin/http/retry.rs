@@ -228,22 +228,16 @@ impl<'a> Attempts<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, net::SocketAddr};
+    use std::net::SocketAddr;
 
     use super::*;
     use crate::builtin::Options;
 
-    fn port(endpoints: u8) -> Port {
+    /// Those of four hosts that fail a request in turn, and the error for the client.
+    fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
         let port = Port::new(([127, 0, 0, 1], 80).into());
-        let addresses = (1..=endpoints).map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
-        let weights: BTreeMap<_, _> = addresses.map(|address| (address.into(), 100)).collect();
-        port.pool.replace(&weights);
-        port
-    }
-
-    /// Hosts that fail a request in turn, and the error for the client.
-    fn failures(endpoints: u8, failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
-        let port = port(endpoints);
+        let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
+        port.pool.replace(&(1..=4).map(endpoint).collect());
         let shared = Shared::new(&Options::default(), port.address.ip(), 1024);
         let mut attempts = Attempts::new(&port, &shared, Instant::now(), true);
         let mut hosts = Vec::new();
@@ -263,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn request_goes_on_to_the_next_host_as_long_as_hosts_vanish() {
-        let (mut hosts, error) = failures(4, || AttemptError::Vanished);
+    fn request_moves_to_the_next_host_while_hosts_vanish() {
+        let (mut hosts, error) = failures(|| AttemptError::Vanished);
         assert_eq!(error, ProxyError::ConnectionTerminated);
         assert_eq!(hosts.len(), 5, "one of them is tried again: {hosts:?}");
         hosts.truncate(4);
@@ -274,7 +268,7 @@ mod tests {
 
     #[test]
     fn request_is_repeated_once_after_a_lost_connection() {
-        let (hosts, error) = failures(4, || AttemptError::Lost);
+        let (hosts, error) = failures(|| AttemptError::Lost);
         assert_eq!((hosts.len(), error), (2, ProxyError::ConnectionTerminated));
     }
 }

@@ -33,7 +33,7 @@ async fn handshake_succeeds_only_with_a_common_key() {
 }
 
 #[tokio::test]
-async fn server_rejects_a_client_that_knows_only_public_keys() {
+async fn server_rejects_a_client_without_a_private_key() {
     let (cluster, stranger) = (keyring(&["cluster"]), keyring(&["stranger"]));
     for (own, presented, is_accepted) in [
         (&cluster, &cluster, true),

@@ -1,4 +1,4 @@
-use catalog::{Author, Now, Port, Service, State, Status, Timestamp, Upkeep};
+use catalog::{Service, Status};
 use envoy_types::pb::envoy::{
     config::{
         cluster::v3::{Cluster, cluster::ClusterDiscoveryType},
@@ -8,7 +8,10 @@ use envoy_types::pb::envoy::{
         },
         endpoint::v3::{ClusterLoadAssignment, LbEndpoint, lb_endpoint::HostIdentifier},
         listener::v3::{Listener, filter::ConfigType},
-        route::v3::{route::Action, route_action::ClusterSpecifier},
+        route::v3::{
+            self as route, RouteAction, RouteConfiguration, route::Action,
+            route_action::ClusterSpecifier,
+        },
     },
     extensions::{
         filters::{
@@ -31,44 +34,35 @@ use envoy_types::pb::envoy::{
 use prost::{Message, Name};
 
 use super::*;
+use crate::test_data;
 
 const BIND: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 168, 168));
 
 fn instance(id: &str, name: &str, mode: &str, address: &str, service_port: u16) -> Service {
     let address: SocketAddr = address.parse().unwrap();
-    let time: Timestamp = "2026-02-03T09:16:02Z".parse().unwrap();
-    Service {
-        id: id.to_owned(),
-        name: name.to_owned(),
-        image: String::new(),
-        created: time,
-        hostname: "far".to_owned(),
-        ports: Some(vec![Port {
-            kind: "tcp".to_owned(),
-            port: address.port(),
-            service_port,
-            ip: address.ip().to_string(),
-            access: catalog::Access::Public,
-        }]),
-        updated: time,
-        proxy_mode: mode.to_owned(),
-        status: Status::Alive,
-        weight: None,
-        locality: None,
-    }
+    let mut service = test_data::service("far", id, name, &[(service_port, address.port())]);
+    service.ports.as_mut().unwrap()[0].ip = address.ip().to_string();
+    service.proxy_mode = mode.to_owned();
+    service
+}
+
+/// An instance of `web:80` at 10.0.0.`host`.
+fn web(host: u8) -> Service {
+    let address = format!("10.0.0.{host}:80");
+    instance(&host.to_string(), "web", "http", &address, 80)
+}
+
+fn db() -> Service {
+    instance("db", "db", "tcp", "10.0.0.1:81", 81)
+}
+
+fn draining(mut service: Service) -> Service {
+    (service.status, service.updated) = (Status::Draining, service.updated.next());
+    service
 }
 
 fn snapshot(services: &[Service]) -> Arc<Snapshot> {
-    let now = Now {
-        wall: "2026-02-03T09:16:02Z".parse().unwrap(),
-        monotonic: std::time::Instant::now(),
-    };
-    let mut state = State::new("here", "lab");
-    state.member_up("far", Upkeep::Refresh, now);
-    for service in services {
-        state.apply(service.clone(), Author::Peer, now).unwrap();
-    }
-    Arc::new(state.snapshot().clone())
+    Arc::new(test_data::snapshot(services.to_vec()))
 }
 
 fn follow(composer: &mut Composer, services: &[Service]) -> bool {
@@ -84,48 +78,70 @@ fn composed(services: &[Service]) -> Composer {
 
 fn decoded<T: Message + Name + Default>(composer: &Composer, kind: Kind, name: &str) -> T {
     assert_eq!(kind.type_url(), T::type_url());
-    let resource = composer.resources().get(kind, name).expect("it is there");
+    let resource = composer.resources().get(kind, name).expect(name);
     T::decode(resource.encoded.as_slice()).unwrap()
 }
 
 fn at(address: Option<&envoy_types::pb::envoy::config::core::v3::Address>) -> String {
-    let Some(Address::SocketAddress(it)) = address.and_then(|it| it.address.as_ref()) else {
+    let Some(Address::SocketAddress(socket)) = &address.unwrap().address else {
         panic!("no address of a socket");
     };
-    let Some(PortSpecifier::PortValue(port)) = it.port_specifier else {
+    let Some(PortSpecifier::PortValue(port)) = socket.port_specifier else {
         panic!("no port");
     };
-    assert_eq!(it.protocol, 0, "TCP");
-    format!("{}:{port}", it.address)
+    assert_eq!(socket.protocol, 0, "TCP");
+    format!("{}:{port}", socket.address)
 }
 
 fn endpoints(composer: &Composer, name: &str) -> Vec<(String, HealthStatus, Option<u32>)> {
     let assignment: ClusterLoadAssignment = decoded(composer, Kind::Endpoints, name);
     assert_eq!(assignment.cluster_name, name);
     assert_eq!(assignment.endpoints.len(), 1);
-    let endpoint = |it: &LbEndpoint| {
-        let Some(HostIdentifier::Endpoint(endpoint)) = &it.host_identifier else {
+    let describe = |entry: &LbEndpoint| {
+        let Some(HostIdentifier::Endpoint(endpoint)) = &entry.host_identifier else {
             panic!("no endpoint");
         };
-        let weight = it.load_balancing_weight.map(|it| it.value);
-        (at(endpoint.address.as_ref()), it.health_status(), weight)
+        let weight = entry.load_balancing_weight.map(|weight| weight.value);
+        (at(endpoint.address.as_ref()), entry.health_status(), weight)
     };
-    assignment.endpoints[0]
-        .lb_endpoints
-        .iter()
-        .map(endpoint)
-        .collect()
+    Vec::from_iter(assignment.endpoints[0].lb_endpoints.iter().map(describe))
 }
 
-fn manager(composer: &Composer, name: &str) -> HttpConnectionManager {
-    let listener: Listener = decoded(composer, Kind::Listener, name);
+/// Configuration of the first filter of a listener, which has this name.
+fn filter<T: Message + Name + Default>(composer: &Composer, listener: &str, name: &str) -> T {
+    let listener: Listener = decoded(composer, Kind::Listener, listener);
     let filter = &listener.filter_chains[0].filters[0];
-    assert_eq!(filter.name, "envoy.filters.network.http_connection_manager");
+    assert_eq!(filter.name, format!("envoy.filters.network.{name}"));
     let Some(ConfigType::TypedConfig(config)) = &filter.config_type else {
         panic!("no typed configuration");
     };
-    assert_eq!(config.type_url, HttpConnectionManager::type_url());
-    HttpConnectionManager::decode(config.value.as_slice()).unwrap()
+    assert_eq!(config.type_url, T::type_url());
+    T::decode(config.value.as_slice()).unwrap()
+}
+
+fn manager(composer: &Composer, name: &str) -> (HttpConnectionManager, RouteConfiguration) {
+    let mut manager: HttpConnectionManager = filter(composer, name, "http_connection_manager");
+    let Some(RouteSpecifier::RouteConfig(routes)) = manager.route_specifier.take() else {
+        panic!("no routes");
+    };
+    (manager, routes)
+}
+
+fn action(route: &route::Route) -> &RouteAction {
+    let Some(Action::Route(action)) = &route.action else {
+        panic!("no route");
+    };
+    action
+}
+
+/// Numbers of clusters, endpoint sets and listeners.
+fn counts(composer: &Composer) -> [usize; 3] {
+    Kind::ALL.map(|kind| composer.resources().count(kind))
+}
+
+fn changes<'a>(composer: &'a Composer, before: &Resources) -> BTreeSet<(Kind, &'a str)> {
+    let changed = composer.resources().changed_since(before.number).unwrap();
+    changed.map(|(kind, name)| (*kind, &**name)).collect()
 }
 
 #[test]
@@ -137,24 +153,19 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
     ]);
     let cluster: Cluster = decoded(&composer, Kind::Cluster, "web:10001");
     assert_eq!(cluster.name, "web:10001");
-    assert_eq!(
-        cluster.cluster_discovery_type,
-        Some(ClusterDiscoveryType::Type(3)),
-        "EDS"
-    );
+    let eds = ClusterDiscoveryType::Type(3);
+    assert_eq!(cluster.cluster_discovery_type, Some(eds));
     let source = cluster.eds_cluster_config.unwrap().eds_config.unwrap();
-    assert!(matches!(
-        source.config_source_specifier,
-        Some(ConfigSourceSpecifier::Ads(_))
-    ));
+    let specifier = source.config_source_specifier.unwrap();
+    assert!(matches!(specifier, ConfigSourceSpecifier::Ads(_)));
     assert_eq!(source.resource_api_version, 2, "V3");
     let timeout = cluster.connect_timeout.unwrap();
     assert_eq!((timeout.seconds, timeout.nanos), (0, 500_000_000));
     assert_eq!(cluster.lb_policy, 0, "round robin");
     assert!(cluster.circuit_breakers.is_none() && cluster.outlier_detection.is_none());
 
-    let one = |port| vec![(format!("10.0.0.1:{port}"), HealthStatus::Unknown, None)];
-    assert_eq!(endpoints(&composer, "web:10001"), one(8001));
+    let one = ("10.0.0.1:8001".to_owned(), HealthStatus::Unknown, None);
+    assert_eq!(endpoints(&composer, "web:10001"), [one]);
 
     for (name, service, upgrades) in [
         ("web:10001", "web", &[][..]),
@@ -162,181 +173,95 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
     ] {
         let listener: Listener = decoded(&composer, Kind::Listener, name);
         let port = name.rsplit_once(':').unwrap().1;
-        assert_eq!(
-            at(listener.address.as_ref()),
-            format!("192.168.168.168:{port}")
-        );
-        let manager = manager(&composer, name);
+        let address = format!("192.168.168.168:{port}");
+        assert_eq!(at(listener.address.as_ref()), address);
+        let (manager, routes) = manager(&composer, name);
         assert_eq!(manager.stat_prefix, "ingress_http");
         let router = &manager.http_filters[0];
         assert_eq!(router.name, "envoy.filters.http.router");
         let Some(http_filter::ConfigType::TypedConfig(config)) = &router.config_type else {
             panic!("the router is not typed");
         };
-        assert_eq!(
-            (config.type_url.clone(), config.value.len()),
-            (Router::type_url(), 0)
-        );
-        let types: Vec<_> = manager
-            .upgrade_configs
-            .iter()
-            .map(|it| it.upgrade_type.as_str())
-            .collect();
-        assert_eq!(types, upgrades);
-        let Some(RouteSpecifier::RouteConfig(routes)) = manager.route_specifier else {
-            panic!("no routes");
-        };
-        assert_eq!(routes.validate_clusters.map(|it| it.value), Some(false));
+        assert_eq!(config.type_url, Router::type_url());
+        assert!(config.value.is_empty());
+        let configs = manager.upgrade_configs.iter();
+        assert!(configs.map(|config| &config.upgrade_type).eq(upgrades));
+        assert!(!routes.validate_clusters.unwrap().value);
         let host = &routes.virtual_hosts[0];
-        assert_eq!(
-            (host.name.as_str(), host.domains.as_slice()),
-            (service, &["*".to_owned()][..])
-        );
+        assert_eq!(host.name, service);
+        assert_eq!(host.domains, ["*"]);
         let [_, route] = host.routes.as_slice() else {
             panic!("one route for gRPC, one for all other requests");
         };
-        let Some(Action::Route(action)) = &route.action else {
-            panic!("no route");
-        };
-        assert_eq!(
-            action.timeout.unwrap(),
-            protobuf_zero(),
-            "no timeout is 0, not nothing"
-        );
-        assert_eq!(
-            action.cluster_specifier,
-            Some(ClusterSpecifier::Cluster(name.to_owned()))
-        );
+        // Without the field, Envoy would use its default timeout.
+        assert_eq!(action(route).timeout, Some(Default::default()));
+        let cluster = ClusterSpecifier::Cluster(name.to_owned());
+        assert_eq!(action(route).cluster_specifier, Some(cluster));
     }
 
-    let listener: Listener = decoded(&composer, Kind::Listener, "db:10003");
-    let filter = &listener.filter_chains[0].filters[0];
-    assert_eq!(filter.name, "envoy.filters.network.tcp_proxy");
-    let Some(ConfigType::TypedConfig(config)) = &filter.config_type else {
-        panic!("no typed configuration");
-    };
-    let proxy = TcpProxy::decode(config.value.as_slice()).unwrap();
+    let proxy: TcpProxy = filter(&composer, "db:10003", "tcp_proxy");
     assert_eq!(proxy.stat_prefix, "ingress_tcp");
     let cluster = tcp_proxy::ClusterSpecifier::Cluster("db:10003".to_owned());
     assert_eq!(proxy.cluster_specifier, Some(cluster));
 }
 
-fn protobuf_zero() -> envoy_types::pb::google::protobuf::Duration {
-    envoy_types::pb::google::protobuf::Duration {
-        seconds: 0,
-        nanos: 0,
-    }
-}
-
 #[test]
 fn weights_are_sent_only_if_they_differ() {
-    let heavy = Service {
-        weight: Some(30),
-        ..instance("1", "web", "http", "10.0.0.1:80", 80)
+    let weights = |services: &[Service]| {
+        let endpoints = endpoints(&composed(services), "web:80").into_iter();
+        Vec::from_iter(endpoints.map(|(_, _, weight)| weight))
     };
-    let light = Service {
-        weight: Some(10),
-        ..instance("2", "web", "http", "10.0.0.2:80", 80)
-    };
-    let composer = composed(&[heavy.clone(), light]);
-    let weights: Vec<_> = endpoints(&composer, "web:80")
-        .into_iter()
-        .map(|it| it.2)
-        .collect();
-    assert_eq!(weights, [Some(30), Some(10)]);
+    let (mut heavy, mut light, mut twin) = (web(1), web(2), web(1));
+    (heavy.weight, light.weight, twin.id) = (Some(30), Some(10), "twin".into());
+    assert_eq!(weights(&[heavy.clone(), light]), [Some(30), Some(10)]);
     // Two instances behind one address are one endpoint with the larger weight.
-    let twin = instance("3", "web", "http", "10.0.0.1:80", 80);
-    let other = instance("4", "web", "http", "10.0.0.2:80", 80);
-    let composer = composed(&[heavy, twin, other]);
-    let weights: Vec<_> = endpoints(&composer, "web:80")
-        .into_iter()
-        .map(|it| it.2)
-        .collect();
-    assert_eq!(weights, [None, None]);
+    assert_eq!(weights(&[heavy, twin, web(2)]), [None, None]);
 }
 
 #[test]
 fn draining_instances_and_their_listener_are_kept() {
-    let [stays, goes] =
-        ["1", "2"].map(|id| instance(id, "web", "http", &format!("10.0.0.{id}:80"), 80));
-    let mut composer = composed(&[stays.clone(), goes.clone()]);
-    let drains = |service: &Service| Service {
-        status: Status::Draining,
-        updated: "2026-02-03T09:16:03Z".parse().unwrap(),
-        ..service.clone()
-    };
-    assert!(follow(&mut composer, &[stays.clone(), drains(&goes)]));
+    let mut composer = composed(&[web(1), web(2)]);
+    assert!(follow(&mut composer, &[web(1), draining(web(2))]));
     let expected = [
         ("10.0.0.1:80".to_owned(), HealthStatus::Unknown, None),
         ("10.0.0.2:80".to_owned(), HealthStatus::Draining, None),
     ];
     assert_eq!(endpoints(&composer, "web:80"), expected);
     let listener = composer.resources().get(Kind::Listener, "web:80").cloned();
-    assert!(follow(&mut composer, &[drains(&stays), drains(&goes)]));
+    assert!(follow(&mut composer, &[web(1), web(2)].map(draining)));
     let kept = composer.resources().get(Kind::Listener, "web:80");
     assert_eq!(kept, listener.as_ref(), "it answers 503");
-    assert!(
-        endpoints(&composer, "web:80")
-            .iter()
-            .all(|it| it.1 == HealthStatus::Draining)
+    let endpoints = endpoints(&composer, "web:80");
+    assert_eq!(
+        [endpoints[0].1, endpoints[1].1],
+        [HealthStatus::Draining; 2]
     );
+
     assert!(follow(&mut composer, &[]));
-    for kind in Kind::ALL {
-        assert_eq!(composer.resources().count(kind), 0);
-    }
+    assert_eq!(counts(&composer), [0; 3]);
 }
 
 #[test]
 fn vacant_port_has_a_listener_in_http_mode_only() {
-    for (mode, listeners) in [("http", 1), ("ws", 1), ("tcp", 0)] {
-        let ill = Service {
-            status: Status::Unhealthy,
-            ..instance("1", "web", mode, "10.0.0.1:80", 80)
-        };
-        let composer = composed(&[ill]);
-        assert_eq!(
-            composer.resources().count(Kind::Listener),
-            listeners,
-            "{mode}"
-        );
-        assert_eq!(
-            composer.resources().count(Kind::Cluster),
-            2 * listeners,
-            "{mode}"
-        );
-        if listeners > 0 {
-            assert_eq!(endpoints(&composer, "web:80"), []);
-        }
-        let drains = Service {
-            status: Status::Draining,
-            ..instance("1", "web", mode, "10.0.0.1:80", 80)
-        };
-        let composer = composed(&[drains]);
-        assert_eq!(
-            composer.resources().count(Kind::Listener),
-            listeners,
-            "{mode}"
-        );
-        assert_eq!(
-            composer.resources().count(Kind::Cluster),
-            1 + listeners,
-            "{mode}"
-        );
+    for (mode, unhealthy, drained) in [
+        ("http", [2, 2, 1], [2, 2, 1]),
+        ("ws", [2, 2, 1], [2, 2, 1]),
+        ("tcp", [0, 0, 0], [1, 1, 0]),
+    ] {
+        let mut service = instance("1", "web", mode, "10.0.0.1:80", 80);
+        service.status = Status::Unhealthy;
+        let composer = composed(&[service.clone()]);
+        assert_eq!(counts(&composer), unhealthy, "{mode}");
+        assert!(mode == "tcp" || endpoints(&composer, "web:80").is_empty());
+        assert_eq!(counts(&composed(&[draining(service)])), drained, "{mode}");
     }
 }
 
 #[test]
-fn a_snapshot_may_be_ahead_of_the_routes() {
-    let goes = instance("1", "web", "http", "10.0.0.1:80", 80);
-    let before = snapshot(std::slice::from_ref(&goes));
-    let routes = Arc::new(Routes::of(&before));
-    let mut composer = Composer::new(BIND);
-    composer.follow(&routes, &before);
-    let after = snapshot(&[Service {
-        status: Status::Draining,
-        ..goes
-    }]);
-    composer.follow(&routes, &after);
+fn snapshot_may_be_ahead_of_the_routes() {
+    let mut composer = composed(&[web(1)]);
+    let routes = composer.routes.clone();
+    composer.follow(&routes, &snapshot(&[draining(web(1))]));
     assert_eq!(endpoints(&composer, "web:80")[0].1, HealthStatus::Draining);
 }
 
@@ -345,41 +270,23 @@ fn clusters_stay_without_a_route_while_instances_drain() {
     for (mode, clusters) in [("http", 2), ("tcp", 1)] {
         let goes = instance("1", "web", mode, "10.0.0.1:80", 80);
         let mut composer = composed(std::slice::from_ref(&goes));
-        let drains = Service {
-            status: Status::Draining,
-            ..goes
-        };
-        composer.follow(&Arc::default(), &snapshot(&[drains]));
-        let counts = Kind::ALL.map(|kind| composer.resources().count(kind));
-        assert_eq!(counts, [clusters, clusters, 0], "{mode}");
+        composer.follow(&Arc::default(), &snapshot(&[draining(goes)]));
+        assert_eq!(counts(&composer), [clusters, clusters, 0], "{mode}");
     }
 }
 
 #[test]
 fn change_rebuilds_its_own_resources_only() {
-    let web = instance("1", "web", "http", "10.0.0.1:80", 80);
-    let db = instance("2", "db", "tcp", "10.0.0.1:81", 81);
-    let mut composer = composed(&[web.clone(), db.clone()]);
+    let mut composer = composed(&[web(1), db()]);
     let before = composer.resources().clone();
-    assert!(
-        !follow(&mut composer, &[web.clone(), db.clone()]),
-        "nothing changed"
-    );
-    let more = instance("3", "web", "http", "10.0.0.2:80", 80);
-    assert!(follow(&mut composer, &[web, db, more]));
+    assert!(!follow(&mut composer, &[web(1), db()]), "nothing changed");
+
+    assert!(follow(&mut composer, &[web(1), db(), web(2)]));
+    let expected = ["web:80", "web:80:grpc"].map(|name| (Kind::Endpoints, name));
+    assert_eq!(changes(&composer, &before), expected.into());
     let after = composer.resources();
-    let changed: Vec<_> = after
-        .changed_since(before.number)
-        .unwrap()
-        .cloned()
-        .collect();
-    let names = ["web:80", "web:80:grpc"];
-    assert_eq!(
-        changed,
-        names.map(|name| (Kind::Endpoints, Arc::from(name)))
-    );
     for kind in Kind::ALL {
-        let [old, new] = [&before, after].map(|it| it.get(kind, "db:81").unwrap());
+        let [old, new] = [&before, after].map(|resources| resources.get(kind, "db:81").unwrap());
         assert!(Arc::ptr_eq(old, new));
     }
     assert!(after.changed_since(after.number + 1).is_none());
@@ -387,28 +294,19 @@ fn change_rebuilds_its_own_resources_only() {
 
 #[test]
 fn versions_are_hashes_of_contents() {
-    let web = instance("1", "web", "http", "10.0.0.1:80", 80);
-    let other = instance("2", "web", "http", "10.0.0.2:80", 80);
-    let one = composed(&[web.clone(), other.clone()]);
-    let mut two = composed(&[other]);
-    let version = |it: &Composer| {
-        it.resources()
-            .get(Kind::Endpoints, "web:80")
-            .unwrap()
-            .version
-            .clone()
+    let version = |composer: &Composer| {
+        let resource = composer.resources().get(Kind::Endpoints, "web:80");
+        resource.unwrap().version.clone()
     };
+    let (one, mut two) = (composed(&[web(1), web(2)]), composed(&[web(2)]));
     assert_ne!(version(&one), version(&two));
-    follow(
-        &mut two,
-        &[web, instance("2", "web", "http", "10.0.0.2:80", 80)],
-    );
+    follow(&mut two, &[web(1), web(2)]);
     assert_eq!(version(&one), version(&two));
 }
 
 #[test]
 fn resolved_host_names_replace_addresses() {
-    let mut composer = composed(&[instance("1", "web", "http", "10.0.0.1:80", 80)]);
+    let mut composer = composed(&[web(1)]);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
     let hosts = BTreeMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_hosts(Arc::new(hosts)));
@@ -419,7 +317,7 @@ fn resolved_host_names_replace_addresses() {
 
 #[test]
 fn host_names_of_the_reserve_are_resolved() {
-    let snapshot = snapshot(&[instance("1", "web", "http", "10.0.0.1:80", 80)]);
+    let snapshot = snapshot(&[web(1)]);
     let mut routes = Routes::of(&snapshot);
     let mut route = (*routes.by_port[&80]).clone();
     route.reserve = std::mem::take(&mut route.endpoints);
@@ -432,30 +330,20 @@ fn host_names_of_the_reserve_are_resolved() {
 }
 
 #[test]
-fn settings_change_the_cluster_and_the_listener_of_their_service() {
-    let mut composer = composed(&[
-        instance("1", "web", "http", "10.0.0.1:80", 80),
-        instance("2", "db", "tcp", "10.0.0.1:81", 81),
-    ]);
+fn settings_change_the_resources_of_their_service() {
+    let mut composer = composed(&[web(1), db()]);
     let before = composer.resources().clone();
     let service_settings = SettingsByService::parse(
         r#"{"web": {"connect_timeout": "2s", "request_timeout": "30s", "max_connections": 7,
             "max_requests_per_connection": 100, "outlier_detection": {"consecutive_5xx": 3}}}"#,
     );
     assert!(composer.update_service_settings(&Arc::new(service_settings.unwrap())));
-    let changed: BTreeSet<_> = composer
-        .resources()
-        .changed_since(before.number)
-        .unwrap()
-        .cloned()
-        .collect();
-    let changes = [
+    let expected = [
         (Kind::Cluster, "web:80"),
         (Kind::Cluster, "web:80:grpc"),
         (Kind::Listener, "web:80"),
     ];
-    let changes = changes.map(|(kind, name)| (kind, Arc::from(name)));
-    assert_eq!(changed, BTreeSet::from(changes));
+    assert_eq!(changes(&composer, &before), expected.into());
     for name in ["web:80", "web:80:grpc"] {
         let cluster: Cluster = decoded(&composer, Kind::Cluster, name);
         assert_eq!(cluster.connect_timeout.unwrap().seconds, 2);
@@ -469,15 +357,9 @@ fn settings_change_the_cluster_and_the_listener_of_their_service() {
         let max_requests = options.max_requests_per_connection;
         assert_eq!(max_requests.map(|limit| limit.value), Some(100));
     }
-    let Some(RouteSpecifier::RouteConfig(routes)) = manager(&composer, "web:80").route_specifier
-    else {
-        panic!("no routes");
-    };
+    let (_, routes) = manager(&composer, "web:80");
     for route in &routes.virtual_hosts[0].routes {
-        let Some(Action::Route(action)) = &route.action else {
-            panic!("no route");
-        };
-        assert_eq!(action.timeout.unwrap().seconds, 30);
+        assert_eq!(action(route).timeout.unwrap().seconds, 30);
     }
 }
 
@@ -490,10 +372,7 @@ fn http_options(composer: &Composer, cluster: &str) -> Option<HttpProtocolOption
 
 #[test]
 fn grpc_requests_have_a_cluster_with_http2() {
-    let composer = composed(&[
-        instance("1", "web", "http", "10.0.0.1:80", 80),
-        instance("2", "db", "tcp", "10.0.0.1:81", 81),
-    ]);
+    let composer = composed(&[web(1), db()]);
     let clusters = composer.resources().all(Kind::Cluster);
     let clusters: Vec<_> = clusters.map(|cluster| &*cluster.name).collect();
     assert_eq!(clusters, ["db:81", "web:80", "web:80:grpc"]);
@@ -504,32 +383,20 @@ fn grpc_requests_have_a_cluster_with_http2() {
     else {
         panic!("no explicit version");
     };
-    assert!(matches!(
-        config.protocol_config,
-        Some(ProtocolConfig::Http2ProtocolOptions(_))
-    ));
+    let protocol = config.protocol_config.unwrap();
+    assert!(matches!(protocol, ProtocolConfig::Http2ProtocolOptions(_)));
     let web = endpoints(&composer, "web:80");
     assert_eq!(endpoints(&composer, "web:80:grpc"), web);
 
-    let Some(RouteSpecifier::RouteConfig(routes)) = manager(&composer, "web:80").route_specifier
-    else {
-        panic!("no routes");
-    };
+    let (_, routes) = manager(&composer, "web:80");
     let routes = routes.virtual_hosts[0].routes.iter().map(|route| {
-        let Some(Action::Route(action)) = &route.action else {
-            panic!("no route");
-        };
-        let Some(ClusterSpecifier::Cluster(cluster)) = &action.cluster_specifier else {
-            panic!("no cluster");
-        };
-        (
-            cluster.as_str(),
-            route.r#match.as_ref().unwrap().headers.len(),
-        )
+        let conditions = route.r#match.as_ref().unwrap().headers.len();
+        (action(route).cluster_specifier.clone().unwrap(), conditions)
     });
+    let to = |cluster: &str| ClusterSpecifier::Cluster(cluster.into());
     assert_eq!(
-        routes.collect::<Vec<_>>(),
-        [("web:80:grpc", 2), ("web:80", 0)]
+        Vec::from_iter(routes),
+        [(to("web:80:grpc"), 2), (to("web:80"), 0)]
     );
 }
 

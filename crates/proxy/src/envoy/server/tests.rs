@@ -5,64 +5,63 @@ use std::collections::BTreeSet;
 use envoy_types::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use tonic::transport::Channel;
 
-use super::*;
-
-const WITHIN: Duration = Duration::from_secs(20);
+use super::{
+    super::{EnvoyStatus, subscription::tests::apply},
+    *,
+};
+use crate::test_data::{eventually, soon};
 
 struct Server {
-    address: SocketAddr,
     server: XdsServer,
-    all: Resources,
-    board: Arc<Board>,
+    resources: Resources,
 }
 
 impl Server {
     async fn start() -> Self {
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = free.local_addr().unwrap();
-        drop(free);
-        let mut server = XdsServer::new(address, "here".to_owned());
-        server.listen().await;
-        Self {
-            address,
-            all: Resources::default(),
-            board: server.board.clone(),
-            server,
-        }
+        // No other test uses this address, so the port stays free.
+        let free = std::net::TcpListener::bind("127.77.4.1:0")
+            .unwrap()
+            .local_addr();
+        let mut server = XdsServer::new(free.unwrap(), "here".to_owned());
+        listen(&mut server).await;
+        let resources = Resources::default();
+        Self { server, resources }
     }
 
     async fn channel(&self) -> Channel {
-        let url = format!("http://{}", self.address);
-        tokio::time::timeout(WITHIN, async {
-            loop {
-                if let Ok(channel) = Channel::from_shared(url.clone()).unwrap().connect().await {
-                    return channel;
-                }
-                tokio::task::yield_now().await;
-            }
-        })
-        .await
-        .expect("the server listens")
+        let endpoint = Channel::from_shared(format!("http://{}", self.server.address));
+        endpoint.unwrap().connect().await.unwrap()
     }
 
-    fn publish(&mut self, changes: &[(Kind, &str, Option<&str>)]) {
-        self.all.apply(changes.iter().map(|(kind, name, content)| {
-            let name: Arc<str> = Arc::from(*name);
-            let resource = content.map(|it| Resource::new(&name, it.as_bytes().to_vec()));
-            (*kind, name, resource)
-        }));
-        self.server.publish(self.all.number, &self.all);
+    async fn client(&self, node: &str) -> Client {
+        Client::open(self.channel().await, node).await.unwrap()
     }
 
-    async fn until(&self, what: &str, holds: impl Fn(&super::super::EnvoyStatus) -> bool) {
-        let wait = async {
-            while !holds(&self.board.status()) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let done = tokio::time::timeout(WITHIN, wait).await;
-        done.unwrap_or_else(|_| panic!("{what}: {:?}", self.board.status()));
+    fn publish(&mut self, kind: Kind, names: &[&str], content: &str) {
+        let changes = names.iter().map(|name| (kind, *name, Some(content)));
+        let resources = apply(&mut self.resources, changes);
+        self.server.publish(resources.number, &resources);
     }
+
+    fn status(&self) -> EnvoyStatus {
+        self.server.board.status()
+    }
+
+    async fn until(&self, holds: impl Fn(&EnvoyStatus) -> bool) -> EnvoyStatus {
+        eventually("the status", || holds(&self.status())).await;
+        self.status()
+    }
+}
+
+async fn listen(server: &mut XdsServer) {
+    // A child process of another test may have the socket for a moment.
+    let retries = async {
+        while server.board.status().listening.is_none() {
+            server.listen().await;
+            tokio::task::yield_now().await;
+        }
+    };
+    soon("a listener", retries).await;
 }
 
 /// A client with the delta protocol.
@@ -74,42 +73,32 @@ struct Client {
 impl Client {
     async fn open(channel: Channel, node: &str) -> Result<Self, Status> {
         let (requests_tx, requests_rx) = mpsc::channel(16);
+        requests_tx.try_send(request(Kind::Cluster, node)).unwrap();
         let mut client = AggregatedDiscoveryServiceClient::new(channel);
-        requests_tx
-            .send(request(Kind::Cluster, node))
-            .await
-            .unwrap();
-        let responses = client
-            .delta_aggregated_resources(ReceiverStream::new(requests_rx))
-            .await?
-            .into_inner();
+        let call = client.delta_aggregated_resources(ReceiverStream::new(requests_rx));
         Ok(Self {
             requests_tx,
-            responses,
+            responses: call.await?.into_inner(),
         })
     }
 
     async fn next(&mut self) -> DeltaDiscoveryResponse {
-        let next = tokio::time::timeout(WITHIN, self.responses.message()).await;
-        next.expect("in time").unwrap().expect("the stream goes on")
-    }
-
-    async fn say(&self, request: DeltaDiscoveryRequest) {
-        self.requests_tx.send(request).await.unwrap();
+        let next = soon("a response", self.responses.message()).await;
+        next.unwrap().expect("the stream goes on")
     }
 
     async fn answer(&self, response: &DeltaDiscoveryResponse, error: Option<&str>) {
-        let answer = DeltaDiscoveryRequest {
+        let acknowledgement = DeltaDiscoveryRequest {
             type_url: response.type_url.clone(),
             response_nonce: response.nonce.clone(),
-            error_detail: error.map(|words| rpc::Status {
+            error_detail: error.map(|message| rpc::Status {
                 code: 3,
-                message: words.to_owned(),
+                message: message.to_owned(),
                 ..rpc::Status::default()
             }),
             ..DeltaDiscoveryRequest::default()
         };
-        self.say(answer).await;
+        self.requests_tx.send(acknowledgement).await.unwrap();
     }
 }
 
@@ -125,198 +114,142 @@ fn request(kind: Kind, node: &str) -> DeltaDiscoveryRequest {
 }
 
 fn names(response: &DeltaDiscoveryResponse) -> BTreeSet<&str> {
-    response
-        .resources
-        .iter()
-        .map(|it| it.name.as_str())
-        .collect()
+    let resources = response.resources.iter();
+    resources.map(|resource| resource.name.as_str()).collect()
 }
 
 #[tokio::test]
 async fn first_response_waits_for_routing_and_may_be_empty() {
     let mut server = Server::start().await;
-    let channel = server.channel().await;
-    let mut clients = Vec::new();
-    for node in ["web-01", "somebody else", ""] {
-        clients.push(Client::open(channel.clone(), node).await.unwrap());
+    let (nodes, mut clients) = (["web-01", "any other name", ""], Vec::new());
+    for node in nodes {
+        clients.push(server.client(node).await);
     }
-    server
-        .until("all are there", |it| it.streams.len() == 3)
-        .await;
-    assert!(server.board.status().responses.is_empty());
-    server.publish(&[]);
+    let status = server.until(|status| status.streams.len() == 3).await;
+    assert!(status.responses.is_empty());
+
+    server.publish(Kind::Cluster, &[], "");
     for client in &mut clients {
         let response = client.next().await;
-        assert_eq!(
-            (response.type_url.clone(), response.resources.len()),
-            (Kind::Cluster.type_url(), 0)
-        );
+        assert_eq!(response.type_url, Kind::Cluster.type_url());
+        assert_eq!(response.resources, []);
         client.answer(&response, None).await;
     }
-    server
-        .until("all have it", |it| it.acks.get("cluster") == Some(&3))
-        .await;
-    let nodes: BTreeSet<_> = server
-        .board
-        .status()
-        .streams
-        .into_iter()
-        .map(|it| it.node)
-        .collect();
-    assert_eq!(
-        nodes,
-        ["", "somebody else", "web-01"].map(String::from).into()
-    );
+    let status = server.until(|status| status.acks.get("cluster") == Some(&3));
+    let streams = status.await.streams;
+    assert!(streams.iter().map(|stream| &stream.node).eq(nodes));
+
     // The status omits closed streams.
     clients.pop();
-    server
-        .until("one is gone", |it| it.streams.len() == 2)
-        .await;
+    server.until(|status| status.streams.len() == 2).await;
 }
 
 #[tokio::test]
 async fn sotw_response_is_sent_for_changes_of_its_type_only() {
     let mut server = Server::start().await;
-    server.publish(&[
-        (Kind::Cluster, "a:1", Some("1")),
-        (Kind::Listener, "a:1", Some("1")),
-    ]);
+    server.publish(Kind::Cluster, &["a:1"], "1");
+    server.publish(Kind::Listener, &["a:1"], "1");
     let (requests_tx, requests_rx) = mpsc::channel(16);
     let mut client = AggregatedDiscoveryServiceClient::new(server.channel().await);
-    let ask = |kind: Kind, nonce: &str| DiscoveryRequest {
-        type_url: kind.type_url(),
+    let request = |nonce: &str| DiscoveryRequest {
+        type_url: Kind::Cluster.type_url(),
         response_nonce: nonce.to_owned(),
         ..DiscoveryRequest::default()
     };
-    requests_tx.send(ask(Kind::Cluster, "")).await.unwrap();
-    let call = client
-        .stream_aggregated_resources(ReceiverStream::new(requests_rx))
-        .await;
-    let mut responses = call.unwrap().into_inner();
+    requests_tx.send(request("")).await.unwrap();
+    let call = client.stream_aggregated_resources(ReceiverStream::new(requests_rx));
+    let mut responses = call.await.unwrap().into_inner();
     let first = responses.message().await.unwrap().unwrap();
-    assert_eq!(
-        (first.resources.len(), first.type_url),
-        (1, Kind::Cluster.type_url())
-    );
+    assert_eq!(first.type_url, Kind::Cluster.type_url());
+    assert_eq!(first.resources.len(), 1);
     assert_eq!(first.resources[0].type_url, Kind::Cluster.type_url());
     assert_eq!(first.resources[0].value, b"1");
-    requests_tx
-        .send(ask(Kind::Cluster, &first.nonce))
-        .await
-        .unwrap();
-    server
-        .until("it is taken", |it| it.acks.get("cluster") == Some(&1))
-        .await;
-    server.publish(&[(Kind::Listener, "a:1", Some("2"))]);
-    server.publish(&[(Kind::Cluster, "b:2", Some("1"))]);
+    requests_tx.send(request(&first.nonce)).await.unwrap();
+    server.until(|status| !status.acks.is_empty()).await;
+    server.publish(Kind::Listener, &["a:1"], "2");
+    server.publish(Kind::Cluster, &["b:2"], "1");
     let second = responses.message().await.unwrap().unwrap();
     assert_eq!(second.resources.len(), 2);
     assert_ne!(second.version_info, first.version_info);
-    assert_eq!(server.board.status().responses["cluster"], 2);
+    assert_eq!(server.status().responses["cluster"], 2);
 }
 
 #[tokio::test]
 async fn rejected_resource_is_reported_and_blocks_no_other() {
     let mut server = Server::start().await;
-    server.publish(&[
-        (Kind::Cluster, "good:1", Some("1")),
-        (Kind::Cluster, "bad:2", Some("1")),
-        (Kind::Cluster, "fine:3", Some("1")),
-    ]);
-    let channel = server.channel().await;
-    let mut client = Client::open(channel.clone(), "web-01").await.unwrap();
-    let words = "Error adding/updating cluster(s) bad:2: not for me";
+    server.publish(Kind::Cluster, &["good:1", "bad:2", "fine:3"], "1");
+    let mut client = server.client("web-01").await;
+    let message = "Error adding/updating cluster(s) bad:2: not for me";
     let first = client.next().await;
     assert_eq!(first.resources.len(), 3);
-    client.answer(&first, Some(words)).await;
+    client.answer(&first, Some(message)).await;
     let second = client.next().await;
     assert_eq!(names(&second), ["fine:3", "good:1"].into());
     client.answer(&second, None).await;
     let third = client.next().await;
     assert_eq!(names(&third), ["bad:2"].into());
-    client.answer(&third, Some(words)).await;
-    server
-        .until("it is shown", |it| !it.rejected.is_empty())
-        .await;
-    let status = server.board.status();
+    client.answer(&third, Some(message)).await;
+    let status = server.until(|status| !status.rejected.is_empty()).await;
     let [rejected] = status.rejected.as_slice() else {
         panic!("{:?}", status.rejected);
     };
-    assert_eq!(
-        (
-            rejected.kind.as_str(),
-            rejected.name.as_str(),
-            rejected.words.as_str()
-        ),
-        ("cluster", "bad:2", words)
-    );
+    assert_eq!((&*rejected.kind, &*rejected.name), ("cluster", "bad:2"));
+    assert_eq!(rejected.words, message);
     assert_eq!(rejected.nodes, ["web-01".to_owned()].into());
     assert_eq!((status.nacks["cluster"], status.acks["cluster"]), (2, 1));
-    server.publish(&[(Kind::Cluster, "next:4", Some("1"))]);
+    server.publish(Kind::Cluster, &["next:4"], "1");
     assert_eq!(names(&client.next().await), ["next:4"].into());
     drop(client);
-    server
-        .until("it went with its Envoy", |it| it.rejected.is_empty())
-        .await;
+    server.until(|status| status.rejected.is_empty()).await;
 }
 
 #[tokio::test]
 async fn streams_are_limited_to_256() {
     let mut server = Server::start().await;
-    server.publish(&[(Kind::Cluster, "a:1", Some("1"))]);
+    server.publish(Kind::Cluster, &["a:1"], "1");
     let mut clients = Vec::new();
-    for number in 0..100 {
-        let mut client = Client::open(server.channel().await, &number.to_string())
-            .await
-            .unwrap();
-        let response = client.next().await;
-        client.answer(&response, None).await;
-        clients.push(client);
-    }
-    server
-        .until("all are settled", |it| {
-            it.streams.iter().filter(|it| it.settled).count() == 100
-        })
-        .await;
-    server.publish(&[(Kind::Cluster, "b:2", Some("1"))]);
-    for client in &mut clients {
-        let response = client.next().await;
-        assert_eq!(names(&response), ["b:2"].into());
-    }
-    for number in 100..STREAMS_MAX {
-        clients.push(
-            Client::open(server.channel().await, &number.to_string())
-                .await
-                .unwrap(),
-        );
+    while clients.len() < STREAMS_MAX {
+        let channel = server.channel().await;
+        for _ in 0..CONNECTION_STREAMS_MAX {
+            clients.push(Client::open(channel.clone(), "").await.unwrap());
+        }
     }
     let refused = Client::open(server.channel().await, "one too many").await;
     assert_eq!(
-        refused.err().map(|it| it.code()),
-        Some(tonic::Code::ResourceExhausted)
+        refused.err().unwrap().code(),
+        tonic::Code::ResourceExhausted
     );
-    assert_eq!(server.board.status().streams_refused, 1);
+    assert_eq!(server.status().streams_refused, 1);
+
+    for client in &mut clients {
+        let response = client.next().await;
+        client.answer(&response, None).await;
+    }
+    let are_settled = |status: &EnvoyStatus| status.streams.iter().all(|stream| stream.settled);
+    server.until(are_settled).await;
+    server.publish(Kind::Cluster, &["b:2"], "1");
+    for client in &mut clients {
+        assert_eq!(names(&client.next().await), ["b:2"].into());
+    }
 }
 
 #[tokio::test]
-async fn unanswered_response_delays_the_next_which_has_the_latest_state() {
+async fn changes_are_merged_while_a_response_is_unanswered() {
     let mut server = Server::start().await;
-    server.publish(&[(Kind::Cluster, "a:1", Some("0"))]);
-    let mut client = Client::open(server.channel().await, "slow").await.unwrap();
+    server.publish(Kind::Cluster, &["a:1"], "0");
+    let mut client = server.client("slow").await;
     let first = client.next().await;
     for number in 1..=1000 {
-        server.publish(&[(Kind::Cluster, "a:1", Some(&number.to_string()))]);
+        server.publish(Kind::Cluster, &["a:1"], &number.to_string());
     }
     // Another resource type is not blocked.
-    client.say(request(Kind::Listener, "slow")).await;
+    let listeners = request(Kind::Listener, "slow");
+    client.requests_tx.send(listeners).await.unwrap();
     assert_eq!(client.next().await.type_url, Kind::Listener.type_url());
-    assert_eq!(server.board.status().responses["cluster"], 1);
+    assert_eq!(server.status().responses["cluster"], 1);
     client.answer(&first, None).await;
-    let second = client.next().await;
-    assert_eq!(
-        second.resources[0].resource.as_ref().unwrap().value,
-        b"1000"
-    );
+    let resource = client.next().await.resources.remove(0).resource;
+    assert_eq!(resource.unwrap().value, b"1000");
 }
 
 #[tokio::test]
@@ -326,15 +259,6 @@ async fn port_in_use_is_reported_and_retried() {
     server.listen().await;
     assert!(server.board.status().trouble.is_some());
     drop(busy);
-    // A child process of another test may have the socket for a moment.
-    let retries = async {
-        while server.board.status().listening.is_none() {
-            server.listen().await;
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(WITHIN, retries)
-        .await
-        .expect("the server listens");
+    listen(&mut server).await;
     assert_eq!(server.board.status().trouble, None);
 }

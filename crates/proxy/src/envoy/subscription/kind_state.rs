@@ -353,8 +353,8 @@ mod tests {
 
     #[test]
     fn error_message_names_a_resource_by_its_whole_name() {
-        let words = "Error adding/updating listener(s) web:80: cannot bind '10.0.0.1:80'\n";
-        assert!(names_it(words, "web:80"));
-        assert!(!names_it(words, "b:80") && !names_it(words, "eb:80"));
+        let message = "Error adding/updating listener(s) web:80: cannot bind '10.0.0.1:80'\n";
+        assert!(mentions(message, "web:80"));
+        assert!(!mentions(message, "b:80") && !mentions(message, "eb:80"));
     }
 }

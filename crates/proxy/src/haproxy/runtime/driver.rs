@@ -404,10 +404,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::{haproxy::test_script, plane::Plane as _};
+    use crate::{haproxy::test_script, plane::Plane as _, test_data::assert_contains};
 
     #[tokio::test]
-    async fn a_running_haproxy_that_is_too_old_is_not_taken_over() {
+    async fn outdated_running_haproxy_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let script = "#!/bin/sh\necho 'HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04'\n";
         let binary = test_script::haproxy(dir.path(), script);
@@ -416,10 +416,10 @@ mod tests {
         let serving = async {
             let (stream, _) = admin.accept().await.unwrap();
             let mut stream = BufReader::new(stream);
-            for answer in ["", "Pid: 17\ndescription: sidecar-runtime-0\n"] {
+            for response in ["", "Pid: 17\ndescription: sidecar-runtime-0\n"] {
                 stream.read_line(&mut String::new()).await.unwrap();
-                let answer = format!("{answer}\n> ");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                let response = format!("{response}\n> ");
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         };
         let mut plane = test_script::plane(&config);
@@ -427,10 +427,7 @@ mod tests {
         tokio::join!(serving, plane.apply(&view));
         let status = plane.report();
         let trouble = status.trouble.unwrap().cause;
-        assert!(
-            trouble.starts_with("runtime mode needs HAProxy 2.6 or later"),
-            "{trouble}"
-        );
+        assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");
         let detail = std::sync::Arc::downcast::<crate::haproxy::HaproxyStatus>(status.detail);
         assert_eq!(detail.unwrap().state, crate::haproxy::State::Failed);
     }

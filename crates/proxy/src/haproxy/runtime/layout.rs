@@ -264,9 +264,8 @@ fn allowed_processors(status: &str) -> Option<u64> {
 /// Maximum number of descriptors of a running process, from Linux's `/proc`.
 fn descriptors_of(pid: Pid) -> Option<u64> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    let line = limits
-        .lines()
-        .find(|line| line.starts_with("Max open files"))?;
+    let mut lines = limits.lines();
+    let line = lines.find(|line| line.starts_with("Max open files"))?;
     // `Max open files  SOFT  HARD  files`
     line.split_whitespace().nth(4)?.parse().ok()
 }
@@ -289,8 +288,9 @@ pub(super) mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 
     use super::*;
+    use crate::test_data::assert_contains;
 
-    pub(in super::super) fn asked(ports: &[RangeInclusive<u16>]) -> LayoutSettings {
+    pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> LayoutSettings {
         LayoutSettings {
             format: FORMAT,
             bind: Ipv4Addr::new(127, 77, 0, 1).into(),
@@ -302,38 +302,35 @@ pub(super) mod tests {
         }
     }
 
-    fn decide(old: Option<&Layout>, needed: &[u16], tcp: usize, descriptors: u64) -> Layout {
-        let asked = asked(&[24_000..=24_009, 24_020..=24_020]);
-        decide_for(asked, old, needed, tcp, descriptors)
-    }
-
-    fn decide_for(
-        asked: LayoutSettings,
+    /// Decides for the ports 24,000 to 24,009 and 24,020 of `bind`, of which 24,007 is reserved.
+    fn decide(
+        bind: [u8; 4],
         old: Option<&Layout>,
         needed: &[u16],
         tcp: usize,
         descriptors: u64,
-    ) -> Layout {
-        let needed = needed.iter().copied().collect();
-        let needs = [(PoolKind::Tcp, tcp)].into();
+    ) -> Result<Layout, HaproxyError> {
+        let mut settings = settings(&[24_000..=24_009, 24_020..=24_020]);
+        settings.bind = bind.into();
+        let (needed, needs) = (
+            needed.iter().copied().collect(),
+            [(PoolKind::Tcp, tcp)].into(),
+        );
         let limits = ProcessLimits {
             descriptors,
             processors: 2,
         };
-        Layout::decide(asked, old, &needed, &[24_007].into(), &needs, limits).unwrap()
+        Layout::decide(settings, old, &needed, &[24_007].into(), &needs, limits)
     }
 
+    /// An address where all ports are free.
+    const FREE: [u8; 4] = [127, 77, 0, 1];
+
     #[test]
-    fn a_port_of_another_program_is_left_out_and_the_rest_is_there() {
+    fn port_of_another_program_is_left_out() {
         // The other tests need all ports of their address.
         let bind = Ipv4Addr::new(127, 77, 0, 2);
-        let decide = |old, needed: &[u16]| {
-            let asked = LayoutSettings {
-                bind: bind.into(),
-                ..asked(&[24_000..=24_009, 24_020..=24_020])
-            };
-            decide_for(asked, old, needed, 1, 20_000)
-        };
+        let decide = |old, needed: &[u16]| decide(bind.octets(), old, needed, 1, 20_000).unwrap();
         let foreign = TcpListener::bind((bind, 24_003)).unwrap();
         let layout = decide(None, &[24_003, 23_999]);
         assert_eq!(
@@ -350,59 +347,53 @@ pub(super) mod tests {
         // The next layout finds this port free, and does not probe the ports of the old layout.
         let _own = TcpListener::bind((bind, 24_005)).unwrap();
         let next = decide(Some(&layout), &[24_003]);
-        assert_eq!(
-            next.open,
-            [24_000..=24_006, 24_008..=24_009, 24_020..=24_020]
-        );
+        let open = [24_000..=24_006, 24_008..=24_009, 24_020..=24_020];
+        assert_eq!(next.open, open);
         assert_ne!(next.description(), layout.description());
     }
 
     #[test]
     fn pools_grow_as_needed_and_never_shrink() {
-        let layout = decide(None, &[], 1, 20_000);
+        let decide = |old, tcp| decide(FREE, old, &[], tcp, 20_000).unwrap();
+        let layout = decide(None, 1);
         assert_eq!((layout.http, layout.tcp), (2, 1));
-        let grown = decide(Some(&layout), &[], 40, 20_000);
+        let grown = decide(Some(&layout), 40);
         assert_eq!((grown.http, grown.tcp), (2, 64));
-        assert_eq!(decide(Some(&grown), &[], 1, 20_000).tcp, 64);
-        assert_eq!(decide(None, &[], 60_000, 20_000).tcp, HaproxyPools::MAX);
+        assert_eq!(decide(Some(&grown), 1).tcp, 64);
+        assert_eq!(decide(None, 60_000).tcp, HaproxyPools::MAX);
     }
 
     #[test]
     fn few_descriptors_are_shared_between_ports_and_connections() {
-        let layout = decide(None, &[24_020], 1, 8);
+        let layout = decide(FREE, None, &[24_020], 1, 8).unwrap();
         assert_eq!(layout.open, [24_000..=24_002, 24_020..=24_020]);
         assert_eq!(layout.connections, 64);
-        let layout = decide(None, &[], 1, 20_000);
+        let layout = decide(FREE, None, &[], 1, 20_000).unwrap();
         assert_eq!((layout.connections, layout.threads), (9_854, None));
     }
 
     #[test]
-    fn many_processors_get_one_thread_group_if_the_ports_would_not_fit_otherwise() {
-        let decide = |descriptors, processors| {
-            let limits = ProcessLimits {
-                descriptors,
-                processors,
-            };
-            let asked = asked(&[24_000..=24_099]);
-            let (needed, needs) = (BTreeSet::new(), BTreeMap::new());
-            Layout::decide(asked, None, &needed, &BTreeSet::new(), &needs, limits).unwrap()
-        };
+    fn one_thread_group_is_used_if_the_ports_would_not_fit() {
         for (descriptors, processors, connections, threads) in [
             (4096, 2, 1812, None),
             (4096, 128, 1358, Some(64)),
             (1 << 20, 128, 16_384, None),
         ] {
-            let layout = decide(descriptors, processors);
-            let seen = (layout.connections, layout.threads);
+            let limits = ProcessLimits {
+                descriptors,
+                processors,
+            };
+            let capacity = limits.capacity(100);
+            let seen = (capacity.connections, capacity.threads);
             assert_eq!(seen, (connections, threads), "{descriptors} {processors}");
         }
     }
 
     #[test]
-    fn the_limit_of_a_running_process_is_read() {
+    fn limit_of_a_running_process_is_read() {
         let own = Pid::from_raw(std::process::id().cast_signed());
-        let (read, known) = (ProcessLimits::of(own), ProcessLimits::of(None));
-        assert_eq!(read.descriptors, known.descriptors);
+        let (read, own_limits) = (ProcessLimits::of(own), ProcessLimits::of(None));
+        assert_eq!(read.descriptors, own_limits.descriptors);
     }
 
     #[test]
@@ -414,27 +405,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_address_of_another_host_is_an_error() {
-        let asked = LayoutSettings {
-            bind: Ipv4Addr::new(192, 0, 2, 1).into(),
-            ..asked(&[24_000..=24_009])
-        };
-        let nothing = BTreeMap::new();
-        let limits = ProcessLimits::of(None);
-        let error = Layout::decide(
-            asked,
-            None,
-            &BTreeSet::new(),
-            &BTreeSet::new(),
-            &nothing,
-            limits,
-        )
-        .unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .starts_with("cannot open a port on 192.0.2.1: "),
-            "{error}"
-        );
+    fn address_of_another_host_is_an_error() {
+        let error = decide([192, 0, 2, 1], None, &[], 1, 20_000).unwrap_err();
+        assert_contains(&error.to_string(), "cannot open a port on 192.0.2.1: ");
     }
 }

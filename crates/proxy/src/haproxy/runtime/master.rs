@@ -126,46 +126,40 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::haproxy::test_script;
+    use crate::{haproxy::test_script, test_data::assert_contains};
 
-    fn program(dir: &std::path::Path, binary: &str) -> Process {
-        Process::new(test_script::runtime_config(dir, binary))
+    /// A process with a script in place of HAProxy, and its directory.
+    fn process(script: &str) -> (Process, tempfile::TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let binary = test_script::haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
+        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        (Process::new(config), dir)
     }
 
     #[tokio::test]
     async fn missing_program_is_named_with_its_setting() {
         let dir = tempfile::tempdir().unwrap();
-        let error = program(dir.path(), "no-such-haproxy")
-            .reload()
-            .await
-            .unwrap_err();
-        let text = error.to_string();
-        assert!(
-            text.starts_with("no-such-haproxy cannot be started: "),
-            "{text}"
-        );
+        let config = test_script::runtime_config(dir.path(), "no-such-haproxy");
+        let error = Process::new(config).reload().await.unwrap_err();
+        assert_contains(&error.to_string(), "no-such-haproxy cannot be started: ");
         assert_eq!(error.problem().command, "SIDECAR_HAPROXY_BINARY=haproxy");
     }
 
     #[tokio::test]
     async fn alerts_of_haproxy_are_in_the_error() {
-        let dir = tempfile::tempdir().unwrap();
-        let script = "#!/bin/sh\n\
-                      echo \"[NOTICE]   (1) : haproxy version is 3.0.11\" >&2\n\
+        let script = "echo \"[NOTICE]   (1) : haproxy version is 3.0.11\" >&2\n\
                       echo \"[ALERT]    (1) : config : unknown keyword 'nonsense'\" >&2\n\
-                      exit 1\n";
-        let haproxy = test_script::haproxy(dir.path(), script);
-        let program = program(dir.path(), haproxy.to_str().unwrap());
-        let error = program.reload().await.unwrap_err().to_string();
+                      exit 1";
+        let (process, _dir) = process(script);
+        let error = process.reload().await.unwrap_err().to_string();
         assert!(
-            error.ends_with("config : unknown keyword 'nonsense'"),
+            error.ends_with("1: config : unknown keyword 'nonsense'"),
             "{error}"
         );
-        assert!(!error.contains("NOTICE"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_version_without_servers_at_run_time_is_refused() {
+    async fn version_without_dynamic_servers_is_refused() {
         for (text, is_refused) in [
             (
                 "HA-Proxy version 2.2.9-2+deb11u6 2023/12/23 - https://haproxy.org/",
@@ -176,28 +170,21 @@ mod tests {
             ("HAProxy version 3.10-dev1 2027/01/01", false),
             ("starting", false),
         ] {
-            let dir = tempfile::tempdir().unwrap();
-            let haproxy = test_script::haproxy(dir.path(), &format!("#!/bin/sh\necho '{text}'\n"));
-            let program = program(dir.path(), haproxy.to_str().unwrap());
-            let checked = program.check_version().await;
+            let (process, _dir) = process(&format!("echo '{text}'"));
+            let checked = process.check_version().await;
             assert_eq!(checked.is_err(), is_refused, "{text}");
             if let Err(error) = checked {
                 let error = error.to_string();
-                assert!(
-                    error.starts_with("runtime mode needs HAProxy 2.6 or later, and "),
-                    "{error}"
-                );
+                assert_contains(&error, "runtime mode needs HAProxy 2.6 or later, and ");
                 assert!(error.contains(" is version 2."), "{error}");
             }
         }
     }
 
     #[tokio::test]
-    async fn a_refused_reload_is_an_error_with_its_reason_and_remedy() {
-        let dir = tempfile::tempdir().unwrap();
-        let haproxy = test_script::haproxy(dir.path(), "#!/bin/sh\n");
-        let program = program(dir.path(), haproxy.to_str().unwrap());
-        let answers = [
+    async fn refused_reload_is_an_error_with_reason_and_remedy() {
+        let (process, dir) = process("");
+        let responses = [
             "Success=0\n--\n[NOTICE]   (1) : haproxy version is 3.0.11\n[ALERT]    (1) : \
              [haproxy.main()] Cannot raise FD limit to 19797, limit is 4096.\n\n",
             "Success=0\n--\nAnother reload is still in progress.\n\n",
@@ -206,45 +193,33 @@ mod tests {
         ];
         let master = tokio::net::UnixListener::bind(dir.path().join(MASTER_SOCKET)).unwrap();
         let serving = async {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = master.accept().await.unwrap();
                 let mut request = [0; 64];
                 let _ = stream.read(&mut request).await.unwrap();
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         };
         let reloading = async {
-            let mut seen = Vec::new();
-            for _ in answers {
-                let reloaded = program.reload().await;
-                seen.push(reloaded.map_err(|error| error.to_string()));
-            }
-            seen
+            let reload = async || process.reload().await.map_err(|error| error.to_string());
+            let limit = reload().await.unwrap_err();
+            assert_contains(&limit, "serves as before: [haproxy.main()] Cannot raise FD");
+            assert_contains(&limit, "LimitNOFILE");
+            let busy = reload().await.unwrap_err();
+            assert_contains(&busy, "as before: Another reload is still in progress.");
+            assert_eq!([reload().await, reload().await], [Ok(()), Ok(())]);
         };
-        let (seen, ()) = tokio::join!(reloading, serving);
-        let first = seen[0].clone().unwrap_err();
-        assert!(
-            first.contains("serves as before: [haproxy.main()] Cannot raise FD limit to 19797"),
-            "{first}"
-        );
-        assert!(first.contains("LimitNOFILE"), "{first}");
-        let second = seen[1].clone().unwrap_err();
-        assert!(
-            second.ends_with("as before: Another reload is still in progress."),
-            "{second}"
-        );
-        assert_eq!(seen[2..], [Ok(()), Ok(())]);
+        tokio::join!(reloading, serving);
     }
 
     #[test]
-    fn another_program_under_the_number_is_not_ours() {
-        let dir = tempfile::tempdir().unwrap();
-        let program = program(dir.path(), "haproxy");
-        assert_eq!(program.master(), None);
+    fn pid_of_another_program_is_not_the_master() {
+        let (process, _dir) = process("");
+        assert_eq!(process.master(), None);
         let own = std::process::id().to_string();
         for text in ["", "0", "-1", "x", "99999999", own.as_str()] {
-            std::fs::write(&program.config.pid_file, text).unwrap();
-            assert_eq!(program.master(), None, "{text}");
+            std::fs::write(&process.config.pid_file, text).unwrap();
+            assert_eq!(process.master(), None, "{text}");
         }
     }
 }

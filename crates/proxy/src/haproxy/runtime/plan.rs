@@ -285,11 +285,8 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
             Some(_) => {}
         }
     }
-    for port in observed
-        .ports
-        .keys()
-        .filter(|port| !placed.contains_key(port))
-    {
+    let mapped = observed.ports.keys();
+    for port in mapped.filter(|port| !placed.contains_key(port)) {
         mapping.push(Command::DeletePort(*port));
     }
     mapping.extend(observed.strays.iter().cloned().map(Command::DeleteStray));
@@ -318,10 +315,8 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
                 None => add(*pool, servers, target, &mut adding),
             }
         }
-        for (name, server) in servers
-            .iter()
-            .filter(|(name, _)| !kept.contains(name.as_str()))
-        {
+        let all = servers.iter();
+        for (name, server) in all.filter(|(name, _)| !kept.contains(name.as_str())) {
             if server.state != ServerState::Maintenance {
                 removing.push(Command::Disable(*pool, name.clone()));
             }
@@ -398,7 +393,7 @@ fn choose_pool<'a>(
             && free
                 .1
                 .iter()
-                .all(|server| rests(server.1) || is_wanted(server))
+                .all(|entry| rests(entry.1) || is_wanted(entry))
     };
     let (list, index) = if let Some(index) = used.iter().position(|free| suits(free, true)) {
         (used, index)
@@ -468,9 +463,8 @@ pub(super) fn expected_state(
     };
     // Keep the pools of ports and the names of servers where the new HAProxy has them as well.
     for (port, values) in &observed.ports {
-        let has = |value: &&String| {
-            value
-                .parse()
+        let has = |name: &&String| {
+            name.parse()
                 .is_ok_and(|pool| start.pools.contains_key(&pool))
         };
         let values: BTreeSet<_> = values.iter().filter(has).cloned().collect();
@@ -515,15 +509,13 @@ impl ObservedState {
                 }
             }
             Command::Enable(pool, name) => {
-                server(pool, name, &|server| server.state = ServerState::Ready)
+                server(pool, name, &|server| server.state = ServerState::Ready);
             }
             Command::SetWeight(pool, name, weight) => {
                 server(pool, name, &|server| server.weight = u16::from(*weight));
             }
             Command::Disable(pool, name) => {
-                server(pool, name, &|server| {
-                    server.state = ServerState::Maintenance
-                });
+                server(pool, name, &|entry| entry.state = ServerState::Maintenance);
             }
             Command::AddPort(port, pool) => {
                 self.ports

@@ -70,13 +70,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn port_that_a_container_publishes_during_a_start_is_closed_after_it() {
+    async fn port_published_during_a_start_is_closed_after_it() {
         let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut view = View::empty("here", "lab");
-        Arc::make_mut(&mut view.host)
-            .published
-            .insert((Protocol::Tcp, address.port()));
+        let host = Arc::make_mut(&mut view.host);
+        host.published.insert((Protocol::Tcp, address.port()));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
         let ports = OpenPorts::default();
         let mut release = std::pin::pin!(ports.clone().release(address.ip(), views_rx));

@@ -143,23 +143,23 @@ mod tests {
 
     use super::*;
 
-    /// Server that answers each line with the next of `error` and then closes the connection.
-    fn script(answers: &'static [&'static str]) -> (tempfile::TempDir, PathBuf) {
+    /// Server that answers each line with the next of `responses` and then closes the connection.
+    fn script(responses: &'static [&'static str]) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");
         let listener = UnixListener::bind(&path).unwrap();
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            for answer in answers {
+            for response in responses {
                 let mut line = Vec::new();
                 while !line.ends_with(b"\n") {
                     stream.read_buf(&mut line).await.unwrap();
                 }
-                if *answer == "silence" {
+                if *response == "silence" {
                     return std::future::pending().await;
                 }
                 // Send pieces that end where a response could end.
-                for piece in answer.split_inclusive('>') {
+                for piece in response.split_inclusive('>') {
                     stream.write_all(piece.as_bytes()).await.unwrap();
                     tokio::task::yield_now().await;
                 }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_told_apart_by_the_prompt() {
+    async fn responses_end_at_the_prompt() {
         let (_dir, path) = script(&["\n> ", "a > b\nc\n\n> ", "\n> "]);
         let mut session = AdminSession::open(&path).await.unwrap();
         assert_eq!(session.send("show x").await.unwrap(), "a > b\nc");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_an_answer_is_an_error() {
+    async fn partial_response_is_an_error() {
         let (_dir, path) = script(&["\n> ", "half an ans"]);
         let mut session = AdminSession::open(&path).await.unwrap();
         let error = session.send("show x").await.unwrap_err();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_an_error_after_the_time_given() {
+    async fn missing_response_times_out() {
         let (_dir, path) = script(&["\n> ", "silence"]);
         let mut session = AdminSession::open(&path).await.unwrap();
         let error = session.send("show x").await.unwrap_err();
@@ -197,11 +197,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_there_is_told_from_trouble() {
+    async fn missing_socket_differs_from_a_broken_one() {
         let dir = tempfile::tempdir().unwrap();
-        let error = AdminSession::open(&dir.path().join("none"))
-            .await
-            .unwrap_err();
+        let missing = dir.path().join("none");
+        let error = AdminSession::open(&missing).await.unwrap_err();
         assert!(error.is_absence(), "{error}");
         let (_dir, path) = script(&[]);
         let error = AdminSession::open(&path).await.unwrap_err();
@@ -209,11 +208,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_masters_answer_ends_with_the_connection() {
+    async fn response_of_the_master_ends_with_the_connection() {
         let (_dir, path) = script(&["#<PID> <type>\n12 master 0\n\n"]);
-        let answer = send_to_master(&path, "show proc", RESPONSE_TIMEOUT)
-            .await
-            .unwrap();
-        assert_eq!(answer, "#<PID> <type>\n12 master 0");
+        let response = send_to_master(&path, "show proc", RESPONSE_TIMEOUT).await;
+        assert_eq!(response.unwrap(), "#<PID> <type>\n12 master 0");
     }
 }

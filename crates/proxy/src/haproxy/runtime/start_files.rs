@@ -220,11 +220,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::{super::plan, *};
-    use crate::haproxy::runtime::layout::tests::asked;
+    use crate::haproxy::runtime::layout::tests::settings;
 
     fn layout() -> Layout {
         Layout {
-            asked: asked(&[24_100..=24_110]),
+            asked: settings(&[24_100..=24_110]),
             open: vec![24_100..=24_104, 24_106..=24_106],
             http: 2,
             tcp: 1,
@@ -245,33 +245,26 @@ mod tests {
             kind,
             targets: targets.iter().cloned().collect(),
         };
+        let web = [target("a-1", "10.0.0.1:80"), target("a-1", "[fd00::1]:80")];
+        let db = [target("b-2", "10.0.0.2:5432")];
         let wanted = BTreeMap::from([
-            (
-                24_100,
-                desired_backend(
-                    PoolKind::Http,
-                    &[target("a-1", "10.0.0.1:80"), target("a-1", "[fd00::1]:80")],
-                ),
-            ),
-            (
-                24_101,
-                desired_backend(PoolKind::Tcp, &[target("b-2", "10.0.0.2:5432")]),
-            ),
+            (24_100, desired_backend(PoolKind::Http, &web)),
+            (24_101, desired_backend(PoolKind::Tcp, &db)),
         ]);
         plan::expected_state(&ObservedState::default(), &wanted, plan::Pool::all(2, 1))
     }
 
     #[test]
-    fn the_files_hold_ports_pools_and_present_servers() {
+    fn files_contain_ports_pools_and_servers() {
         let text = config(&layout(), &state());
-        for words in [
+        for part in [
             "    bind 127.77.0.1:24100-24104\n    bind 127.77.0.1:24106-24106\n",
             "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
             "backend g0\n    server a-1 10.0.0.1:80 weight 100 proto h2\n",
             "backend t0\n    server b-2 10.0.0.2:5432 weight 100\n",
             &format!("    description {}\n", layout().description()),
         ] {
-            assert!(text.contains(words), "{words}\n{text}");
+            assert!(text.contains(part), "{part}\n{text}");
         }
         assert!(!text.contains("user"), "{text}");
         assert_eq!(map(&state()), "24100 h0\n24101 t0\n");
@@ -288,23 +281,20 @@ mod tests {
         layout.tcp = 9;
         write(dir.path(), &layout, &state()).unwrap();
         assert_eq!(read_layout(dir.path()), Some(layout.clone()));
-        for known in [&layout, &first] {
-            let found = find_layout(dir.path(), &known.description());
-            assert_eq!(found.as_ref(), Some(known));
+        for written in [&layout, &first] {
+            let read = find_layout(dir.path(), &written.description());
+            assert_eq!(read.as_ref(), Some(written));
         }
         assert_eq!(find_layout(dir.path(), "sidecar-runtime-0"), None);
         // The previous files stay complete: HAProxy may still be reading them.
         let old = dir.path().join(before);
-        assert!(
-            fs::read_to_string(old.join(CONFIG))
-                .unwrap()
-                .contains("frontend sidecar")
-        );
+        let config = fs::read_to_string(old.join(CONFIG)).unwrap();
+        assert!(config.contains("frontend sidecar"));
         assert_eq!(fs::read_to_string(old.join(MAP_FILE)).unwrap(), "");
     }
 
     #[test]
-    fn a_directory_that_cannot_be_written_is_named() {
+    fn unwritable_directory_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
@@ -313,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_words_stay_words() {
+    fn quotes_backslashes_and_dollars_are_escaped() {
         assert_eq!(quoted(r#"a"b\c$d"#), r#"a\"b\\c\$d"#);
     }
 }

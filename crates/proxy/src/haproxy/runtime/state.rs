@@ -253,7 +253,9 @@ mod tests {
 
     fn observed() -> ObservedState {
         ObservedState {
-            pools: Pool::all(2, 0).map(|it| (it, Default::default())).collect(),
+            pools: Pool::all(2, 0)
+                .map(|pool| (pool, Default::default()))
+                .collect(),
             ..ObservedState::default()
         }
     }
@@ -264,27 +266,22 @@ mod tests {
         parse_servers(SERVERS, &mut observed).unwrap();
         let pool = "h1".parse().unwrap();
         let server = |address: Option<&str>, weight, state| ObservedServer {
-            address: address.map(|it| it.parse().unwrap()),
+            address: address.map(|address| address.parse().unwrap()),
             weight,
             state,
         };
-        let wanted = [
-            ("b", server(Some("[::1]:81"), 256, ServerState::Maintenance)),
-            ("c", server(None, 1, ServerState::Other)),
-            (
-                "node-a-1",
-                server(Some("127.0.0.1:8080"), 10, ServerState::Ready),
-            ),
+        let servers = &observed.pools[&pool];
+        assert_eq!(Vec::from_iter(servers.keys()), ["b", "c", "node-a-1"]);
+        let expected = [
+            server(Some("[::1]:81"), 256, ServerState::Maintenance),
+            server(None, 1, ServerState::Other),
+            server(Some("127.0.0.1:8080"), 10, ServerState::Ready),
         ];
-        let found: Vec<_> = observed.pools[&pool]
-            .iter()
-            .map(|(name, it)| (name.as_str(), it.clone()))
-            .collect();
-        assert_eq!(found, wanted);
+        assert_eq!(Vec::from_iter(servers.values().cloned()), expected);
     }
 
     #[test]
-    fn an_answer_of_another_shape_is_an_error_with_its_words() {
+    fn unexpected_response_is_an_error() {
         for text in [
             "",
             "Unknown command, but maybe one of the following",
@@ -303,44 +300,33 @@ mod tests {
     #[test]
     fn foreign_entries_of_the_map_are_strays() {
         let mut observed = observed();
-        let answer =
+        let response =
             "0x556ebb345750 20001 h1\n0x7f31 20001 t9\n0x1 020 h1\n0x2 web h1\n0x3 70000 x";
-        parse_map(answer, &mut observed).unwrap();
+        parse_map(response, &mut observed).unwrap();
         assert_eq!(observed.ports.len(), 1);
-        assert_eq!(
-            observed.ports[&20001],
-            ["h1".to_owned(), "t9".to_owned()].into()
-        );
+        assert_eq!(Vec::from_iter(&observed.ports[&20001]), ["h1", "t9"]);
         assert_eq!(observed.strays, ["0x1", "0x2", "0x3"]);
     }
 
     #[test]
-    fn answers_to_commands_are_understood() {
+    fn responses_to_commands_are_classified() {
+        use CommandOutcome::{Busy, Done, Refused};
         let pool: Pool = "t0".parse().unwrap();
-        let name = || "a".to_owned();
-        let refused = |words: &str| CommandOutcome::Refused(words.to_owned());
-        let add = Command::AddServer(pool, name(), ([10, 0, 0, 1], 80).into(), 100);
-        assert_eq!(
-            outcome(&add, "New server registered."),
-            CommandOutcome::Done
-        );
-        assert_eq!(
-            outcome(&add, "No such backend."),
-            refused("No such backend.")
-        );
-        assert_eq!(outcome(&add, ""), refused(""));
-        let delete = Command::DeleteServer(pool, name());
-        assert_eq!(outcome(&delete, "Server deleted."), CommandOutcome::Done);
+        let add = Command::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
+        let delete = Command::DeleteServer(pool, "a".into());
         let busy = "Server still has connections attached to it, cannot remove it.";
-        assert_eq!(outcome(&delete, busy), CommandOutcome::Busy);
-        let only = "Only servers in maintenance mode can be deleted.";
-        assert_eq!(outcome(&delete, only), refused(only));
-        assert_eq!(
-            outcome(&Command::DeletePort(1), "Key not found."),
-            CommandOutcome::Done
-        );
-        let words = "Unknown command, but maybe one of the following ones is a better match:";
-        let answer = format!("{words}\n  add acl");
-        assert_eq!(outcome(&Command::AddPort(1, pool), &answer), refused(words));
+        assert_eq!(outcome(&add, "New server registered."), Done);
+        assert_eq!(outcome(&delete, "Server deleted."), Done);
+        assert_eq!(outcome(&delete, busy), Busy);
+        assert_eq!(outcome(&Command::DeletePort(1), "Key not found."), Done);
+        for (command, response) in [
+            (&add, "No such backend."),
+            (&add, ""),
+            (&delete, "Only servers in maintenance mode can be deleted."),
+            (&Command::AddPort(1, pool), "Unknown command:\n  add acl"),
+        ] {
+            let first_line = response.lines().next().unwrap_or_default();
+            assert_eq!(outcome(command, response), Refused(first_line.into()));
+        }
     }
 }

@@ -1,6 +1,7 @@
-use catalog::{Author, Now, Port, Protocol, State, Timestamp, Upkeep};
+use catalog::Protocol;
 
 use super::*;
+use crate::test_data;
 
 const PORT: u16 = 10_000;
 
@@ -10,39 +11,10 @@ fn endpoint(port: u16) -> ServiceEndpoint {
 
 /// A snapshot with instances named after their ports.
 fn snapshot(instances: &[(u16, Status)]) -> Snapshot {
-    let seconds = |it: i128| Timestamp::from_unix_nanos(it * 1_000_000_000);
-    let mut state = State::new("here", "test");
-    let now = Now {
-        wall: seconds(1_000),
-        monotonic: Instant::now(),
-    };
-    for (port, status) in instances {
-        let service = Service {
-            id: port.to_string(),
-            name: "db".into(),
-            image: "image:1".into(),
-            created: seconds(1),
-            hostname: "here".into(),
-            ports: Some(vec![Port {
-                kind: "tcp".into(),
-                port: *port,
-                service_port: PORT,
-                ip: "10.0.0.1".into(),
-                access: catalog::Access::Public,
-            }]),
-            updated: seconds(1_000),
-            proxy_mode: "tcp".into(),
-            weight: None,
-            locality: None,
-            status: *status,
-        };
-        state.apply(service, Author::Own, now).unwrap();
-    }
-    let mut snapshot = state.snapshot().clone();
-    snapshot
-        .members
-        .insert_mut("here".into(), Upkeep::Membership);
-    snapshot
+    test_data::snapshot(instances.iter().map(|&(port, status)| Service {
+        status,
+        ..test_data::service("here", &port.to_string(), "db", &[(PORT, port)])
+    }))
 }
 
 /// Endpoints that have just left their route.
@@ -63,7 +35,7 @@ fn ports(departures: &Departures) -> (Vec<u16>, Vec<u16>) {
 }
 
 #[test]
-fn endpoints_linger_while_their_instances_are_alive_or_draining() {
+fn endpoints_linger_while_alive_or_draining() {
     let instances = [
         (1, Status::Alive),
         (2, Status::Draining),
@@ -79,7 +51,7 @@ fn endpoints_linger_while_their_instances_are_alive_or_draining() {
 
 #[test]
 fn recovered_endpoint_keeps_its_connections() {
-    let mut departures = departed(&[1, 2], &snapshot(&[]));
+    let mut departures = departed(&[1, 2], &snapshot(&[(3, Status::Alive)]));
     assert_eq!(departures.next_closing(), [1, 2].map(endpoint).into());
     departures.remove(&endpoint(1));
     assert_eq!(departures.next_closing(), [endpoint(2)].into());

@@ -251,9 +251,8 @@ mod tests {
             let upstream = Upstream::new(address.into());
             for (surely, longest) in [(true, sure), (false, most)] {
                 for (waited, is_taken) in [(longest, true), (longest + 1, false)] {
-                    let link = H1Connection::fresh(Link::Tcp(
-                        tokio::net::TcpStream::connect(address).await.unwrap(),
-                    ));
+                    let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+                    let link = H1Connection::fresh(Link::Tcp(stream));
                     let _endpoint = listener.accept().await.unwrap();
                     let (links, now) = (H1Pool::default(), Instant::now());
                     links.put(link, KeepAlive(keep_alive_secs), now, &upstream);

@@ -4,50 +4,42 @@ mod bodies;
 mod requests;
 mod responses;
 
-use std::net::SocketAddr;
+use hyper::http::request::Parts;
 
-use hyper::{Version, http::request::Parts};
+use super::{
+    super::headers::Refusal,
+    head::Parsed,
+    request::{self, Request},
+};
 
-use super::{super::headers::Refusal, request};
-
-/// Target and fields of the request that an endpoint receives.
-pub(in super::super) fn relayed(
-    head: &Parts,
-    client: &str,
-    server: SocketAddr,
-) -> Result<(String, Vec<(String, String)>), Refusal> {
-    let version = if head.version == Version::HTTP_10 {
-        0
-    } else {
-        1
-    };
-    let mut text = format!("{} {} HTTP/1.{version}\r\n", head.method, head.uri);
+/// Target and field lines of the request that an endpoint receives.
+pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), Refusal> {
+    let mut text = format!("{} {} {:?}\r\n", head.method, head.uri, head.version);
     for (name, value) in &head.headers {
         text += &format!("{name}: {}\r\n", value.to_str().unwrap());
     }
     text += "\r\n";
-    let mut out = Vec::new();
-    let read = request::read(text.as_bytes(), client.as_bytes(), server, &mut out, |_| ());
-    let (length, request) = read.unwrap().unwrap();
+    let (outcome, out) = read(text.as_bytes());
+    let (length, request) = outcome.unwrap().unwrap();
     assert_eq!(length, text.len());
     if let Some(refusal) = request.refusal {
-        assert!(out.is_empty(), "nothing is said of what is refused");
+        assert!(out.is_empty(), "a refused request is not forwarded");
         return Err(refusal);
     }
-    let (line, fields) = parsed(&out);
-    let target = line.split(' ').nth(1).unwrap().to_owned();
-    Ok((target, fields))
+    let mut lines = str::from_utf8(&out).unwrap().trim_end().lines();
+    let target = lines.next().unwrap().split(' ').nth(1).unwrap();
+    Ok((target.to_owned(), lines.map(str::to_owned).collect()))
 }
 
-/// First line and fields of a complete head.
-fn parsed(bytes: &[u8]) -> (String, Vec<(String, String)>) {
-    let text = std::str::from_utf8(bytes).unwrap();
-    let head = text.strip_suffix("\r\n\r\n").unwrap();
-    let mut lines = head.split("\r\n");
-    let first = lines.next().unwrap().to_owned();
-    let fields = lines.map(|line| {
-        let (name, value) = line.split_once(": ").unwrap();
-        (name.to_owned(), value.to_owned())
-    });
-    (first, fields.collect())
+/// Parses a request of the client 10.1.2.3, and returns the head for the endpoint, too.
+fn read(bytes: &[u8]) -> (Parsed<Request>, Vec<u8>) {
+    let (server, mut out) = ("192.168.168.168:10000".parse().unwrap(), Vec::new());
+    let outcome = request::read(bytes, b"10.1.2.3", server, &mut out, |_| ());
+    (outcome, out)
+}
+
+/// A valid request with these fields after `Host`, and the head for the endpoint.
+fn request(line: &str, fields: &str) -> (Request, String) {
+    let (outcome, out) = read(format!("{line}\r\nHost: w\r\n{fields}\r\n").as_bytes());
+    (outcome.unwrap().unwrap().1, String::from_utf8(out).unwrap())
 }

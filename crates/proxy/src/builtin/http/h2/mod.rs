@@ -151,8 +151,8 @@ mod tests {
             window.follow(streams, |_| Ok(()));
             window.0
         };
-        let held: u32 = (1..=STREAMS_MAX as usize).map(&mut follow).sum();
-        assert!(held <= CONNECTION_WINDOW_BYTES / 4 * 3, "{held}");
+        let total: u32 = (1..=STREAMS_MAX as usize).map(&mut follow).sum();
+        assert!(total <= CONNECTION_WINDOW_BYTES / 4 * 3, "{total}");
         let later = [100, 64, 17, 16, 17].map(follow);
         let [least, quarter] = [STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES / 4];
         assert_eq!(later, [least, quarter, quarter, 4 * quarter, 2 * quarter]);

@@ -4,11 +4,9 @@ use h2::Reason;
 use hyper::{HeaderMap, Request};
 
 use super::{
-    streams::{call, client, read},
+    streams::{body_of, call, client, read},
     *,
 };
-
-const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 /// Accepts the next connection with a request, and reads its head. Rejects the test for HTTP/2.
 async fn accept_request(peer: &mut Peer) -> TcpStream {
@@ -17,70 +15,61 @@ async fn accept_request(peer: &mut Peer) -> TcpStream {
         if !read_head(&mut endpoint).await.starts_with("PRI") {
             return endpoint;
         }
-        say(&mut endpoint, "HTTP/1.1 400 Bad Request\r\n\r\n").await;
+        send(&mut endpoint, "HTTP/1.1 400 Bad Request\r\n\r\n").await;
     }
 }
 
 #[tokio::test]
-async fn upload_continues_beside_the_response_and_both_keep_their_trailers() {
-    let mut rig = Rig::start(181, quick());
-    let mut peer = Peer::start().await;
-    let port = rig.http(&[peer.address]).await;
-    let mut sender = client(&rig, port).await;
+async fn upload_continues_beside_the_response_with_trailers() {
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let mut sender = client(&rig).await;
     let request = Request::post("http://web/").body(()).unwrap();
     let (response, mut upload) = sender.send_request(request, false).unwrap();
     let mut endpoint = accept_request(&mut peer).await;
-    say(&mut endpoint, CHUNKED).await;
-    let mut body = soon("a response", response).await.unwrap().into_body();
+    send(&mut endpoint, CHUNKED).await;
+    let mut body = body_of(response).await;
     let mut trailers = HeaderMap::new();
     trailers.insert("x-sum", 7.into());
     upload.send_data("abc".into(), false).unwrap();
     upload.send_trailers(trailers.clone()).unwrap();
     let chunks = read_until(&mut endpoint, "\r\n\r\n").await;
     assert_eq!(chunks, "3\r\nabc\r\n0\r\nx-sum: 7\r\n\r\n");
-    say(&mut endpoint, &chunks).await;
+    send(&mut endpoint, &chunks).await;
     assert_eq!(read(&mut body).await, b"abc");
     assert_eq!(body.trailers().await.unwrap(), Some(trailers));
 }
 
 #[tokio::test]
 async fn closed_connection_resets_the_stream_unless_it_ends_the_body() {
-    let mut rig = Rig::start(182, quick());
-    let mut peer = Peer::start().await;
-    let port = rig.http(&[peer.address]).await;
-    let mut sender = client(&rig, port).await;
-    let measured = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n";
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let mut sender = client(&rig).await;
+
     let broken = Err(Some(Reason::INTERNAL_ERROR));
     for (head, expected) in [
         (CHUNKED, broken),
-        (measured, broken),
+        (&ok(9, ""), broken),
         ("HTTP/1.1 200 OK\r\n\r\n", Ok(())),
     ] {
         let response = call(&mut sender);
         let mut endpoint = accept_request(&mut peer).await;
-        say(&mut endpoint, head).await;
-        let mut body = soon("a response", response).await.unwrap().into_body();
+        send(&mut endpoint, head).await;
+        let mut body = body_of(response).await;
         drop(endpoint);
         let end = soon("the end", body.data()).await.transpose();
-        assert_eq!(
-            end.map(drop).map_err(|error| error.reason()),
-            expected,
-            "{head}"
-        );
+        let end = end.map(drop).map_err(|error| error.reason());
+        assert_eq!(end, expected, "{head}");
     }
 }
 
 #[tokio::test]
 async fn cancelled_request_closes_the_connection_to_the_endpoint() {
-    let mut rig = Rig::start(183, quick());
-    let mut peer = Peer::start().await;
-    let port = rig.http(&[peer.address]).await;
-    let mut sender = client(&rig, port).await;
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let mut sender = client(&rig).await;
     for has_head in [false, true] {
         let mut response = call(&mut sender);
         let mut endpoint = accept_request(&mut peer).await;
         if has_head {
-            say(&mut endpoint, CHUNKED).await;
+            send(&mut endpoint, CHUNKED).await;
             soon("a response", &mut response).await.unwrap();
         }
         drop(response);

@@ -1,6 +1,7 @@
 use proptest::{collection, prelude::*};
 
 use super::*;
+use crate::test_data::{endpoint, route};
 
 fn target(number: u8) -> DesiredServer {
     // Few names and few addresses, so that names and addresses are shared between targets.
@@ -11,6 +12,15 @@ fn target(number: u8) -> DesiredServer {
     }
 }
 
+/// Backends as port, kind and the numbers of their targets.
+fn backends(backends: &[(u16, PoolKind, &[u8])]) -> DesiredBackends {
+    let backend = |&(port, kind, numbers): &(u16, PoolKind, &[u8])| {
+        let targets = numbers.iter().copied().map(target).collect();
+        (port, DesiredBackend { kind, targets })
+    };
+    backends.iter().map(backend).collect()
+}
+
 fn kinds() -> impl Strategy<Value = PoolKind> {
     prop_oneof![Just(PoolKind::Http), Just(PoolKind::Tcp)]
 }
@@ -19,7 +29,7 @@ fn pool_kinds() -> impl Strategy<Value = PoolKind> {
     prop_oneof![kinds(), Just(PoolKind::Grpc)]
 }
 
-fn wishes() -> impl Strategy<Value = DesiredBackends> {
+fn desired_backends() -> impl Strategy<Value = DesiredBackends> {
     let desired_backend = (
         kinds(),
         collection::btree_set((0u8..16).prop_map(target), 1..6),
@@ -40,7 +50,7 @@ fn servers() -> impl Strategy<Value = BTreeMap<String, ObservedServer>> {
         Just(ServerState::Maintenance),
         Just(ServerState::Other)
     ];
-    let address = proptest::option::of((0u8..16).prop_map(|it| target(it).address));
+    let address = proptest::option::of((0u8..16).prop_map(|number| target(number).address));
     let server = (address, 0u16..3, states).prop_map(|(address, weight, state)| ObservedServer {
         address,
         weight,
@@ -76,13 +86,17 @@ fn reached(observed: &ObservedState, port: u16) -> Option<BTreeSet<SocketAddr>> 
     let pool: Pool = values.first()?.parse().expect("a port leads to a pool");
     let ready = observed.pools[&pool]
         .values()
-        .filter(|it| it.state == ServerState::Ready);
-    Some(ready.map(|it| it.address.expect("an address")).collect())
+        .filter(|server| server.state == ServerState::Ready);
+    Some(
+        ready
+            .map(|server| server.address.expect("an address"))
+            .collect(),
+    )
 }
 
 proptest! {
     #[test]
-    fn every_state_becomes_the_wanted_one_and_stays_it(observed in observed(), wanted in wishes()) {
+    fn any_state_converges_to_the_desired_one(observed in observed(), wanted in desired_backends()) {
         // The first plan may free pools for the second.
         let mut after = observed.clone();
         for command in plan(&observed, &wanted).changes {
@@ -97,16 +111,16 @@ proptest! {
                 prop_assert!(!after.ports.contains_key(port));
                 continue;
             }
-            let addresses = desired_backend.targets.iter().map(|it| it.address).collect();
+            let addresses = desired_backend.targets.iter().map(|server| server.address).collect();
             prop_assert_eq!(reached(&after, *port), Some(addresses));
             let pool: Pool = after.ports[port].first().unwrap().parse().unwrap();
             prop_assert_eq!(pool.kind, desired_backend.kind);
             for servers in pool.with_grpc().filter_map(|pool| after.pools.get(&pool)) {
                 let ready = servers.values().filter(|server| server.state == ServerState::Ready);
                 let weights: BTreeMap<_, _> = ready.map(|server| (server.address, server.weight)).collect();
-                let wished = desired_backend.targets.iter();
-                let wished = wished.map(|server| (Some(server.address), u16::from(server.weight))).collect();
-                prop_assert_eq!(weights, wished);
+                let expected = desired_backend.targets.iter();
+                let expected = expected.map(|server| (Some(server.address), u16::from(server.weight))).collect();
+                prop_assert_eq!(weights, expected);
             }
         }
         prop_assert!(after.ports.keys().all(|port| wanted.contains_key(port)));
@@ -120,12 +134,12 @@ proptest! {
         let third = plan(&after, &wanted);
         prop_assert_eq!(third.cleaning, vec![]);
         prop_assert_eq!(&third.unplaced, &first.unplaced);
-        let is_ready = |it: &ObservedServer| it.state == ServerState::Ready;
+        let is_ready = |server: &ObservedServer| server.state == ServerState::Ready;
         prop_assert!(after.pools.values().flat_map(BTreeMap::values).all(is_ready));
     }
 
     #[test]
-    fn no_port_leads_to_a_stranger_at_any_moment(before in wishes(), wanted in wishes()) {
+    fn port_never_leads_to_another_service(before in desired_backends(), wanted in desired_backends()) {
         let pools = Pool::all(3, 3);
         let mut observed = expected_state(&ObservedState::default(), &before, pools);
         let mut commands = std::collections::VecDeque::from(plan(&observed, &wanted).changes);
@@ -136,39 +150,39 @@ proptest! {
             }
             for port in observed.ports.keys().copied().collect::<Vec<_>>() {
                 let reached = reached(&observed, port).unwrap();
-                let known = [&before, &wanted];
-                let of = known.iter().filter_map(|it| it.get(&port)).flat_map(|it| &it.targets);
-                let known: BTreeSet<_> = of.map(|it| it.address).collect();
+                let allowed = [&before, &wanted];
+                let servers = allowed.iter().filter_map(|backends| backends.get(&port)).flat_map(|backend| &backend.targets);
+                let allowed: BTreeSet<_> = servers.map(|server| server.address).collect();
                 prop_assert!(!reached.is_empty(), "{port} leads nowhere after {command}");
-                prop_assert!(reached.is_subset(&known), "{port}: {reached:?} after {command}");
+                prop_assert!(reached.is_subset(&allowed), "{port}: {reached:?} after {command}");
             }
         }
     }
 
     #[test]
-    fn a_server_whose_endpoint_stays_is_not_spoken_of(before in wishes(), wanted in wishes()) {
+    fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
         let observed = expected_state(&ObservedState::default(), &before, Pool::all(6, 6));
         let plan = plan(&observed, &wanted);
-        let said: String = plan.changes.iter().chain(&plan.cleaning).map(|it| format!("{it} \n")).collect();
+        let commands: String = plan.changes.iter().chain(&plan.cleaning).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
-            let Some(old) = before.get(port).filter(|it| it.kind == desired_backend.kind) else { continue };
+            let Some(old) = before.get(port).filter(|old| old.kind == desired_backend.kind) else { continue };
             let pool: Pool = observed.ports[port].first().unwrap().parse().unwrap();
             for target in old.targets.intersection(&desired_backend.targets) {
                 let (name, _) = find(&observed.pools[&pool], target).unwrap();
-                let words = format!(" {pool}/{name} ");
-                prop_assert!(!said.contains(&words), "{}", said);
+                let server = format!(" {pool}/{name} ");
+                prop_assert!(!commands.contains(&server), "{}", commands);
             }
             let mapped = format!(" {port} ");
-            prop_assert!(!said.contains(&mapped), "{}", said);
+            prop_assert!(!commands.contains(&mapped), "{}", commands);
         }
     }
 
     #[test]
-    fn no_text_gets_out_of_its_word(hostname in any::<String>(), id in any::<String>()) {
-        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7,tunnel: None,};
+    fn server_name_is_always_one_word(hostname in any::<String>(), id in any::<String>()) {
+        let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7, tunnel: None };
         let name = super::target(&endpoint).name;
         prop_assert!(name.len() <= NAME_BYTES_MAX);
-        prop_assert!(name.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-'));
+        prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
         let pool = Pool { kind: PoolKind::Http, number: 7 };
         let line = Command::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
         prop_assert_eq!(line, format!("add server h7/{name} 10.0.0.1:80 weight 7"));
@@ -176,25 +190,14 @@ proptest! {
 }
 
 #[test]
-fn instances_at_one_address_are_one_server_with_the_largest_of_their_weights() {
-    let endpoint = |(id, last, weight): (&str, u8, u8)| Endpoint {
-        hostname: "node".to_owned(),
-        id: id.to_owned(),
-        address: ([10, 0, 0, last], 80).into(),
-        weight,
-        tunnel: None,
-    };
-    let endpoints = [("a", 1, 20), ("b", 2, 30), ("c", 1, 30), ("d", 1, 10)];
-    let route = Route {
-        service: "web".to_owned(),
-        mode: ProxyMode::Http,
-        endpoints: endpoints.map(endpoint).into(),
-        ..Route::default()
-    };
-    let routes = Routes {
-        by_port: [(80, route.into())].into(),
-        ..Routes::default()
-    };
+fn shared_address_is_one_server_with_the_largest_weight() {
+    let mut route = route("web", ProxyMode::Http, &[]);
+    for (id, last, weight) in [("a", 1, 20), ("b", 2, 30), ("c", 1, 30), ("d", 1, 10)] {
+        let address = ([10, 0, 0, last], 80).into();
+        route.endpoints.push(endpoint(id, address, weight));
+    }
+    let mut routes = Routes::default();
+    routes.by_port.insert(80, route.into());
     let target = |name: &str, last: u8| DesiredServer {
         name: name.to_owned(),
         address: ([10, 0, 0, last], 80).into(),
@@ -205,28 +208,15 @@ fn instances_at_one_address_are_one_server_with_the_largest_of_their_weights() {
 }
 
 #[test]
-fn without_a_change_nothing_is_said() {
-    let desired_backend = |kind| DesiredBackend {
-        kind,
-        targets: [target(0), target(5)].into(),
-    };
-    let wanted = DesiredBackends::from([
-        (80, desired_backend(PoolKind::Http)),
-        (90, desired_backend(PoolKind::Tcp)),
-    ]);
+fn unchanged_state_needs_no_command() {
+    let wanted = backends(&[(80, PoolKind::Http, &[0, 5]), (90, PoolKind::Tcp, &[0, 5])]);
     let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(2, 2));
     assert_eq!(plan(&observed, &wanted), Plan::default());
 }
 
 #[test]
-fn the_surplus_is_named_when_the_pools_run_out() {
-    let desired_backend = DesiredBackend {
-        kind: PoolKind::Tcp,
-        targets: [target(0)].into(),
-    };
-    let wanted: DesiredBackends = (80..83)
-        .map(|port| (port, desired_backend.clone()))
-        .collect();
+fn ports_without_a_free_pool_are_reported() {
+    let wanted = backends(&[80, 81, 82].map(|port| (port, PoolKind::Tcp, &[0][..])));
     let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(5, 2));
     assert_eq!(observed.ports.keys().copied().collect::<Vec<_>>(), [80, 81]);
     let plan = plan(&observed, &wanted);
@@ -235,33 +225,18 @@ fn the_surplus_is_named_when_the_pools_run_out() {
 }
 
 #[test]
-fn an_endpoint_that_returns_while_it_drains_is_enabled_again() {
-    let desired_backend = DesiredBackend {
-        kind: PoolKind::Tcp,
-        targets: [target(0), target(1)].into(),
-    };
-    let both = DesiredBackends::from([(80, desired_backend.clone())]);
-    let one = DesiredBackends::from([(
-        80,
-        DesiredBackend {
-            targets: [target(0)].into(),
-            ..desired_backend
-        },
-    )]);
+fn returning_endpoint_is_enabled_while_it_drains() {
+    let both = backends(&[(80, PoolKind::Tcp, &[0, 1])]);
+    let one = backends(&[(80, PoolKind::Tcp, &[0])]);
     let mut observed = expected_state(&ObservedState::default(), &both, Pool::all(0, 1));
     let leaving = plan(&observed, &one);
-    let pool = Pool {
-        kind: PoolKind::Tcp,
-        number: 0,
-    };
+    let pool: Pool = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();
     assert_eq!(leaving.changes, [Command::Disable(pool, name())]);
     assert_eq!(leaving.cleaning, [Command::DeleteServer(pool, name())]);
     observed.apply(&leaving.changes[0]);
-    assert_eq!(
-        plan(&observed, &both).changes,
-        [Command::Enable(pool, name())]
-    );
+    let returning = plan(&observed, &both);
+    assert_eq!(returning.changes, [Command::Enable(pool, name())]);
 }
 
 #[test]

@@ -2,10 +2,13 @@
 
 use proptest::{collection::vec, prelude::*};
 
-use super::super::{
-    chunks::{BodyEncoding, ChunkError, ChunkedDecoder},
-    head::may_contain_end,
-    request, response,
+use super::{
+    super::{
+        chunks::{BodyEncoding, ChunkError, ChunkedDecoder},
+        head::may_contain_end,
+        response,
+    },
+    read, request,
 };
 
 const ALL: BodyEncoding = BodyEncoding::Chunks {
@@ -44,89 +47,66 @@ fn chunks_are_forwarded_in_canonical_form() {
         with_trailers: false,
     };
     assert_eq!(pass(b"0\r\nX-Sum: 7\r\n\r\n", form).unwrap().0, "0\r\n\r\n");
-    let plain = pass(
-        b"3\r\nabc\r\n2\r\nde\r\n0\r\nX: 7\r\n\r\n",
-        BodyEncoding::Plain,
-    );
-    assert_eq!(plain.unwrap().0, "abcde");
+    let chunks = b"3\r\nabc\r\n2\r\nde\r\n0\r\nX: 7\r\n\r\n";
+    assert_eq!(pass(chunks, BodyEncoding::Plain).unwrap().0, "abcde");
 }
 
 #[test]
 fn ambiguous_chunks_are_rejected() {
+    use ChunkError::*;
+    let long = "x".repeat(17_000);
     for (text, error) in [
-        ("\r\n", ChunkError::Size),
-        ("x\r\n", ChunkError::Size),
-        ("-1\r\n", ChunkError::Size),
-        ("+1\r\n", ChunkError::Size),
-        ("0x1\r\n", ChunkError::Size),
-        (" 1\r\n", ChunkError::Size),
-        ("1\na", ChunkError::Size),
-        ("1\rx", ChunkError::Size),
-        ("1 1\r\n", ChunkError::Size),
-        ("1;a\nb\r\n", ChunkError::Size),
-        (";a\r\n", ChunkError::Size),
-        ("1,1\r\n", ChunkError::Size),
-        ("11111111111111111\r\n", ChunkError::SizeTooLarge),
-        ("1\r\nab", ChunkError::End),
-        ("1\r\na\n", ChunkError::End),
-        ("1\r\na\rb", ChunkError::End),
-        ("0\r\nx\r\n\r\n", ChunkError::Trailers),
-        ("0\r\nx : 1\r\n\r\n", ChunkError::Trailers),
-        ("0\r\nx: 1\r\n y\r\n\r\n", ChunkError::Trailers),
-        ("0\r\nx: 1\n\nGET / HTTP/1.1\r\n\r\n", ChunkError::Trailers),
-        ("0\r\n\nGET / HTTP/1.1\r\n\r\n", ChunkError::Trailers),
+        ("\r\n", Size),
+        ("x\r\n", Size),
+        ("-1\r\n", Size),
+        ("+1\r\n", Size),
+        ("0x1\r\n", Size),
+        (" 1\r\n", Size),
+        ("1\na", Size),
+        ("1\rx", Size),
+        ("1 1\r\n", Size),
+        ("1;a\nb\r\n", Size),
+        (";a\r\n", Size),
+        ("1,1\r\n", Size),
+        ("11111111111111111\r\n", SizeTooLarge),
+        ("1\r\nab", End),
+        ("1\r\na\n", End),
+        ("1\r\na\rb", End),
+        ("0\r\nx\r\n\r\n", Trailers),
+        ("0\r\nx : 1\r\n\r\n", Trailers),
+        ("0\r\nx: 1\r\n y\r\n\r\n", Trailers),
+        ("0\r\nx: 1\n\nGET / HTTP/1.1\r\n\r\n", Trailers),
+        ("0\r\n\nGET / HTTP/1.1\r\n\r\n", Trailers),
+        (&format!("1;{long}\r\n"), Extensions),
+        (&"1;xxxxxxxxx\r\na\r\n".repeat(2_000), Extensions),
+        (&format!("1{}\r\n", " ".repeat(17_000)), Extensions),
+        (&format!("0\r\nx: {long}\r\n\r\n"), Trailers),
+        (&format!("0\r\n{}\r\n", "x: 1\r\n".repeat(101)), Trailers),
     ] {
-        assert_eq!(pass(text.as_bytes(), ALL).unwrap_err(), error, "{text:?}");
+        assert_eq!(pass(text.as_bytes(), ALL), Err(error), "{text:.100}");
     }
-    let long = format!("1;{}\r\n", "x".repeat(17_000));
-    assert_eq!(
-        pass(long.as_bytes(), ALL).unwrap_err(),
-        ChunkError::Extensions
-    );
-    let many = "1;xxxxxxxxx\r\na\r\n".repeat(2_000);
-    assert_eq!(
-        pass(many.as_bytes(), ALL).unwrap_err(),
-        ChunkError::Extensions
-    );
-    let blanks = format!("1{}\r\n", " ".repeat(17_000));
-    assert_eq!(
-        pass(blanks.as_bytes(), ALL).unwrap_err(),
-        ChunkError::Extensions
-    );
-    let long = format!("0\r\nx: {}\r\n\r\n", "x".repeat(17_000));
-    assert_eq!(
-        pass(long.as_bytes(), ALL).unwrap_err(),
-        ChunkError::Trailers
-    );
-    let many = format!("0\r\n{}\r\n", "x: 1\r\n".repeat(101));
-    assert_eq!(
-        pass(many.as_bytes(), ALL).unwrap_err(),
-        ChunkError::Trailers
-    );
 }
 
 fn read_request(bytes: &[u8]) -> String {
-    let mut out = Vec::new();
-    let server = "192.168.168.168:10000".parse().unwrap();
-    let read = request::read(bytes, b"10.1.2.3", server, &mut out, |_| ());
-    format!("{read:?} {:?}", String::from_utf8_lossy(&out))
+    let (outcome, out) = read(bytes);
+    format!("{outcome:?} {:?}", String::from_utf8_lossy(&out))
 }
 
 /// Result of a request that arrives in pieces, parsed with the same steps as for a client's
 /// connection.
 fn in_pieces(text: &[u8], cuts: &[usize]) -> String {
-    let mut known = 0;
+    let mut searched = 0;
     for end in cuts.iter().copied().chain([text.len()]) {
         let bytes = &text[..end.min(text.len())];
-        if bytes.len() <= known || (known > 0 && !may_contain_end(bytes, known)) {
-            known = known.max(bytes.len());
+        if bytes.len() <= searched || (searched > 0 && !may_contain_end(bytes, searched)) {
+            searched = searched.max(bytes.len());
             continue;
         }
         let read = read_request(bytes);
         if !read.starts_with("Ok(None)") {
             return read;
         }
-        known = bytes.len();
+        searched = bytes.len();
     }
     "nothing".to_owned()
 }
@@ -169,13 +149,10 @@ proptest! {
 
     #[test]
     fn forwarded_request_is_parsed_as_the_original(head in head()) {
-        let mut out = Vec::new();
-        let server = "192.168.168.168:10000".parse().unwrap();
-        let read = request::read(head.as_bytes(), b"10.1.2.3", server, &mut out, |_| ());
-        if let Ok(Some((length, request))) = read && request.refusal.is_none() {
+        let (outcome, out) = read(head.as_bytes());
+        if let Ok(Some((length, request))) = outcome && request.refusal.is_none() {
             prop_assert_eq!(length, head.len());
-            let again = request::read(&out, b"10.1.2.3", server, &mut Vec::new(), |_| ());
-            let (length, again) = again.unwrap().unwrap();
+            let (length, again) = read(&out).0.unwrap().unwrap();
             prop_assert_eq!(length, out.len());
             prop_assert_eq!(again.framing, request.framing);
             prop_assert_eq!(again.is_head, request.is_head);
@@ -219,11 +196,8 @@ proptest! {
     fn parsers_never_panic(bytes in vec(any::<u8>(), 0..400), prefix in 0_usize..4) {
         let prefix = ["", "GET / HTTP/1.1\r\n", "HTTP/1.1 200 OK\r\n", "1\r\na\r\n"][prefix];
         let text = [prefix.as_bytes(), &bytes].concat();
-        let server = "192.168.168.168:10000".parse().unwrap();
-        let _ = request::read(&text, b"c", server, &mut Vec::new(), |_| ());
-        let asked = b"GET / HTTP/1.1\r\nHost: w\r\n\r\n";
-        let (_, asked) = request::read(asked, b"c", server, &mut Vec::new(), |_| ()).unwrap().unwrap();
-        let _ = response::read(&text, &asked, false, &mut Vec::new());
+        let _ = read(&text);
+        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, false, &mut Vec::new());
         let _ = ChunkedDecoder::default().advance(&text, ALL, &mut Vec::new());
         let _ = may_contain_end(&text, text.len() / 2);
     }

@@ -7,210 +7,134 @@ use super::{
         request::Request,
         response::{self, Response, ResponseMessage},
     },
-    parsed,
-    requests::read_request,
+    request,
 };
 
-fn asked(method: &str, version: &str, fields: &str) -> Request {
-    let text = format!("{method} / HTTP/{version}\r\nHost: w\r\n{fields}\r\n");
-    read_request(text.as_bytes()).1.unwrap()
+fn get() -> Request {
+    request("GET / HTTP/1.1", "").0
 }
 
-fn read_response(text: &[u8], request: &Request) -> (String, Option<Response>, Vec<u8>) {
-    let mut out = b"what was sent".to_vec();
-    let (verdict, response) = match response::read(text, request, false, &mut out) {
-        Err(_) => ("none".to_owned(), None),
-        Ok(None) => ("part".to_owned(), None),
-        Ok(Some((_, ResponseMessage::Interim(_)))) => ("interim".to_owned(), None),
+/// A valid final response, and the head for the client.
+fn response(text: &str, request: &Request) -> (Response, String) {
+    let mut out = Vec::new();
+    match response::read(text.as_bytes(), request, false, &mut out) {
         Ok(Some((_, ResponseMessage::Response(response)))) => {
-            let verdict = match response.framing {
-                Framing::Length(length) => length.to_string(),
-                framing => format!("{framing:?}").to_lowercase(),
-            };
-            (verdict, Some(response))
+            (response, String::from_utf8(out).unwrap())
         }
-    };
-    if response.is_none() {
-        assert_eq!(out, b"what was sent", "the request may be needed again");
+        other => panic!("{other:?} for {text:?}"),
     }
-    (verdict, response, out)
+}
+
+/// Returns the kind of a response that is not forwarded as the final one, or else the framing of its body.
+fn verdict(text: &str, request: &Request) -> String {
+    let mut out = b"request".to_vec();
+    let outcome = response::read(text.as_bytes(), request, false, &mut out);
+    let message = outcome.map(|head| head.expect("a complete head").1);
+    let Ok(ResponseMessage::Response(first)) = message else {
+        assert_eq!(out, b"request", "the request may be needed again");
+        return message.map_or("invalid", |_| "interim").to_owned();
+    };
+    let out = String::from_utf8(out).unwrap();
+    let framings =
+        ["\r\ncontent-length:", "\r\ntransfer-encoding:"].map(|name| out.matches(name).count());
+    assert!(framings[0] + framings[1] <= 1, "{out}");
+    // A body without a length is sent in chunks.
+    let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEnd);
+    let with_trailers = false;
+    let is_chunked = first.form == BodyEncoding::Chunks { with_trailers };
+    assert_eq!(is_chunked, is_open);
+    let framing = match first.framing {
+        Framing::UntilEnd => Framing::Chunked,
+        framing => framing,
+    };
+    assert_eq!(response(&out, request).0.framing, framing, "{out}");
+    format!("{:?}", first.framing)
 }
 
 #[test]
 fn ambiguous_responses_are_rejected() {
-    let many = "x: 1\r\n".repeat(1001);
-    let get = asked("GET", "1.1", "");
-    let head = asked("HEAD", "1.1", "");
-    for (request, line, fields, verdict) in [
-        (&get, "HTTP/1.1 200 OK", "Content-Length: 3\r\n", "3"),
-        (&get, "HTTP/1.1 200 OK", "Content-Length: 0\r\n", "empty"),
-        (&get, "HTTP/1.1 200 OK", "", "untilend"),
-        (&get, "HTTP/1.0 200 OK", "", "untilend"),
-        (&get, "HTTP/1.1 200", "Content-Length: 3\r\n", "3"),
-        (&get, "HTTP/1.1 200 ", "Content-Length: 3\r\n", "3"),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Transfer-Encoding: chunked\r\n",
-            "chunked",
-        ),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Transfer-Encoding: chunked\r\nContent-Length: 3\r\n",
-            "chunked",
-        ),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Transfer-Encoding: gzip\r\n",
-            "none",
-        ),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Transfer-Encoding: gzip, chunked\r\n",
-            "none",
-        ),
-        (
-            &get,
-            "HTTP/1.0 200 OK",
-            "Transfer-Encoding: chunked\r\n",
-            "none",
-        ),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Content-Length: 1\r\nContent-Length: 2\r\n",
-            "none",
-        ),
-        (
-            &get,
-            "HTTP/1.1 200 OK",
-            "Content-Length: 1\r\nContent-Length: 1\r\n",
-            "1",
-        ),
-        (&get, "HTTP/1.1 200 OK", "Content-Length: -1\r\n", "none"),
-        (&get, "HTTP/1.1 200 OK", "Content-Length: 1, 1\r\n", "none"),
-        (&get, "HTTP/1.1 200 OK", "Content-Length : 1\r\n", "1"),
-        (&get, "HTTP/1.1 200 OK", "X: a\r\n b\r\n", "none"),
-        (&get, "HTTP/1.1 200 OK", &many, "none"),
-        (
-            &get,
-            "HTTP/1.1 204 No Content",
-            "Content-Length: 3\r\n",
-            "empty",
-        ),
-        (
-            &get,
-            "HTTP/1.1 204 No Content",
-            "Transfer-Encoding: chunked\r\n",
-            "empty",
-        ),
-        (
-            &get,
-            "HTTP/1.1 304 Not Modified",
-            "Content-Length: 3\r\n",
-            "empty",
-        ),
-        (&head, "HTTP/1.1 200 OK", "Content-Length: 3\r\n", "empty"),
-        (&head, "HTTP/1.1 200 OK", "", "empty"),
-        (&get, "HTTP/1.1 100 Continue", "", "interim"),
-        (&get, "HTTP/1.1 103 Early Hints", "Link: x\r\n", "interim"),
-        (
-            &get,
-            "HTTP/1.1 101 Switching Protocols",
-            "Upgrade: x\r\n",
-            "empty",
-        ),
-        (&get, "HTTP/1.1 099 x", "", "none"),
-        (&get, "HTTP/1.1 20 OK", "", "none"),
-        (&get, "HTTP/1.1 2000 OK", "", "none"),
-        (&get, "HTTP/2 200 OK", "", "none"),
-        (&get, "SSH-2.0-x", "", "none"),
-        (&get, " HTTP/1.1 200 OK", "", "none"),
+    let (length, chunked) = ("Content-Length: 3\r\n", "Transfer-Encoding: chunked\r\n");
+    for (line, fields, expected) in [
+        ("HTTP/1.0 200 OK", "", "UntilEnd"),
+        ("HTTP/1.0 200 OK", chunked, "invalid"),
+        ("HTTP/1.1 200", length, "Length(3)"),
+        ("HTTP/1.1 200 ", length, "Length(3)"),
+        ("HTTP/1.1 204 No Content", length, "Empty"),
+        ("HTTP/1.1 204 No Content", chunked, "Empty"),
+        ("HTTP/1.1 304 Not Modified", length, "Empty"),
+        ("HTTP/1.1 100 Continue", "", "interim"),
+        ("HTTP/1.1 103 Early Hints", "Link: x\r\n", "interim"),
+        ("HTTP/1.1 101 Switching", "Upgrade: x\r\n", "Empty"),
+        ("HTTP/1.1 099 x", "", "invalid"),
+        ("HTTP/1.1 20 OK", "", "invalid"),
+        ("HTTP/1.1 2000 OK", "", "invalid"),
+        ("HTTP/2 200 OK", "", "invalid"),
+        ("SSH-2.0-x", "", "invalid"),
+        (" HTTP/1.1 200 OK", "", "invalid"),
     ] {
-        let text = format!("{line}\r\n{fields}\r\n");
-        let (understood, response, out) = read_response(text.as_bytes(), request);
-        assert_eq!(understood, verdict, "{:?}", &text[..text.len().min(100)]);
-        let Some(response) = response else { continue };
-        let (_, fields) = parsed(&out);
-        let framings = fields
-            .iter()
-            .filter(|(name, _)| name == "content-length" || name == "transfer-encoding");
-        assert!(framings.count() <= 1, "{fields:?}");
-        // A body without a length is sent in chunks.
-        let is_open = matches!(response.framing, Framing::Chunked | Framing::UntilEnd);
-        let with_trailers = false;
-        assert_eq!(
-            response.form == BodyEncoding::Chunks { with_trailers },
-            is_open
-        );
-        let again = response::read(&out, request, false, &mut Vec::new());
-        let Ok(Some((_, ResponseMessage::Response(again)))) = again else {
-            panic!("{again:?}");
-        };
-        let framing = if is_open {
-            Framing::Chunked
-        } else {
-            response.framing
-        };
-        assert_eq!(again.framing, framing, "{fields:?}");
+        let head = format!("{line}\r\n{fields}\r\n");
+        assert_eq!(verdict(&head, &get()), expected, "{head:?}");
     }
-    let long = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(270_000));
-    assert_eq!(read_response(long.as_bytes(), &get).0, "none");
+    let ok = |fields: &str| format!("HTTP/1.1 200 OK\r\n{fields}\r\n");
+    for (fields, expected) in [
+        (length, "Length(3)"),
+        ("Content-Length: 0\r\n", "Empty"),
+        ("", "UntilEnd"),
+        (chunked, "Chunked"),
+        (&format!("{chunked}{length}"), "Chunked"),
+        ("Transfer-Encoding: gzip\r\n", "invalid"),
+        ("Transfer-Encoding: gzip, chunked\r\n", "invalid"),
+        ("Content-Length: 1\r\nContent-Length: 2\r\n", "invalid"),
+        (&length.repeat(2), "Length(3)"),
+        ("Content-Length: -1\r\n", "invalid"),
+        ("Content-Length: 1, 1\r\n", "invalid"),
+        ("Content-Length : 1\r\n", "Length(1)"),
+        ("X: a\r\n b\r\n", "invalid"),
+        (&"x: 1\r\n".repeat(1001), "invalid"),
+        // This head does not end.
+        (&format!("X: {}", "x".repeat(270_000)), "invalid"),
+    ] {
+        assert_eq!(verdict(&ok(fields), &get()), expected, "{fields:.100}");
+    }
+    let (head, _) = request("HEAD / HTTP/1.1", "");
+    assert_eq!(verdict(&ok(length), &head), "Empty");
+    assert_eq!(verdict(&ok(""), &head), "Empty");
 }
 
 #[test]
 fn response_to_http_1_0_ends_with_the_connection() {
-    let old = asked("GET", "1.0", "Connection: keep-alive\r\n");
+    let (old, _) = request("GET / HTTP/1.0", "Connection: keep-alive\r\n");
     for (fields, keeps) in [
         ("Content-Length: 3\r\n", true),
         ("Transfer-Encoding: chunked\r\n", false),
         ("", false),
     ] {
-        let text = format!("HTTP/1.1 200 OK\r\n{fields}\r\n");
-        let (_, response, out) = read_response(text.as_bytes(), &old);
-        let response = response.unwrap();
-        assert_eq!(
-            (response.keeps_client, response.form),
-            (keeps, BodyEncoding::Plain)
-        );
-        let (line, fields) = parsed(&out);
-        assert_eq!(line, "HTTP/1.0 200 OK");
-        let word = ("connection".to_owned(), "keep-alive".to_owned());
-        assert_eq!(fields.contains(&word), keeps, "{fields:?}");
-        assert!(fields.iter().all(|(name, _)| name != "transfer-encoding"));
+        let (response, out) = response(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n"), &old);
+        assert_eq!(response.keeps_client, keeps);
+        assert_eq!(response.form, BodyEncoding::Plain);
+        assert!(out.starts_with("HTTP/1.0 200 OK\r\n"), "{out}");
+        assert_eq!(out.contains("\nconnection: keep-alive\r"), keeps, "{out}");
+        assert!(!out.contains("transfer-encoding"), "{out}");
     }
 }
 
 #[test]
 fn response_without_a_date_gets_one() {
-    let text = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n";
-    let (.., out) = read_response(text, &asked("GET", "1.1", ""));
-    let (_, fields) = parsed(&out);
-    let mut dates = fields.iter().filter(|(name, _)| name == "date");
-    let (_, date) = dates.next().unwrap();
-    assert!(
-        date.ends_with(" GMT") && dates.next().is_none(),
-        "{fields:?}"
-    );
+    let (_, out) = response("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n", &get());
+    let dates = Vec::from_iter(out.lines().filter(|line| line.starts_with("date: ")));
+    assert!(dates.len() == 1 && dates[0].ends_with(" GMT"), "{out}");
 }
 
 #[test]
 fn required_protocols_are_forwarded() {
-    let text = b"HTTP/1.1 426 Upgrade Required\r\nConnection: upgrade\r\nUpgrade: IRC/6.9\r\nContent-Length: 0\r\n\r\n";
-    let (.., out) = read_response(text, &asked("GET", "1.1", ""));
-    let (_, fields) = parsed(&out);
-    for wanted in [
-        ("connection", "upgrade"),
-        ("connection", "keep-alive"),
-        ("upgrade", "IRC/6.9"),
+    let text = "HTTP/1.1 426 Upgrade Required\r\nConnection: upgrade\r\nUpgrade: IRC/6.9\r\nContent-Length: 0\r\n\r\n";
+    let (_, out) = response(text, &get());
+    for field in [
+        "connection: upgrade",
+        "connection: keep-alive",
+        "upgrade: IRC/6.9",
     ] {
-        let mut fields = fields
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_str()));
-        assert!(fields.any(|field| field == wanted), "{wanted:?}");
+        assert!(out.lines().any(|line| line == field), "{field}: {out}");
     }
 }
 
@@ -219,10 +143,10 @@ fn hop_by_hop_fields_of_responses_are_removed() {
     let text = "HTTP/1.1 200 Fine\r\nConnection: close, x-hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\n\
                 Set-Cookie: a\r\nSet-Cookie: b\r\nX-Forwarded-For: c\r\nVia: 1.0 old\r\n\
                 Date : today\r\nContent-Length: 3\r\n\r\n";
-    let (_, response, out) = read_response(text.as_bytes(), &asked("GET", "1.1", ""));
-    assert!(response.unwrap().keep_alive.is_none() && response.unwrap().keeps_client);
+    let (response, out) = response(text, &get());
+    assert!(response.keep_alive.is_none() && response.keeps_client);
     let expected = "HTTP/1.1 200 Fine\r\nset-cookie: a\r\nset-cookie: b\r\nx-forwarded-for: c\r\ndate: today\r\n\
                     via: 1.0 old, 1.1 sidecar\r\nconnection: keep-alive\r\n\
                     keep-alive: timeout=600\r\ncontent-length: 3\r\n\r\n";
-    assert_eq!(String::from_utf8(out).unwrap(), expected);
+    assert_eq!(out, expected);
 }

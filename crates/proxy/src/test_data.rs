@@ -1,0 +1,109 @@
+//! Routes, catalogs, timeouts and assertions for tests.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use catalog::{Access, Author, Now, Port, ProxyMode, Service, Snapshot, State, Status, Upkeep};
+use routes::{Endpoint, Route, Routes};
+
+/// Timeout of each step, far longer than any of them takes; reached only when something hangs.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no {part:?} in {text:?}");
+}
+
+pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let outcome = tokio::time::timeout(PATIENCE, future).await;
+    outcome.unwrap_or_else(|_| panic!("timeout while waiting for {what}"))
+}
+
+/// Polls a condition that has no notification.
+pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(
+            Instant::now() < deadline,
+            "timeout while waiting for {what}"
+        );
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+pub(crate) fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
+    Endpoint {
+        hostname: "node".into(),
+        id: id.into(),
+        address,
+        weight,
+        tunnel: None,
+    }
+}
+
+/// A route to endpoints of equal weight.
+pub(crate) fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) -> Route {
+    let endpoints = addresses
+        .iter()
+        .map(|address| endpoint(&address.to_string(), *address, 100));
+    Route {
+        service: service.into(),
+        mode,
+        endpoints: endpoints.collect(),
+        ..Route::default()
+    }
+}
+
+/// Routes without endpoints, as ServicePort, service and mode.
+pub(crate) fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
+    let mut routes = Routes::default();
+    for (port, service, mode) in services {
+        routes
+            .by_port
+            .insert(*port, route(service, *mode, &[]).into());
+    }
+    routes
+}
+
+pub(crate) fn now() -> Now {
+    Now {
+        wall: "2026-02-03T09:15:27.123456789Z".parse().unwrap(),
+        monotonic: Instant::now(),
+    }
+}
+
+/// An alive instance in http mode at 10.0.0.1, with ports as ServicePort and real port.
+pub(crate) fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
+    let port = |&(service_port, port): &(u16, u16)| Port {
+        kind: "tcp".into(),
+        port,
+        service_port,
+        ip: "10.0.0.1".into(),
+        access: Access::Public,
+    };
+    Service {
+        id: id.into(),
+        name: name.into(),
+        image: "image:1".into(),
+        created: now().wall,
+        hostname: host.into(),
+        ports: Some(ports.iter().map(port).collect()),
+        updated: now().wall,
+        proxy_mode: "http".into(),
+        weight: None,
+        locality: None,
+        status: Status::Alive,
+    }
+}
+
+/// The catalog of the host `here`, with the hosts of these instances as members.
+pub(crate) fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
+    let mut state = State::new("here", "test");
+    for service in services {
+        state.member_up(&service.hostname, Upkeep::Membership, now());
+        state.apply(service, Author::Own, now()).unwrap();
+    }
+    state.snapshot().clone()
+}
