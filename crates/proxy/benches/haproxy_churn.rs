@@ -1,6 +1,10 @@
 //! Latency and side effects of changes to a real HAProxy in runtime mode: 36,000 changes with 1,000
 //! idle and 200 active connections. Run with `cargo bench -p proxy --bench haproxy_churn`. It takes
 //! some minutes and requires an installed `haproxy`. A number after `--` sets the number of changes.
+//!
+//! Each change is made as soon as the previous one is visible in HAProxy. One of twenty replaces a service by a new
+//! one, on a port never used before while such ports last. The others replace an endpoint of a service. Halfway, the
+//! endpoint of half of the open connections is removed as well: these connections must continue.
 #![cfg(target_os = "linux")]
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
