@@ -99,11 +99,8 @@ mod tests {
         ] {
             let host = HostAddress::parse(listed).unwrap();
             let covers = |address: &str| host.covers(address.parse().unwrap());
-            assert_eq!(
-                (covers("10.0.0.1"), covers("fd00::1")),
-                (ipv4, ipv6),
-                "{listed}"
-            );
+            assert_eq!(covers("10.0.0.1"), ipv4, "{listed}");
+            assert_eq!(covers("fd00::1"), ipv6, "{listed}");
         }
         assert_eq!(HostAddress::parse("web.local"), None);
     }

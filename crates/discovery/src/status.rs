@@ -271,19 +271,10 @@ mod tests {
         let (mut reporter, sources_rx) = reporter();
         let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
         let outage = |cause| Problem::failed("docker", "down").because(cause);
-        reporter.lost(
-            "unreachable",
-            outage("refused"),
-            2,
-            Some(Duration::from_secs(60)),
-        );
+        let left = |seconds| Some(Duration::from_secs(seconds));
+        reporter.lost("unreachable", outage("refused"), 2, left(60));
         let until = status().held_until.unwrap();
-        reporter.lost(
-            "unreachable",
-            outage("reset"),
-            2,
-            Some(Duration::from_secs(30)),
-        );
+        reporter.lost("unreachable", outage("reset"), 2, left(30));
         assert_eq!(status().trouble.unwrap(), "down: reset");
         let cause = format!("reset; its 2 known instances stay until {until}");
         assert_eq!(reporter.outage.problems(), [outage(&cause)]);

@@ -149,49 +149,16 @@ mod tests {
 
     fn render(source: &str) -> Result<String, String> {
         let evaluated = evaluate(source, &record(), "10.20.0.11".parse().unwrap());
-        evaluated
-            .map(|it| it.text)
-            .map_err(|error| error.to_string())
+        Ok(evaluated.map_err(|error| error.to_string())?.text)
     }
 
+    /// Cases that the recorded vectors lack.
     #[test]
     fn templates_have_the_fields_and_functions_of_go() {
         for (source, output) in [
-            ("no template", "no template"),
-            (
-                "http://{{ host }}:{{ tcp 10100 }}/",
-                "http://10.20.0.11:32790/",
-            ),
-            (
-                "http://{{host}}:{{tcp 9000}}/status",
-                "http://10.20.0.11:32791/status",
-            ),
-            ("{{ udp 53 }}", "32053"),
             (
                 "{{ udp 10100 }} {{ tcp 53 }} {{ tcp 1 }} {{ tcp 65537 }} {{ tcp -1 }}",
                 "-1 -1 -1 -1 -1",
-            ),
-            (
-                "http://{{ container }}:{{ tcp 10100 }}/x",
-                "http://node-a:32790/x",
-            ),
-            (
-                "{{ printf \"%s:%05d\" host (tcp 10100) }}",
-                "10.20.0.11:32790",
-            ),
-            ("{{ $p := tcp 10100 }}{{ $p }}", "32790"),
-            ("{{ .Name }}-{{ .ID }}", "web-a1b2c3d4e5f6"),
-            (
-                "{{ .Hostname }} {{ .ProxyMode }} {{ .Status }}",
-                "node-a http 0",
-            ),
-            (
-                "{{ if and (eq .ProxyMode \"http\") (gt .Status 0) }}a{{ else }}b{{ end }}",
-                "b",
-            ),
-            (
-                "{{ (index .Ports 2).Type }}{{ (index .Ports 2).Port }}",
-                "udp32053",
             ),
             (
                 "{{ range .Ports }}{{ .IP }}:{{ .ServicePort }} {{ end }}",
@@ -209,14 +176,6 @@ mod tests {
                 "{{ .PortForServicePort 10100 \"tcp\" }} {{ .PortForServicePort 1 \"tcp\" }}",
                 "32790 -1",
             ),
-            ("{{ .Created }}", "2026-02-03 09:15:27 +0000 UTC"),
-            ("{{ .Updated.Unix }}", "1770110160"),
-            (
-                "{{ $ }}",
-                "{a1b2c3d4e5f6 web registry.example:5000/team/web:1.4.2 2026-02-03 09:15:27 +0000 UTC node-a \
-              [{tcp 32790 10100 10.20.0.11} {tcp 32791 9000 10.20.0.11} {udp 32053 53 10.20.0.11} \
-              {tcp 32792 0 10.20.0.11}] 2026-02-03 09:16:00.123456789 +0000 UTC http 0}",
-            ),
         ] {
             assert_eq!(render(source).as_deref(), Ok(output), "{source}");
         }
@@ -233,7 +192,7 @@ mod tests {
             match case.get("error") {
                 // An empty output is left out of the file.
                 None => {
-                    let output = case.get("output").map_or("", |it| it.as_str().unwrap());
+                    let output = case["output"].as_str().unwrap_or_default();
                     assert_eq!(ours.as_deref(), Ok(output), "{case}");
                 }
                 Some(_) => assert!(ours.is_err(), "{case}: {ours:?}"),
@@ -258,8 +217,8 @@ mod tests {
             ),
             ("{{ .Version 1 }}", "want 0 got 1"),
         ] {
-            let text = render(source).unwrap_err();
-            assert!(text.contains(error), "{source}: {text}");
+            let actual = render(source).unwrap_err();
+            assert!(actual.contains(error), "{source}: {actual}");
         }
     }
 
@@ -304,7 +263,7 @@ mod tests {
         let evaluated = evaluate(source, &record(), "::1".parse().unwrap()).unwrap();
         let calls: Vec<String> = evaluated.missing.iter().map(ToString::to_string).collect();
         assert_eq!(calls, ["{{ tcp 80 }}", "{{ udp 10100 }}"]);
-        let many: String = (1..100).map(|it| format!("{{{{ tcp {it} }}}}")).collect();
+        let many: String = (1..100).map(|n| format!("{{{{ tcp {n} }}}}")).collect();
         let evaluated = evaluate(&many, &record(), "::1".parse().unwrap()).unwrap();
         assert_eq!(evaluated.missing.len(), MISSING_MAX);
     }

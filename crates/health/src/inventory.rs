@@ -207,23 +207,12 @@ mod tests {
     use SourceName::{Docker, Static};
 
     use super::*;
-    use crate::tests::service;
-    use discovery::CheckSpec;
 
     /// `a` is instance `a`, `a2` is instance `a` with another image.
     fn instance(image: &str) -> Instance {
-        let mut service = service(&image[..1]);
-        service.image = image.to_owned();
-        Instance {
-            service,
-            check: CheckSpec::default(),
-            engine_health: None,
-            listener: None,
-            bindings: Vec::new(),
-            is_leaving: false,
-            crash: None,
-            guidance: discovery::Guidance::default(),
-        }
+        let mut instance = crate::tests::instance(&image[..1], None, None);
+        instance.service.image = image.to_owned();
+        instance
     }
 
     fn listed(image: &str) -> SourceEvent {
@@ -240,101 +229,61 @@ mod tests {
 
     /// Applies events and prints the changes: `+a` is present, `-a` is removed, `!` is listed.
     fn play(events: impl IntoIterator<Item = (SourceName, SourceEvent)>) -> String {
+        let describe = |change| match change {
+            InventoryChange::Present {
+                instance,
+                predecessor,
+            } => {
+                let replaced = predecessor.map_or_else(String::new, |id| format!("/{id}"));
+                format!("+{}{replaced}", instance.service.image)
+            }
+            InventoryChange::Gone { id } => format!("-{id}"),
+            InventoryChange::Listed(source) => format!("!{source:?}"),
+        };
         let mut inventory = Inventory::default();
-        let mut changes = Vec::new();
-        for (source, event) in events {
-            changes.extend(
-                inventory
-                    .apply(source, event)
-                    .into_iter()
-                    .map(|change| match change {
-                        InventoryChange::Present {
-                            instance,
-                            predecessor,
-                        } => {
-                            let replaced =
-                                predecessor.map_or_else(String::new, |id| format!("/{id}"));
-                            format!("+{}{replaced}", instance.service.image)
-                        }
-                        InventoryChange::Gone { id } => format!("-{id}"),
-                        InventoryChange::Listed(source) => format!("!{source:?}"),
-                    }),
-            );
-        }
-        changes.join(" ")
+        let changes = events
+            .into_iter()
+            .flat_map(|(source, event)| inventory.apply(source, event));
+        Vec::from_iter(changes.map(describe)).join(" ")
+    }
+
+    /// The events of a complete listing.
+    fn listing(images: &[&str]) -> Vec<SourceEvent> {
+        let instances = images.iter().map(|image| listed(image));
+        [vec![Init], instances.collect(), vec![InitDone]].concat()
+    }
+
+    /// Plays these events as those of Docker.
+    fn docker(events: &[SourceEvent]) -> String {
+        play(events.iter().map(|event| (Docker, event.clone())))
     }
 
     #[test]
     fn listing_takes_effect_when_complete() {
-        let docker = |events: Vec<SourceEvent>| play(events.into_iter().map(|it| (Docker, it)));
-        for (events, expected) in [
-            (vec![Init, listed("a"), listed("b")], ""),
-            (vec![Init, InitDone], "!Docker"),
-            (
-                vec![Init, listed("a"), listed("b"), InitDone],
-                "+a +b !Docker",
-            ),
-            // Unchanged, changed, new and vanished; complete for the second time.
-            (
-                vec![
-                    Init,
-                    listed("a"),
-                    listed("b"),
-                    listed("c"),
-                    InitDone, //
-                    Init,
-                    listed("a"),
-                    listed("b2"),
-                    listed("d"),
-                    InitDone,
-                ],
-                "+a +b +c !Docker +b2 +d -c",
-            ),
-            // Interrupted and restarted.
-            (
-                vec![
-                    Init,
-                    listed("a"),
-                    InitDone,
-                    Init,
-                    Init,
-                    listed("a"),
-                    InitDone,
-                ],
-                "+a !Docker",
-            ),
-            (
-                vec![Init, listed("a"), Init, listed("b"), InitDone],
-                "+b !Docker",
-            ),
-            // `InitDone` without `Init` removes nothing.
-            (vec![InitDone], ""),
-            (vec![Init, listed("a"), InitDone, InitDone], "+a !Docker"),
-            (vec![listed("a"), InitDone], "+a"),
-            // The last event of an instance within a listing counts.
-            (
-                vec![Init, listed("a"), listed("a2"), InitDone],
-                "+a2 !Docker",
-            ),
-        ] {
-            let script = format!("{events:?}");
-            assert_eq!(docker(events), expected, "{script}");
-        }
+        assert_eq!(docker(&[Init, listed("a"), listed("b")]), "");
+        assert_eq!(docker(&listing(&[])), "!Docker");
+        assert_eq!(docker(&listing(&["a", "b"])), "+a +b !Docker");
+        // Unchanged, changed, new and vanished; complete for the second time.
+        let twice = [listing(&["a", "b", "c"]), listing(&["a", "b2", "d"])];
+        assert_eq!(docker(&twice.concat()), "+a +b +c !Docker +b2 +d -c");
+        // Interrupted and restarted.
+        let interrupted = [listing(&["a"]), vec![Init], listing(&["a"])];
+        assert_eq!(docker(&interrupted.concat()), "+a !Docker");
+        let restarted = [Init, listed("a"), Init, listed("b"), InitDone];
+        assert_eq!(docker(&restarted), "+b !Docker");
+        // `InitDone` without `Init` removes nothing.
+        assert_eq!(docker(&[InitDone]), "");
+        let done_twice = [Init, listed("a"), InitDone, InitDone];
+        assert_eq!(docker(&done_twice), "+a !Docker");
+        assert_eq!(docker(&[listed("a"), InitDone]), "+a");
+        // The last event of an instance within a listing counts.
+        assert_eq!(docker(&listing(&["a", "a2"])), "+a2 !Docker");
     }
 
     #[test]
     fn edited_static_entry_replaces_one_instance() {
-        let edit = [
-            Init,
-            listed("a"),
-            listed("b"),
-            InitDone,
-            Init,
-            listed("b"),
-            listed("c"),
-        ];
-        let edit = edit.into_iter().chain([listed("d"), InitDone]);
-        let play = |source| play(edit.clone().map(|event| (source, event)));
+        let edit = [listing(&["a", "b"]), listing(&["b", "c", "d"])].concat();
+        let play = |source| play(edit.iter().map(|event| (source, event.clone())));
         assert_eq!(play(Static), "+a +b !Static +c/a +d -a");
         assert_eq!(play(Docker), "+a +b !Docker +c +d -a");
     }
@@ -345,9 +294,7 @@ mod tests {
             let mut instance = instance(id);
             instance.service.id = id.to_owned();
             instance.service.name = name.to_owned();
-            for it in instance.service.ports.iter_mut().flatten() {
-                it.port = port;
-            }
+            instance.service.ports.as_mut().unwrap()[0].port = port;
             (Static, SourceEvent::InitApply(instance))
         };
         let (init, done) = ((Static, Init), (Static, InitDone));
@@ -372,32 +319,20 @@ mod tests {
 
     #[test]
     fn single_events_take_effect_at_once() {
-        let docker = |events: Vec<SourceEvent>| play(events.into_iter().map(|it| (Docker, it)));
-        for (events, expected) in [
-            (
-                vec![
-                    apply("a"),
-                    apply("a"),
-                    apply("a2"),
-                    delete("a"),
-                    delete("a"),
-                ],
-                "+a +a2 -a",
-            ),
-            (vec![delete("a")], ""),
-            // Updates during a listing are newer than the listing.
-            (
-                vec![Init, listed("a"), apply("a2"), apply("b"), InitDone],
-                "+a2 +b !Docker",
-            ),
-            (
-                vec![apply("a"), Init, listed("a"), delete("a"), InitDone],
-                "+a -a !Docker",
-            ),
-        ] {
-            let script = format!("{events:?}");
-            assert_eq!(docker(events), expected, "{script}");
-        }
+        let repeated = [
+            apply("a"),
+            apply("a"),
+            apply("a2"),
+            delete("a"),
+            delete("a"),
+        ];
+        assert_eq!(docker(&repeated), "+a +a2 -a");
+        assert_eq!(docker(&[delete("a")]), "");
+        // Updates during a listing are newer than the listing.
+        let updated = [Init, listed("a"), apply("a2"), apply("b"), InitDone];
+        assert_eq!(docker(&updated), "+a2 +b !Docker");
+        let deleted = [apply("a"), Init, listed("a"), delete("a"), InitDone];
+        assert_eq!(docker(&deleted), "+a -a !Docker");
     }
 
     #[test]

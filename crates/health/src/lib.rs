@@ -110,6 +110,7 @@ pub async fn run(
 #[cfg(test)]
 mod tests {
     use catalog::{Port, Status};
+    use discovery::{CheckSpec, Instance};
 
     use super::*;
 
@@ -134,5 +135,15 @@ mod tests {
             locality: None,
             status: Status::Unknown,
         }
+    }
+
+    /// An instance of [`service`] with a check of this kind.
+    pub(super) fn instance(id: &str, kind: Option<&str>, args: Option<&str>) -> Instance {
+        let check = CheckSpec {
+            kind: kind.map(str::to_owned),
+            args: args.map(str::to_owned),
+            ..CheckSpec::default()
+        };
+        Instance::new(service(id), check)
     }
 }

@@ -139,54 +139,27 @@ mod tests {
 
     #[test]
     fn invalid_setting_is_reported_and_the_default_used() {
-        for (spec, label, value, instead) in [
-            (spec("3", "", "", ""), "HealthCheckInterval", "\"3\"", "3s"),
-            (
-                spec("99ms", "", "", ""),
-                "HealthCheckInterval",
-                "\"99ms\"",
-                "3s",
-            ),
-            (
-                spec("61m", "", "", ""),
-                "HealthCheckInterval",
-                "\"61m\"",
-                "3s",
-            ),
-            (
-                spec("", "0", "", ""),
-                "HealthCheckTimeout",
-                "\"0\"",
-                "2.999s",
-            ),
-            (
-                spec("", "-1s", "", ""),
-                "HealthCheckTimeout",
-                "\"-1s\"",
-                "2.999s",
-            ),
-            (
-                spec("", "6m", "", ""),
-                "HealthCheckTimeout",
-                "\"6m\"",
-                "2.999s",
-            ),
-            (spec("", "", "0", ""), "HealthCheckRise", "\"0\"", "1"),
-            (spec("", "", "two", ""), "HealthCheckRise", "\"two\"", "1"),
-            (spec("", "", "", "101"), "HealthCheckFall", "\"101\"", "1"),
-            (spec("", "", "", "1.5"), "HealthCheckFall", "\"1.5\"", "1"),
+        for (label, value, instead) in [
+            ("Interval", "3", "3s"),
+            ("Interval", "99ms", "3s"),
+            ("Interval", "61m", "3s"),
+            ("Timeout", "0", "2.999s"),
+            ("Timeout", "-1s", "2.999s"),
+            ("Timeout", "6m", "2.999s"),
+            ("Rise", "0", "1"),
+            ("Rise", "two", "1"),
+            ("Fall", "101", "1"),
+            ("Fall", "1.5", "1"),
         ] {
+            let of = |setting| if setting == label { value } else { "" };
+            let spec = spec(of("Interval"), of("Timeout"), of("Rise"), of("Fall"));
             let (policy, bad) = read(&spec, AGENT);
             assert_eq!(policy, AGENT);
-            let [bad] = &bad[..] else {
-                panic!("one is bad: {bad:?}")
-            };
-            let notice = bad.to_string();
-            assert!(
-                notice.contains(&format!("({label}) {value} is not "))
-                    && notice.ends_with(&format!("; using {instead}")),
-                "{notice}"
-            );
+            assert_eq!(bad.len(), 1, "{bad:?}");
+            let notice = bad[0].to_string();
+            let fault = format!("(HealthCheck{label}) {value:?} is not ");
+            assert!(notice.contains(&fault), "{notice}");
+            assert!(notice.ends_with(&format!("; using {instead}")), "{notice}");
         }
         let (_, bad) = read(&spec("soon", "", "", ""), AGENT);
         assert_eq!(

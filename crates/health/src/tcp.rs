@@ -130,7 +130,7 @@ mod tests {
         };
         let states: Vec<ListenerState> = tokio::select! {
             states = probe => states,
-            () = serve => unreachable!("it serves without end"),
+            () = serve => unreachable!("the server never returns"),
         };
         assert_eq!(states[0], states[1]);
         // The server behind the port gets no connection for each check.
@@ -146,30 +146,19 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.3:0".parse().unwrap()).unwrap();
         let refusing = socket.local_addr().unwrap();
+        let (present, absent) = (ListenerState::Present, ListenerState::Absent(refusing));
         for (published, endpoints, expected) in [
             // A server that closes every connection at once.
-            (
-                Published::Closes,
-                &[open.1][..],
-                Some(ListenerState::Present),
-            ),
-            (Published::Holds, &[open.1], Some(ListenerState::Present)),
-            (
-                Published::Closes,
-                &[refusing, open.1],
-                Some(ListenerState::Present),
-            ),
-            (
-                Published::Closes,
-                &[refusing],
-                Some(ListenerState::Absent(refusing)),
-            ),
+            (Published::Closes, &[open.1][..], Some(&present)),
+            (Published::Holds, &[open.1], Some(&present)),
+            (Published::Closes, &[refusing, open.1], Some(&present)),
+            (Published::Closes, &[refusing], Some(&absent)),
             // Another container has this address.
             (Published::Holds, &[refusing], None),
             (Published::Greets, &[refusing], None),
         ] {
             let state = state_of(published, endpoints).await;
-            let state = Some(state).filter(|state| !matches!(state, ListenerState::Unreached(_)));
+            let state = Some(&state).filter(|state| !matches!(state, ListenerState::Unreached(_)));
             assert_eq!(state, expected, "{published:?} {endpoints:?}");
         }
     }

@@ -565,10 +565,7 @@ mod tests {
 
     #[test]
     fn error_bodies_become_one_line() {
-        assert_eq!(
-            message(br#"{"message":"client version 1.12 is too old"}"#),
-            "client version 1.12 is too old"
-        );
+        assert_eq!(message(br#"{"message":"too old"}"#), "too old");
         assert_eq!(message(b"<html>\nno</html>"), "<html>");
         assert_eq!(message(b""), "");
         assert_eq!(message("x".repeat(900).as_bytes()).len(), 200);

@@ -184,7 +184,7 @@ mod tests {
             ("TCP://[fd00::1]:2375", "tcp://[fd00::1]:2375"),
             ("tcp://[::1]", "tcp://[::1]:2375"),
         ] {
-            assert_eq!(Endpoint::parse(url).unwrap().to_string(), printed, "{url}");
+            assert_eq!(Endpoint::parse(url).unwrap().to_string(), printed);
         }
         assert_eq!(
             Endpoint::parse("tcp://[::1]:1").unwrap(),

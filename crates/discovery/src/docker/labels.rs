@@ -128,8 +128,8 @@ pub(super) fn is_public(label: &str) -> bool {
 
 /// A label's value for messages: its beginning, without passwords of URLs.
 pub(super) fn shown(value: &str) -> String {
-    let words: Vec<String> = value.split(' ').map(without_credentials).collect();
-    let text = words.join(" ").replace(char::is_control, " ");
+    let parts: Vec<String> = value.split(' ').map(without_credentials).collect();
+    let text = parts.join(" ").replace(char::is_control, " ");
     text.chars().take(VALUE_CHARS_MAX).collect()
 }
 

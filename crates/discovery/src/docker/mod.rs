@@ -35,6 +35,8 @@ mod types;
 mod watcher;
 
 #[cfg(test)]
+mod fixtures;
+#[cfg(test)]
 mod tests;
 
 use std::{net::IpAddr, time::Duration};

@@ -76,11 +76,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::docker::types::listing;
+    use crate::docker::fixtures::parse;
 
     fn named(naming: &Naming, container: serde_json::Value) -> String {
-        let found = listing(json!([container]).to_string().as_bytes()).unwrap();
-        naming.name(&found.containers[0]).to_owned()
+        naming.name(&parse(container)).to_owned()
     }
 
     #[test]
@@ -98,10 +97,8 @@ mod tests {
         }
         // A group that takes no part in the match gives no name.
         let naming = Naming::pattern("^/(x)?").unwrap();
-        assert_eq!(
-            named(&naming, container("/checkout")),
-            "acme/checkout:1.8.2"
-        );
+        let name = named(&naming, container("/checkout"));
+        assert_eq!(name, "acme/checkout:1.8.2");
         assert_eq!(named(&naming, json!({"Id": "a", "Image": "i"})), "i");
     }
 

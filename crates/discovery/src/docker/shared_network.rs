@@ -47,22 +47,16 @@ pub(super) fn resolve_network<'a>(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
-    use crate::docker::types;
-
-    fn listed(containers: &Value) -> Vec<Container> {
-        let listing = types::listing(containers.to_string().as_bytes()).unwrap();
-        assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
-        listing.containers
-    }
+    use crate::docker::fixtures::parse_all;
 
     fn owners_of(listed: &[Container]) -> String {
         match resolve_network(&listed[0], listed) {
             ContainerNetwork::Own => "own".to_owned(),
             ContainerNetwork::Shared(owners) => {
-                let owners: Vec<_> = owners.iter().map(|it| it.id.as_str()).collect();
+                let owners: Vec<_> = owners.iter().map(|owner| owner.id.as_str()).collect();
                 owners.join(" ")
             }
             ContainerNetwork::Absent(id) => format!("absent {id}"),
@@ -72,20 +66,15 @@ mod tests {
     #[test]
     fn owner_is_resolved_through_a_chain() {
         let user = |id: &str, mode: &str| json!({"Id": id, "HostConfig": {"NetworkMode": mode}});
+        let chain = [("a", "container:b"), ("b", "container:c"), ("c", "web")];
+        let chain = chain.map(|(id, mode)| user(id, mode));
         for (containers, expected) in [
             (json!([user("a", "bridge"), user("b", "bridge")]), "own"),
             (json!([user("a", "host")]), "own"),
             // Podman.
             (json!([{"Id": "a", "HostConfig": null}]), "own"),
             (json!([user("a", "container:b"), user("b", "web")]), "b"),
-            (
-                json!([
-                    user("a", "container:b"),
-                    user("b", "container:c"),
-                    user("c", "web")
-                ]),
-                "b c",
-            ),
+            (json!(chain), "b c"),
             (json!([user("a", "container:b")]), "absent b"),
             (
                 json!([user("a", "container:b"), {"Id": "b", "State": "restarting"}]),
@@ -94,7 +83,7 @@ mod tests {
             // No engine allows this.
             (json!([user("a", "container:a")]), "own"),
         ] {
-            assert_eq!(owners_of(&listed(&containers)), expected, "{containers}");
+            assert_eq!(owners_of(&parse_all(&containers)), expected, "{containers}");
         }
     }
 
@@ -102,13 +91,13 @@ mod tests {
     fn user_gets_the_networks_and_labelled_ports_of_the_owner() {
         let port =
             |private, public| json!({"PrivatePort": private, "PublicPort": public, "Type": "tcp"});
-        let listed = listed(&json!([
+        let listed = parse_all(&json!([
             {"Id": "a", "Labels": {"ServicePort_8080": "10080"}, "Ports": [], "NetworkSettings": {"Networks": {}}},
             {"Id": "b", "Labels": {"ServicePort_9090": "10090"}, "Ports": [port(9090, 1), port(8080, 2)],
              "NetworkSettings": {"Networks": {"web": {"IPAddress": "172.18.0.2"}}}},
         ]));
         let joined = listed[0].in_network_of(&listed[1]);
-        let ports: Vec<_> = joined.ports().iter().map(|it| it.public()).collect();
+        let ports: Vec<_> = joined.ports().iter().map(|port| port.public()).collect();
         assert_eq!(ports, [Some(2)]);
         let networks: Vec<_> = joined.networks().collect();
         assert_eq!(networks, [("web", Some("172.18.0.2"))]);

@@ -69,23 +69,17 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::docker::{labels, names::Naming, types};
+    use crate::docker::{
+        fixtures::{context, parse_all},
+        labels::map_container,
+    };
 
     fn summarize(containers: &Value) -> String {
-        let listing = types::listing(containers.to_string().as_bytes()).unwrap();
-        let context = labels::MappingContext {
-            hostname: "node-a",
-            advertise_ip: "10.20.0.11".parse().unwrap(),
-            naming: &Naming::default(),
-            rules: &crate::docker::LabelRules::default(),
-            has_gossip_key: true,
-            private_ip: None,
-            unreachable: &[],
-        };
-        let instances = listing.containers.iter();
-        let instances = instances.filter_map(|it| labels::map_container(it, context).instance);
-        let announced = instances.map(|it| (it.service.id.clone(), it)).collect();
-        describe_containers(&listing.containers, &announced)
+        let containers = parse_all(containers);
+        let instance = |container| map_container(container, context()).instance;
+        let by_id = |instance: Instance| (instance.service.id.clone(), instance);
+        let announced = containers.iter().filter_map(instance).map(by_id).collect();
+        describe_containers(&containers, &announced)
     }
 
     fn container(name: &str, labels: &Value, published: Option<u16>) -> Value {

@@ -252,33 +252,26 @@ mod tests {
 
     #[test]
     fn pod_state_follows_its_status() {
-        for (metadata, status, state) in [
-            (
-                json!({}),
-                json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}),
-                PodState::Ready,
-            ),
-            (
-                json!({}),
-                json!({"conditions": [{"type": "Initialized", "status": "True"}, {"type": "Ready",
-                    "status": "False", "reason": "ContainersNotReady", "message": "[web]"}]}),
-                PodState::NotReady("ContainersNotReady: [web]".to_owned()),
-            ),
-            (
-                json!({}),
-                json!({"phase": "Pending"}),
-                PodState::NotReady("Pending".to_owned()),
-            ),
-            (json!({}), json!({"phase": "Succeeded"}), PodState::Ended),
-            (
-                json!({"deletionTimestamp": "2026-02-03T09:15:27Z"}),
-                json!({"conditions": [{"type": "Ready", "status": "True"}]}),
-                PodState::Terminating,
-            ),
+        let state = |metadata, status| {
+            read::<Pod>(json!({"metadata": metadata, "status": status}))
+                .1
+                .state
+        };
+        let ready =
+            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let starting = json!({"conditions": [{"type": "Initialized", "status": "True"},
+                {"type": "Ready", "status": "False", "reason": "ContainersNotReady", "message": "[web]"}]});
+        let not_ready = |reason: &str| PodState::NotReady(reason.to_owned());
+        for (status, expected) in [
+            (ready.clone(), PodState::Ready),
+            (starting, not_ready("ContainersNotReady: [web]")),
+            (json!({"phase": "Pending"}), not_ready("Pending")),
+            (json!({"phase": "Succeeded"}), PodState::Ended),
         ] {
-            let (_, pod) = read::<Pod>(json!({"metadata": metadata, "status": status}));
-            assert_eq!(pod.state, state, "{status}");
+            assert_eq!(state(json!({}), status), expected);
         }
+        let deleted = json!({"deletionTimestamp": "2026-02-03T09:15:27Z"});
+        assert_eq!(state(deleted, ready), PodState::Terminating);
     }
 
     #[test]
@@ -296,13 +289,10 @@ mod tests {
             ]},
         }));
         assert_eq!(key, "shop/web");
-        let ports: Vec<_> = service
-            .ports
-            .iter()
-            .map(|it| (it.port, it.node_port))
-            .collect();
+        let ports = service.ports.iter();
+        let ports: Vec<_> = ports.map(|port| (port.port, port.node_port)).collect();
         assert_eq!(ports, [(80, 30080), (53, 30053), (83, 30083)]);
-        let protocols: Vec<_> = service.ports.iter().map(|it| it.protocol).collect();
+        let protocols: Vec<_> = service.ports.iter().map(|port| port.protocol).collect();
         assert_eq!(protocols, [Some(Protocol::Tcp), Some(Protocol::Udp), None]);
     }
 

@@ -18,8 +18,10 @@ pub(crate) fn answer(name: &str) -> Vec<u8> {
 
 /// The body of an answer.
 pub(crate) fn body(name: &str) -> String {
-    let answer = String::from_utf8(answer(name)).expect("recordings are UTF-8");
-    let (head, mut rest) = answer.split_once("\r\n\r\n").expect("answers have a head");
+    let response = String::from_utf8(answer(name)).expect("recordings are UTF-8");
+    let (head, mut rest) = response
+        .split_once("\r\n\r\n")
+        .expect("answers have a head");
     if !head.contains("Transfer-Encoding: chunked") {
         return rest.to_owned();
     }

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Mutex};
 
 use proptest::prelude::*;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader},
     net::TcpListener,
@@ -31,7 +31,7 @@ impl Server {
         }
     }
 
-    fn answer(&self, head: &str) -> Vec<u8> {
+    fn respond(&self, head: &str) -> Vec<u8> {
         let fault = self.faults.lock().unwrap().pop();
         let is_known = head.to_lowercase().contains(&self.authorization);
         let is_found = head.starts_with(&format!("GET {}/api/v1/", self.prefix));
@@ -54,11 +54,8 @@ impl Server {
                     return;
                 }
             }
-            stream
-                .get_mut()
-                .write_all(&self.answer(&head))
-                .await
-                .unwrap();
+            let response = self.respond(&head);
+            stream.get_mut().write_all(&response).await.unwrap();
             stream.get_mut().flush().await.unwrap();
         }
     }
@@ -85,7 +82,7 @@ impl Server {
     }
 }
 
-pub(super) async fn look(access: Access) -> Result<usize, String> {
+pub(super) async fn count_instances(access: Access) -> Result<usize, String> {
     let config = KubernetesConfig {
         access,
         namespace: None,
@@ -99,67 +96,14 @@ pub(super) async fn look(access: Access) -> Result<usize, String> {
         .map_err(|problem| problem.cause)
 }
 
-fn write(directory: &Path, name: &str, text: &str) -> std::path::PathBuf {
-    let path = directory.join(name);
-    std::fs::write(&path, text).unwrap();
-    path
-}
-
-#[tokio::test]
-async fn reads_server_ca_and_credentials() {
-    let directory = tempfile::tempdir().unwrap();
-    let root = include_bytes!("../../../net/tests/vectors/tls/root.der");
-    let root = data_encoding::BASE64.encode(root);
-    let root = format!("-----BEGIN CERTIFICATE-----\n{root}\n-----END CERTIFICATE-----\n");
-    let root = data_encoding::BASE64.encode(root.as_bytes());
-    let server = Server {
-        prefix: "/k8s/c-1".to_owned(),
-        ..Server::new("authorization: Bearer secret")
-    };
-    let port = server.start(true).await;
-    let kubeconfig = |cluster: Value, user: Value| {
-        let text = json!({
-            "current-context": "main",
-            "contexts": [{ "name": "main", "context": { "cluster": "c", "user": "u" } }],
-            "clusters": [{ "name": "c", "cluster": cluster }],
-            "users": [{ "name": "u", "user": user }],
-        });
-        Access::Kubeconfig(write(directory.path(), "config", &text.to_string()))
-    };
-    let url = format!("https://127.0.0.1:{port}/k8s/c-1/");
-    let cluster = json!({ "server": url, "certificate-authority-data": root });
-
-    assert_eq!(
-        look(kubeconfig(cluster.clone(), json!({ "token": "secret" }))).await,
-        Ok(0)
-    );
-    write(directory.path(), "token", "secret");
-    assert_eq!(
-        look(kubeconfig(
-            cluster.clone(),
-            json!({ "tokenFile": directory.path().join("token") })
-        ))
-        .await,
-        Ok(0)
-    );
-    let program = json!({ "exec": { "apiVersion": "client.authentication.k8s.io/v1", "command": "echo", "args": [
-        r#"{"kind":"ExecCredential","apiVersion":"client.authentication.k8s.io/v1","status":{"token":"secret"}}"#],
-        "interactiveMode": "Never" } });
-    assert_eq!(look(kubeconfig(cluster.clone(), program)).await, Ok(0));
-
-    let error = look(kubeconfig(cluster, json!({ "token": "other" })))
-        .await
-        .unwrap_err();
-    assert!(error.contains("401") && !error.contains("other"), "{error}");
-    let error = look(kubeconfig(json!({ "server": url }), json!({})))
-        .await
-        .unwrap_err();
-    assert!(error.contains("TLS"), "{error}");
-    let insecure = json!({ "server": url, "insecure-skip-tls-verify": true });
-    let error = look(kubeconfig(insecure, json!({}))).await.unwrap_err();
-    assert!(error.contains("certificate-authority"), "{error}");
-    let error = look(Access::Kubeconfig("/none".into())).await.unwrap_err();
-    assert!(error.starts_with("/none: "), "{error}");
+/// Access with the service account in `directory`.
+fn account(directory: &Path, host: &str, port: u16, has_tls: bool) -> Access {
+    let (host, directory) = (host.to_owned(), directory.to_owned());
+    Access::Account {
+        server: Address { host, port },
+        has_tls,
+        directory,
+    }
 }
 
 #[tokio::test]
@@ -167,34 +111,27 @@ async fn account_token_is_trimmed_and_kept_out_of_errors() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::new("authorization: Bearer secret\r\n");
     let port = server.start(false).await;
-    let account = |port| Access::Account {
-        server: Address {
-            host: "127.0.0.1".to_owned(),
-            port,
-        },
-        has_tls: port == 443,
-        directory: directory.path().to_owned(),
-    };
+    let account = |port| account(directory.path(), "127.0.0.1", port, port == 443);
     // A proxy such as kubectl's requires no token.
-    let error = look(account(port)).await.unwrap_err();
+    let error = count_instances(account(port)).await.unwrap_err();
     assert!(error.contains("401"), "{error}");
-    write(directory.path(), "token", "secret\n");
-    assert_eq!(look(account(port)).await, Ok(0));
-    write(directory.path(), "token", "sec\nret");
-    let error = look(account(port)).await.unwrap_err();
+    std::fs::write(directory.path().join("token"), "secret\n").unwrap();
+    assert_eq!(count_instances(account(port)).await, Ok(0));
+    std::fs::write(directory.path().join("token"), "sec\nret").unwrap();
+    let error = count_instances(account(port)).await.unwrap_err();
     assert!(
         error.contains("more than one token") && !error.contains("sec\n"),
         "{error}"
     );
     std::fs::remove_file(directory.path().join("token")).unwrap();
-    let error = look(account(443)).await.unwrap_err();
+    let error = count_instances(account(443)).await.unwrap_err();
     assert!(error.contains("no service account token at"), "{error}");
 }
 
 #[tokio::test]
 async fn token_is_sent_only_over_tls_or_loopback() {
     let directory = tempfile::tempdir().unwrap();
-    write(directory.path(), "token", "secret");
+    std::fs::write(directory.path().join("token"), "secret").unwrap();
     for (host, has_tls, is_sent) in [
         ("10.0.0.2", false, false),
         ("api.example", false, false),
@@ -203,14 +140,7 @@ async fn token_is_sent_only_over_tls_or_loopback() {
         ("localhost", false, true),
         ("10.0.0.2", true, true),
     ] {
-        let access = Access::Account {
-            server: Address {
-                host: host.to_owned(),
-                port: 7445,
-            },
-            has_tls,
-            directory: directory.path().to_owned(),
-        };
+        let access = account(directory.path(), host, 7445, has_tls);
         let credentials = CredentialCache::new(access).current().await.unwrap();
         assert_eq!(credentials.tls.is_some(), has_tls);
         assert_eq!(credentials.headers.len(), usize::from(is_sent), "{host}");
@@ -231,20 +161,17 @@ proptest! {
                 _ => json!([value, text]),
             };
         }
-        let read = |value: &Value| {
-            let text = value.to_string();
-            let mut store = KubernetesStore::new(None);
-            let pod: objects::Object<Pod> = serde_json::from_str(&text).unwrap();
-            let service: objects::Object<KubeService> = serde_json::from_str(&text).unwrap();
-            let node: objects::Object<Node> = serde_json::from_str(&text).unwrap();
-            use Event::{Apply, InitDone};
-            store.apply_pod(InitDone);
-            store.apply_service(InitDone);
-            store.apply_node(InitDone);
-            store.apply_node(Apply(node));
-            store.apply_service(Apply(service));
-            store.apply_pod(Apply(pod));
-        };
-        read(&value);
+        let text = value.to_string();
+        let mut store = KubernetesStore::new(None);
+        let pod: objects::Object<Pod> = serde_json::from_str(&text).unwrap();
+        let service: objects::Object<KubeService> = serde_json::from_str(&text).unwrap();
+        let node: objects::Object<Node> = serde_json::from_str(&text).unwrap();
+        use Event::{Apply, InitDone};
+        store.apply_pod(InitDone);
+        store.apply_service(InitDone);
+        store.apply_node(InitDone);
+        store.apply_node(Apply(node));
+        store.apply_service(Apply(service));
+        store.apply_pod(Apply(pod));
     }
 }

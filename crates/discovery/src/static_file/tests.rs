@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use expect_test::{Expect, expect};
+use expect_test::expect;
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 
@@ -26,31 +26,38 @@ fn content(text: &str) -> StaticServices {
 }
 
 fn ids(value: &Value) -> Vec<String> {
-    parsed(value).into_iter().map(|it| it.service.id).collect()
+    let instances = parsed(value).into_iter();
+    instances.map(|instance| instance.service.id).collect()
 }
 
-fn check_error(text: &str, expect: Expect) {
-    let error = parse(text, &config("/etc/static.json"), Timestamp::EPOCH).unwrap_err();
-    expect.assert_eq(&error.to_string());
+/// The error for this content, without the name of the file.
+fn error(content: &str) -> String {
+    let error = parse(content, &config("/etc/static.json"), Timestamp::EPOCH).unwrap_err();
+    let error = error.to_string();
+    let place = error.strip_prefix(r#"static file "/etc/static.json", "#);
+    place.expect(&error).to_owned()
+}
+
+/// The errors for these contents, one on each line.
+fn errors(contents: &[&str]) -> String {
+    let lines = contents.iter().map(|content| error(content) + "\n");
+    lines.collect()
 }
 
 fn described(instances: &[Instance]) -> String {
-    let mut text = String::new();
+    let mut lines = String::new();
     for Instance { service, check, .. } in instances {
-        text += &format!(
-            "{} {} {} {:?}",
-            service.id, service.hostname, service.name, service.image
-        );
-        text += &format!(" {} {:?} {:?}", service.proxy_mode, check.kind, check.args);
-        for port in service.ports.iter().flatten() {
-            text += &format!(
-                " {}:{}/{}<-{}",
-                port.ip, port.port, port.kind, port.service_port
-            );
+        let (id, host, name) = (&service.id, &service.hostname, &service.name);
+        let (image, mode) = (&service.image, &service.proxy_mode);
+        let (kind, args) = (&check.kind, &check.args);
+        lines += &format!("{id} {host} {name} {image:?} {mode} {kind:?} {args:?}");
+        for port in service.port_list() {
+            let (ip, kind, service_port) = (&port.ip, &port.kind, port.service_port);
+            lines += &format!(" {ip}:{}/{kind}<-{service_port}", port.port);
         }
-        text.push('\n');
+        lines.push('\n');
     }
-    text
+    lines
 }
 
 #[test]
@@ -78,7 +85,7 @@ fn reads_the_files_of_the_recorded_cluster() {
 
 #[test]
 fn missing_fields_get_defaults() {
-    let it = parsed(&json!([
+    let instances = parsed(&json!([
         {"Service": {"Name": "a", "ID": "x", "Status": 4, "Updated": "never", "Created": 7}},
         {"service": {"NAME": "b", "ports": [{"port": 1}], "hostName": "", "Future": {"x": []}},
          "check": null, "LISTENPORT": 10005},
@@ -92,22 +99,21 @@ fn missing_fields_get_defaults() {
         26fed563367e web-01 c "" http None None
         92b0a5550450 web-01 d "" http Some("External") Some("/bin/true") ::1:1/udp<-0
     "#]]
-    .assert_eq(&described(&it));
-    assert_eq!(it[0].service.ports, None);
-    assert_eq!(it[2].service.ports, Some(vec![]));
-    assert!(it.iter().all(|it| it.service.updated == Timestamp::EPOCH));
-    assert!(
-        it.iter()
-            .all(|it| it.service.status == catalog::Status::Unknown)
-    );
+    .assert_eq(&described(&instances));
+    assert_eq!(instances[0].service.ports, None);
+    assert_eq!(instances[2].service.ports, Some(vec![]));
+    for Instance { service, .. } in instances {
+        assert_eq!(service.updated, Timestamp::EPOCH);
+        assert_eq!(service.status, catalog::Status::Unknown);
+    }
 }
 
 #[test]
 fn unroutable_entries_are_kept_like_in_go() {
-    let it = parsed(&json!([{"Service": {"Name": "a", "ProxyMode": "quic",
+    let instances = parsed(&json!([{"Service": {"Name": "a", "ProxyMode": "quic",
                              "Ports": [{"Port": 1, "IP": "db.internal"}]}}]));
-    assert_eq!(it[0].service.proxy_mode, "quic");
-    assert_eq!(it[0].service.port_list()[0].ip, "db.internal");
+    assert_eq!(instances[0].service.proxy_mode, "quic");
+    assert_eq!(instances[0].service.port_list()[0].ip, "db.internal");
 }
 
 #[test]
@@ -119,12 +125,10 @@ fn untidy_entries_are_accepted_with_remarks() {
         twice, twice,
     ]);
     let StaticServices { instances, remarks } = content(&text.to_string());
-    let seen: Vec<_> = instances
-        .iter()
-        .map(|it| (it.service.name.as_str(), it.service.proxy_mode.as_str()))
-        .collect();
-    assert_eq!(seen, [("a", "tcp"), ("b", "http")]);
-    let remarks: Vec<_> = remarks.iter().map(ToString::to_string).collect();
+    let services = instances.iter().map(|instance| &instance.service);
+    let modes = services.map(|service| (&*service.name, &*service.proxy_mode));
+    assert_eq!(Vec::from_iter(modes), [("a", "tcp"), ("b", "http")]);
+
     assert_eq!(
         remarks,
         [
@@ -134,19 +138,9 @@ fn untidy_entries_are_accepted_with_remarks() {
     );
     let StaticServices { instances, remarks } = content("null");
     assert_eq!(instances, []);
-    let path = "static.json";
-    assert_eq!(
-        remarks,
-        [format!(
-            "static file {path:?} is null instead of a list, so it has no services"
-        )]
-    );
-}
-
-#[test]
-fn an_empty_file_withdraws_no_services() {
-    let error = parse("\n", &config("static.json"), Timestamp::EPOCH).unwrap_err();
-    assert!(error.to_string().contains("the file is empty"), "{error}");
+    let remark = r#"static file "static.json" is null instead of a list, so it has no services"#;
+    assert_eq!(remarks, [remark]);
+    assert_eq!(content("[]"), StaticServices::default());
 }
 
 #[test]
@@ -159,19 +153,10 @@ fn yaml_is_recognised() {
         "%YAML 1.2\n---\n-\n  Service:\n    Name: a\n",
         "\"Service\":\n  Name: a\n",
     ] {
-        let error = parse(text, &config("static.json"), Timestamp::EPOCH).unwrap_err();
-        let error = error.to_string();
-        assert!(
-            error.ends_with("this looks like YAML; the static file is JSON"),
-            "{error}"
-        );
+        let hint = "this looks like YAML; the static file is JSON";
+        assert!(error(text).ends_with(hint), "{text}");
     }
-    let error = parse(
-        "[{\"Service\": 1}]",
-        &config("static.json"),
-        Timestamp::EPOCH,
-    );
-    assert!(!error.unwrap_err().to_string().contains("YAML"));
+    assert!(!error(r#"[{"Service": 1}]"#).contains("YAML"));
 }
 
 #[test]
@@ -180,32 +165,19 @@ fn weight_is_a_number_from_1_to_255() {
     assert_eq!(parsed(&weighed(json!(30)))[0].service.weight, Some(30));
     assert_eq!(parsed(&weighed(json!(null)))[0].service.weight, None);
     for wrong in [json!(0), json!(256), json!("x")] {
-        let text = weighed(wrong).to_string();
-        let error = parse(&text, &config("static.json"), Timestamp::EPOCH);
-        let error = error.unwrap_err().to_string();
+        let error = error(&weighed(wrong).to_string());
         assert!(error.contains("a weight from 1 to 255"), "{error}");
     }
 }
 
 #[test]
-fn an_empty_array_and_null_name_nothing() {
-    assert_eq!(parsed(&json!([])), []);
-    assert_eq!(parsed(&json!(null)), []);
-}
-
-#[test]
 fn ids_do_not_depend_on_other_entries() {
-    let (a, b) = (
-        json!({"Service": {"Name": "a"}}),
-        json!({"Service": {"Name": "b"}}),
-    );
+    let [a, b] = ["a", "b"].map(|name| json!({"Service": {"Name": name}}));
     let both = ids(&json!([a, b]));
     assert_eq!(ids(&json!([b, a])), [both[1].clone(), both[0].clone()]);
     assert_eq!(ids(&json!([b])), both[1..]);
-    assert!(
-        both.iter()
-            .all(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()))
-    );
+    let is_id = |id: &String| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    assert!(both.iter().all(is_id), "{both:?}");
 }
 
 #[test]
@@ -222,11 +194,7 @@ fn ids_differ_by_host_name_image_and_ports() {
         {"Service": {"Name": "a", "Ports": [{"Port": 1, "IP": "10.0.0.1"}]}},
         {"Service": {"Name": "a", "Ports": [{"Port": 1}, {"Port": 1}]}},
     ]));
-    assert_eq!(
-        all.iter().collect::<BTreeSet<_>>().len(),
-        all.len(),
-        "{all:?}"
-    );
+    assert_eq!(BTreeSet::from_iter(&all).len(), all.len(), "{all:?}");
     assert_eq!(ids(&json!([twin, twin])), all[..1]);
     // The ID does not depend on the check and the mode, and defaults may be explicit.
     let same = json!([{"Service": {"Name": "a", "Hostname": "web-01", "ProxyMode": "tcp"},
@@ -238,128 +206,65 @@ fn ids_differ_by_host_name_image_and_ports() {
 fn invisible_characters_are_trimmed_or_rejected() {
     let text = json!([{"Service": {"\u{feff}Name": "web\u{200b}", "ProxyMode\u{a0}": "tcp\u{a0}"},
                        "Check": {"Type": "Tcp\u{200b}"}}]);
-    let it = &parsed(&text)[0];
-    assert_eq!((&*it.service.name, &*it.service.proxy_mode), ("web", "tcp"));
-    assert_eq!(it.check.kind.as_deref(), Some("Tcp"));
-    check_error(
+    let Instance { service, check, .. } = &parsed(&text)[0];
+    assert_eq!((&*service.name, &*service.proxy_mode), ("web", "tcp"));
+    assert_eq!(check.kind.as_deref(), Some("Tcp"));
+    let errors = errors(&[
         "[{\"Service\": {\"Name\": \"w\u{200b}eb\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 31: [0].Service.Name: character 2 is invisible (U+200B)"#
-        ]],
-    );
-    check_error(
         "[\n{\u{a0}\"Service\": {\"Name\": \"web\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 2, column 2: this character is invisible; replace it with a blank"#
-        ]],
-    );
+    ]);
+    expect![[r#"
+        line 1, column 31: [0].Service.Name: character 2 is invisible (U+200B)
+        line 2, column 2: this character is invisible; replace it with a blank
+    "#]]
+    .assert_eq(&errors);
 }
 
 #[test]
 fn errors_name_file_position_and_expected_value() {
-    check_error(
+    let errors = errors(&[
         "",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 0: the file is empty; write [] if it has no services"#
-        ]],
-    );
-    check_error(
+        "\n",
         "{}",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 2: invalid type: map, expected an array"#
-        ]],
-    );
-    check_error(
         "[{\"Service\": {\"Name\": \"a\"}},\n]",
-        expect![[r#"static file "/etc/static.json", line 2, column 1: [1]: trailing comma"#]],
-    );
-    check_error(
         "[\n// the database\n]",
-        expect![[r#"static file "/etc/static.json", line 2, column 1: [0]: expected value"#]],
-    );
-    check_error(
         "[] []",
-        expect![[r#"static file "/etc/static.json", line 1, column 4: trailing characters"#]],
-    );
-    check_error(
         "[7]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 2: [0]: invalid type: integer, expected a target such as {"Service": {…}, "Check": {…}}"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Image\": \"x\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 28: [0].Service.Name: it is empty, expected the name of the service"#
-        ]],
-    );
-    check_error(
+        r#"[{"Service": {"Image": "x"}}]"#,
         "[{\"Service\": {\"Name\": \"a\\nb\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 29: [0].Service: field Name holds a control character"#
-        ]],
-    );
-    check_error(
         "[{\"Service\": {\"Name\": \"a\"}},\n {\"Service\": {\"Name\": \"b\", \"Ports\": [\n  \
          {\"Port\": 1},\n  {\"port\": \"5432\"}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 4, column 17: [1].Service.Ports[1].Port: invalid type: string, expected a port from 0 to 65535"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": [{\"Port\": 65536}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 38: [0].Service.Ports[0].Port: invalid value: integer, expected a port from 0 to 65535"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": [{\"Port\": -1}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 35: [0].Service.Ports[0].Port: invalid type: integer, expected a port from 0 to 65535"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": [{\"Port\": 80.0}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 37: [0].Service.Ports[0].Port: invalid type: floating point, expected a port from 0 to 65535"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": [{\"ServicePort\": 1}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 42: [0].Service.Ports[0].Port: it is 0 or absent, expected the real port, 1 to 65535"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": [{\"Type\": \"tpc\"}]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 38: [0].Service.Ports[0].Type: invalid value: string, expected "tcp" or "udp""#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Ports\": {}}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 25: [0].Service.Ports: invalid type: map, expected an array"#
-        ]],
-    );
-    check_error(
-        "[{\"Service\": {\"Name\": 7}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 23: [0].Service.Name: invalid type: integer, expected a string"#
-        ]],
-    );
-    check_error(
-        "[{\"Check\": {\"Args\": [\"/bin/true\"]}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 20: [0].Check.Args: invalid type: sequence, expected a string"#
-        ]],
-    );
-    check_error(
-        "[{\"ListenPort\": 70000}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 21: [0].ListenPort: invalid value: integer, expected a port from 0 to 65535"#
-        ]],
-    );
+        r#"[{"Service": {"Ports": [{"Port": 65536}]}}]"#,
+        r#"[{"Service": {"Ports": [{"Port": -1}]}}]"#,
+        r#"[{"Service": {"Ports": [{"Port": 80.0}]}}]"#,
+        r#"[{"Service": {"Ports": [{"ServicePort": 1}]}}]"#,
+        r#"[{"Service": {"Ports": [{"Type": "tpc"}]}}]"#,
+        r#"[{"Service": {"Ports": {}}}]"#,
+        r#"[{"Service": {"Name": 7}}]"#,
+        r#"[{"Check": {"Args": ["/bin/true"]}}]"#,
+        r#"[{"ListenPort": 70000}]"#,
+    ]);
+    expect![[r#"
+        line 1, column 0: the file is empty; write [] if it has no services
+        line 2, column 0: the file is empty; write [] if it has no services
+        line 1, column 2: invalid type: map, expected an array
+        line 2, column 1: [1]: trailing comma
+        line 2, column 1: [0]: expected value
+        line 1, column 4: trailing characters
+        line 1, column 2: [0]: invalid type: integer, expected a target such as {"Service": {…}, "Check": {…}}
+        line 1, column 28: [0].Service.Name: it is empty, expected the name of the service
+        line 1, column 29: [0].Service: field Name holds a control character
+        line 4, column 17: [1].Service.Ports[1].Port: invalid type: string, expected a port from 0 to 65535
+        line 1, column 38: [0].Service.Ports[0].Port: invalid value: integer, expected a port from 0 to 65535
+        line 1, column 35: [0].Service.Ports[0].Port: invalid type: integer, expected a port from 0 to 65535
+        line 1, column 37: [0].Service.Ports[0].Port: invalid type: floating point, expected a port from 0 to 65535
+        line 1, column 42: [0].Service.Ports[0].Port: it is 0 or absent, expected the real port, 1 to 65535
+        line 1, column 38: [0].Service.Ports[0].Type: invalid value: string, expected "tcp" or "udp"
+        line 1, column 25: [0].Service.Ports: invalid type: map, expected an array
+        line 1, column 23: [0].Service.Name: invalid type: integer, expected a string
+        line 1, column 20: [0].Check.Args: invalid type: sequence, expected a string
+        line 1, column 21: [0].ListenPort: invalid value: integer, expected a port from 0 to 65535
+    "#]].assert_eq(&errors);
 }
 
 #[test]
@@ -388,30 +293,18 @@ fn reads_and_validates_check_settings() {
         headers.0,
         [("Host".to_owned(), "shop.example".to_owned())].into()
     );
-    check_error(
-        "[{\"Check\": {\"Headers\": {\"X-Token\": 12345}}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 40: [0].Check.Headers: invalid type: integer, expected a string"#
-        ]],
-    );
-    check_error(
-        "[{\"Check\": {\"Interval\": \"3\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 27: [0].Check.Interval: invalid value: string, expected a duration such as "3s", "1m30s" or "500ms""#
-        ]],
-    );
-    check_error(
-        "[{\"Check\": {\"Timeout\": 3}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 24: [0].Check.Timeout: invalid type: integer, expected a duration such as "3s", "1m30s" or "500ms""#
-        ]],
-    );
-    check_error(
-        "[{\"Check\": {\"Rise\": \"many\"}}]",
-        expect![[
-            r#"static file "/etc/static.json", line 1, column 26: [0].Check.Rise: invalid value: string, expected a number of results in a row such as 3"#
-        ]],
-    );
+    let errors = errors(&[
+        r#"[{"Check": {"Headers": {"X-Token": 12345}}}]"#,
+        r#"[{"Check": {"Interval": "3"}}]"#,
+        r#"[{"Check": {"Timeout": 3}}]"#,
+        r#"[{"Check": {"Rise": "many"}}]"#,
+    ]);
+    expect![[r#"
+        line 1, column 40: [0].Check.Headers: invalid type: integer, expected a string
+        line 1, column 27: [0].Check.Interval: invalid value: string, expected a duration such as "3s", "1m30s" or "500ms"
+        line 1, column 24: [0].Check.Timeout: invalid type: integer, expected a duration such as "3s", "1m30s" or "500ms"
+        line 1, column 26: [0].Check.Rise: invalid value: string, expected a number of results in a row such as 3
+    "#]].assert_eq(&errors);
 }
 
 #[test]
@@ -473,9 +366,7 @@ impl Watched {
 
     async fn next(&mut self) -> SourceEvent {
         let event = timeout(Duration::from_secs(60), self.events_rx.recv()).await;
-        let (source, event) = event
-            .expect("an event within a minute")
-            .expect("a running source");
+        let (source, event) = event.expect("an event in time").unwrap();
         assert_eq!(source, SourceName::Static);
         event
     }
@@ -493,29 +384,28 @@ impl Watched {
     }
 
     /// Published status of the source.
-    fn shown(&self) -> Value {
+    fn status(&self) -> Value {
         let document: Value = self.sources_tx.borrow().document();
         document["sources"]["static"].clone()
     }
 
     async fn names(&mut self) -> Vec<String> {
-        let mut names: Vec<_> = self
-            .listing()
-            .await
-            .into_iter()
-            .map(|it| it.service.name)
-            .collect();
+        let instances = self.listing().await.into_iter();
+        let mut names: Vec<_> = instances.map(|instance| instance.service.name).collect();
         names.sort();
         names
+    }
+
+    /// Asserts that the source sends no event for several polls.
+    async fn silence(&mut self) {
+        let event = timeout(Duration::from_secs(20), self.events_rx.recv()).await;
+        assert!(event.is_err(), "{event:?}");
     }
 }
 
 fn file(names: &[&str]) -> String {
-    let targets: Vec<_> = names
-        .iter()
-        .map(|it| json!({ "Service": { "Name": it } }))
-        .collect();
-    Value::from(targets).to_string()
+    let target = |name| json!({ "Service": { "Name": name } });
+    Value::from_iter(names.iter().map(target)).to_string()
 }
 
 #[tokio::test(start_paused = true)]
@@ -525,8 +415,7 @@ async fn reread_keeps_the_creation_time_of_unchanged_entries() {
     watched.replace(&file(&["a", "b"]));
     let after = watched.listing().await;
     assert_eq!(after.len(), 2);
-    let same = after.iter().find(|it| it.service.name == "a").unwrap();
-    assert_eq!(same, &before[0]);
+    assert!(after.contains(&before[0]), "{after:?}");
     std::fs::write(watched.path(), file(&["b"])).unwrap();
     assert_eq!(watched.names().await, ["b"]);
 }
@@ -568,30 +457,24 @@ async fn reload_rereads_the_file_at_once() {
 async fn status_reports_errors_with_their_position() {
     let mut watched = Watched::start(Some(&file(&["a", "b"])));
     let until = async |watched: &Watched, state: &str| {
-        while watched.shown()["state"] != state {
+        while watched.status()["state"] != state {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        watched.shown()
+        watched.status()
     };
     watched.listing().await;
-    let shown = until(&watched, "following").await;
-    assert_eq!(
-        (&shown["instances"], &shown["trouble"]),
-        (&json!(2), &Value::Null)
-    );
+    let status = until(&watched, "following").await;
+    assert_eq!(status["instances"], 2);
+    assert_eq!(status["trouble"], Value::Null);
     watched.replace("[\n7]");
-    let shown = until(&watched, "invalid").await;
-    assert_eq!(shown["instances"], 2);
-    let trouble = shown["trouble"].as_str().unwrap();
+    let status = until(&watched, "invalid").await;
+    assert_eq!(status["instances"], 2);
+    let trouble = status["trouble"].as_str().unwrap();
     assert!(trouble.contains("line 2, column 1"), "{trouble}");
     std::fs::remove_file(watched.path()).unwrap();
-    let shown = until(&watched, "unreachable").await;
-    assert!(
-        shown["trouble"]
-            .as_str()
-            .unwrap()
-            .contains("does not exist")
-    );
+    let status = until(&watched, "unreachable").await;
+    let trouble = status["trouble"].as_str().unwrap();
+    assert!(trouble.contains("does not exist"), "{trouble}");
     watched.replace("[{\"Service\": {\"Name\": \"q\", \"ProxyMode\": \"quic\"}}]");
     watched.listing().await;
     until(&watched, "following").await;
@@ -605,17 +488,9 @@ async fn invalid_or_missing_file_keeps_the_services() {
     let mut watched = Watched::start(Some(&file(&["a"])));
     assert_eq!(watched.names().await, ["a"]);
     watched.replace("[{\"Service\": {\"Name\": \"b\"}},]");
-    assert!(
-        timeout(Duration::from_secs(20), watched.events_rx.recv())
-            .await
-            .is_err()
-    );
+    watched.silence().await;
     std::fs::remove_file(watched.path()).unwrap();
-    assert!(
-        timeout(Duration::from_secs(20), watched.events_rx.recv())
-            .await
-            .is_err()
-    );
+    watched.silence().await;
     watched.replace(&file(&["c"]));
     assert_eq!(watched.names().await, ["c"]);
 }
@@ -623,11 +498,7 @@ async fn invalid_or_missing_file_keeps_the_services() {
 #[tokio::test(start_paused = true)]
 async fn file_may_appear_after_the_start() {
     let mut watched = Watched::start(None);
-    assert!(
-        timeout(Duration::from_secs(20), watched.events_rx.recv())
-            .await
-            .is_err()
-    );
+    watched.silence().await;
     watched.replace(&file(&["a"]));
     assert_eq!(watched.names().await, ["a"]);
 }
@@ -644,15 +515,11 @@ async fn each_error_is_a_problem_while_it_lasts() {
         events_tx,
         announced: BTreeMap::new(),
     };
-    assert!(matches!(
-        read(&watcher.config).await,
-        Err(StaticError::Missing { .. })
-    ));
+    let error = read(&watcher.config).await.unwrap_err();
+    assert!(matches!(error, StaticError::Missing { .. }), "{error}");
     std::fs::create_dir(&path).unwrap();
-    assert!(matches!(
-        read(&watcher.config).await,
-        Err(StaticError::NoFile { .. })
-    ));
+    let error = read(&watcher.config).await.unwrap_err();
+    assert!(matches!(error, StaticError::NoFile { .. }), "{error}");
     std::fs::remove_dir(&path).unwrap();
     std::fs::write(&path, b"[\"\xff\"]").unwrap();
     assert!(matches!(

@@ -5,8 +5,8 @@ use std::time::Duration;
 use catalog::Port;
 
 use super::*;
-use crate::tests::service;
-use discovery::{CheckHeaders, CheckSpec};
+use crate::tests;
+use discovery::CheckHeaders;
 
 const POLICY: CheckPolicy = CheckPolicy {
     interval: Duration::from_secs(3),
@@ -15,36 +15,24 @@ const POLICY: CheckPolicy = CheckPolicy {
     fall: 1,
 };
 
-fn planned(instance: &Instance) -> (Check, Vec<Remark>) {
-    let defaults = CheckDefaults {
-        advertise_ip: "10.20.0.11".parse().unwrap(),
-        default_endpoint: "/version".to_owned(),
-        policy: POLICY,
-    };
-    let plan = plan(instance, &defaults);
-    (
-        plan.check,
-        plan.notices.into_iter().chain(plan.default).collect(),
-    )
+fn defaults(endpoint: &str) -> CheckDefaults {
+    let ip = [10, 20, 0, 11].into();
+    CheckDefaults::new(ip, endpoint, POLICY.interval, POLICY.timeout)
+}
+
+fn instance(kind: &str, args: &str) -> Instance {
+    tests::instance("a", Some(kind), Some(args))
+}
+
+/// The check of an instance, and its notices.
+fn planned(instance: &Instance) -> (Check, Vec<String>) {
+    let plan = plan(instance, &defaults("/version"));
+    let notices = plan.notices.iter().chain(&plan.default);
+    (plan.check, notices.map(Remark::to_string).collect())
 }
 
 fn spec(kind: Option<&str>, args: Option<&str>) -> (Check, String) {
-    let check = CheckSpec {
-        kind: kind.map(str::to_owned),
-        args: args.map(str::to_owned),
-        ..CheckSpec::default()
-    };
-    let (check, notices) = planned(&Instance {
-        service: service("a"),
-        check,
-        engine_health: None,
-        listener: None,
-        bindings: Vec::new(),
-        is_leaving: false,
-        crash: None,
-        guidance: discovery::Guidance::default(),
-    });
-    let notices: Vec<String> = notices.iter().map(ToString::to_string).collect();
+    let (check, notices) = planned(&tests::instance("a", kind, args));
     (check, notices.join("; "))
 }
 
@@ -55,28 +43,32 @@ fn http(url: &str) -> Check {
     }
 }
 
+fn external(words: &[&str]) -> Check {
+    let words = words.iter().map(ToString::to_string).collect();
+    Check::External { words }
+}
+
+fn unusable_reason(check: &Check) -> &str {
+    match check {
+        Check::Unusable { reason } => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
 #[test]
 fn settings_become_checks() {
-    let url = "http://{{ host }}:{{ tcp 8080 }}/";
-    assert_eq!(
-        spec(Some("HttpGet"), Some(url)),
-        (http("http://10.20.0.11:32768/"), String::new())
+    let (url, line) = (
+        "http://{{ host }}:{{ tcp 8080 }}/",
+        "/bin/check -H {{ host }} 'a b'",
     );
-    assert_eq!(
-        spec(Some(" External "), Some("/bin/check -H {{ host }} 'a b'")),
-        (
-            Check::External {
-                words: ["/bin/check", "-H", "10.20.0.11", "a b"]
-                    .map(str::to_owned)
-                    .into()
-            },
-            String::new()
-        )
-    );
-    assert_eq!(
-        spec(Some("AlwaysSuccessful"), Some("{{ anything")),
-        (Check::AlwaysSuccessful, String::new())
-    );
+    let command = external(&["/bin/check", "-H", "10.20.0.11", "a b"]);
+    for (kind, args, check) in [
+        ("HttpGet", url, http("http://10.20.0.11:32768/")),
+        (" External ", line, command),
+        ("AlwaysSuccessful", "{{ anything", Check::AlwaysSuccessful),
+    ] {
+        assert_eq!(planned(&instance(kind, args)), (check, vec![]));
+    }
 }
 
 #[test]
@@ -84,17 +76,9 @@ fn unknown_kind_is_http_get_with_a_warning() {
     for word in ["Ping", "Http"] {
         let (check, notices) = spec(Some(word), Some("http://:1/"));
         assert_eq!(check, http("http://:1/"));
-        for part in [
-            word,
-            "HttpGet",
-            "External",
-            "AlwaysSuccessful",
-            "Tcp",
-            "Grpc",
-            "Docker",
-        ] {
-            assert!(notices.contains(part), "{notices}");
-        }
+        let kinds = "HttpGet, External, AlwaysSuccessful, Tcp, Grpc, Docker";
+        assert!(notices.contains(word), "{notices}");
+        assert!(notices.contains(kinds), "{notices}");
     }
 }
 
@@ -108,10 +92,7 @@ fn kind_is_case_insensitive() {
         ("alwayssuccessful", "", ""),
     ] {
         let (planned, notices) = spec(Some(word), Some(args));
-        assert_eq!(
-            (planned.to_string().as_str(), notices.as_str()),
-            (check, "")
-        );
+        assert_eq!((&*planned.to_string(), &*notices), (check, ""));
     }
 }
 
@@ -132,8 +113,7 @@ fn shell_syntax_has_a_notice_with_a_working_command() {
     assert!(notices.ends_with(remedy), "{notices}");
     let (check, notices) = spec(Some("External"), Some(remedy));
     let words = ["sh", "-c", "curl -sf http://10.20.0.11:8000/ || exit 1"];
-    let words = words.map(str::to_owned).into();
-    assert_eq!((check, notices.as_str()), (Check::External { words }, ""));
+    assert_eq!((check, &*notices), (external(&words), ""));
     // An operator of the template language.
     let template = "/bin/check {{ .Name | printf \"%s\" }}";
     assert_eq!(spec(Some("External"), Some(template)).1, "");
@@ -153,14 +133,9 @@ fn missing_or_malformed_arguments_are_unusable() {
         ("External", Some("it's"), "the quote ' at character 3"),
     ] {
         let (check, notices) = spec(Some(kind), args);
-        assert!(
-            matches!(&check, Check::Unusable { reason: it } if it.contains(reason)),
-            "{check:?}"
-        );
-        assert!(
-            notices.contains("can never succeed") && notices.contains(reason),
-            "{notices}"
-        );
+        assert!(unusable_reason(&check).contains(reason), "{check}");
+        assert!(notices.contains("can never succeed"), "{notices}");
+        assert!(notices.contains(reason), "{notices}");
     }
 }
 
@@ -183,115 +158,44 @@ fn default_check_uses_the_first_tcp_port() {
         ip: ip.to_owned(),
         access: catalog::Access::Public,
     };
-    for (ports, check) in [
-        (
-            vec![port("tcp", "10.0.0.9")],
-            http("http://10.0.0.9:32768/version"),
-        ),
-        (
-            vec![port("tcp", "0.0.0.0")],
-            http("http://10.20.0.11:32768/version"),
-        ),
-        (
-            vec![port("tcp", "::")],
-            http("http://10.20.0.11:32768/version"),
-        ),
-        (
-            vec![port("tcp", "")],
-            http("http://10.20.0.11:32768/version"),
-        ),
-        (
-            vec![port("tcp", "fd00::1")],
-            http("http://[fd00::1]:32768/version"),
-        ),
-        (
-            vec![port("tcp", "db.local")],
-            http("http://db.local:32768/version"),
-        ),
-        (
-            vec![
-                port("udp", "10.0.0.8"),
-                port("tcp", "10.0.0.9"),
-                port("tcp", "10.0.0.7"),
-            ],
-            http("http://10.0.0.9:32768/version"),
-        ),
-        (vec![port("udp", "10.0.0.9")], Check::AlwaysSuccessful),
-        (vec![], Check::AlwaysSuccessful),
+    let tcp = |ip| port("tcp", ip);
+    let mixed = vec![port("udp", "10.0.0.8"), tcp("10.0.0.9"), tcp("10.0.0.7")];
+    for (ports, host) in [
+        (vec![tcp("10.0.0.9")], Some("10.0.0.9")),
+        (vec![tcp("0.0.0.0")], Some("10.20.0.11")),
+        (vec![tcp("::")], Some("10.20.0.11")),
+        (vec![tcp("")], Some("10.20.0.11")),
+        (vec![tcp("fd00::1")], Some("[fd00::1]")),
+        (vec![tcp("db.local")], Some("db.local")),
+        (mixed, Some("10.0.0.9")),
+        (vec![port("udp", "10.0.0.9")], None),
+        (vec![], None),
     ] {
-        let mut service = service("a");
-        service.ports = Some(ports);
-        let instance = Instance {
-            service,
-            check: CheckSpec::default(),
-            engine_health: None,
-            listener: None,
-            bindings: Vec::new(),
-            is_leaving: false,
-            crash: None,
-            guidance: discovery::Guidance::default(),
-        };
-        let kind = match check {
-            Check::AlwaysSuccessful => "AlwaysSuccessful",
-            _ => "HttpGet",
+        let mut instance = tests::instance("a", None, None);
+        instance.service.ports = Some(ports);
+        let (kind, check) = match host {
+            Some(host) => ("HttpGet", http(&format!("http://{host}:32768/version"))),
+            None => ("AlwaysSuccessful", Check::AlwaysSuccessful),
         };
         let default = format!("no health check given, using the default: {kind} {check}");
-        let (planned, notices) = planned(&instance);
-        let notices: Vec<String> = notices.iter().map(Remark::to_string).collect();
-        assert_eq!((planned, notices), (check, vec![default]));
+        assert_eq!(planned(&instance), (check, vec![default]));
     }
     // As in Go, a kind that is set but empty is none.
-    assert_eq!(
-        spec(Some(""), None).0,
-        http("http://10.0.0.1:32768/version")
-    );
-    assert!(
-        spec(None, Some("http://x/"))
-            .1
-            .contains("\"http://x/\" are ignored")
-    );
+    let (check, _) = spec(Some(""), None);
+    assert_eq!(check, http("http://10.0.0.1:32768/version"));
+    let (_, notices) = spec(None, Some("http://x/"));
+    assert!(notices.contains("\"http://x/\" are ignored"), "{notices}");
 }
 
 #[test]
 fn default_endpoint_may_be_empty_or_a_template() {
-    let instance = Instance {
-        service: service("a"),
-        check: CheckSpec::default(),
-        engine_health: None,
-        listener: None,
-        bindings: Vec::new(),
-        is_leaving: false,
-        crash: None,
-        guidance: discovery::Guidance::default(),
-    };
+    let instance = tests::instance("a", None, None);
     for (endpoint, url) in [
         ("", "http://10.0.0.1:32768/"),
         ("ping", "http://10.0.0.1:32768/ping"),
         ("/{{ .Name }}", "http://10.0.0.1:32768/web"),
     ] {
-        let defaults = CheckDefaults {
-            advertise_ip: "10.20.0.11".parse().unwrap(),
-            default_endpoint: endpoint.to_owned(),
-            policy: POLICY,
-        };
-        assert_eq!(plan(&instance, &defaults).check, http(url));
-    }
-}
-
-fn instance(kind: &str, args: &str) -> Instance {
-    Instance {
-        service: service("a"),
-        check: CheckSpec {
-            kind: Some(kind.to_owned()),
-            args: Some(args.to_owned()),
-            ..CheckSpec::default()
-        },
-        engine_health: None,
-        listener: None,
-        bindings: Vec::new(),
-        is_leaving: false,
-        crash: None,
-        guidance: discovery::Guidance::default(),
+        assert_eq!(plan(&instance, &defaults(endpoint)).check, http(url));
     }
 }
 
@@ -323,10 +227,7 @@ fn tcp_takes_an_address_or_the_first_tcp_port() {
     let mut portless = instance("Tcp", "");
     portless.service.ports = None;
     let (check, _) = planned(&portless);
-    assert!(
-        matches!(&check, Check::Unusable { reason } if reason.contains("the instance has no TCP port")),
-        "{check:?}"
-    );
+    assert!(unusable_reason(&check).contains("the instance has no TCP port"));
 }
 
 #[test]
@@ -366,7 +267,7 @@ fn docker_check_needs_a_healthcheck() {
     instance.engine_health = None;
     let (check, notices) = planned(&instance);
     assert!(matches!(check, Check::Unusable { .. }), "{check:?}");
-    let notice = notices[0].to_string();
+    let notice = &notices[0];
     assert!(
         notice.contains("Docker uses the HEALTHCHECK") && notice.contains("this instance has none"),
         "{notice}"
@@ -376,13 +277,10 @@ fn docker_check_needs_a_healthcheck() {
 #[test]
 fn unused_settings_have_notices() {
     let mut instance = instance("Docker", "/bin/true");
-    instance.engine_health = Some(EngineHealth {
-        healthy: None,
-        output: String::new(),
-    });
+    instance.engine_health = Some(EngineHealth::default());
     instance.check.interval = Some("5s".to_owned());
     instance.check.fall = Some("3".to_owned());
-    let notices: Vec<String> = planned(&instance).1.iter().map(Remark::to_string).collect();
+    let (_, notices) = planned(&instance);
     assert_eq!(
         notices,
         [
@@ -398,12 +296,8 @@ fn unused_settings_have_notices() {
 fn constant_check_ignores_rise_and_fall() {
     let mut instance = instance("AlwaysSuccessful", "");
     (instance.check.rise, instance.check.fall) = (Some("9".to_owned()), Some("9".to_owned()));
-    let defaults = CheckDefaults {
-        advertise_ip: "10.20.0.11".parse().unwrap(),
-        default_endpoint: String::new(),
-        policy: POLICY,
-    };
-    assert_eq!(plan(&instance, &defaults).policy, POLICY);
+
+    assert_eq!(plan(&instance, &defaults("")).policy, POLICY);
 }
 
 #[test]
@@ -411,12 +305,8 @@ fn invalid_setting_does_not_affect_the_others() {
     let mut instance = instance("HttpGet", "http://:1/");
     instance.check.interval = Some("soon".to_owned());
     instance.check.rise = Some("2".to_owned());
-    let defaults = CheckDefaults {
-        advertise_ip: "10.20.0.11".parse().unwrap(),
-        default_endpoint: String::new(),
-        policy: POLICY,
-    };
-    let plan = plan(&instance, &defaults);
+
+    let plan = plan(&instance, &defaults(""));
     assert_eq!(plan.policy, CheckPolicy { rise: 2, ..POLICY });
     assert!(
         matches!(&plan.notices[..], [notice] if notice.text.contains("(HealthCheckInterval)")),
@@ -443,30 +333,13 @@ fn passwords_in_urls_are_not_shown() {
 #[test]
 fn headers_are_sent_by_http_checks_and_never_displayed() {
     let fields = |fields: &[(&str, &str)]| {
-        let fields = fields
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        CheckHeaders(fields.collect())
+        let owned = |&(name, value): &(&str, &str)| (name.into(), value.into());
+        CheckHeaders(fields.iter().map(owned).collect())
     };
     let plan = |kind: Option<&str>, headers: CheckHeaders| {
-        let check = CheckSpec {
-            kind: kind.map(str::to_owned),
-            args: kind.map(|_| "http://a/".to_owned()),
-            headers,
-            ..CheckSpec::default()
-        };
-        let (check, notices) = planned(&Instance {
-            service: service("a"),
-            check,
-            engine_health: None,
-            listener: None,
-            bindings: Vec::new(),
-            is_leaving: false,
-            crash: None,
-            guidance: discovery::Guidance::default(),
-        });
-        let notices: Vec<_> = notices.iter().map(ToString::to_string).collect();
-        (check, notices)
+        let mut instance = tests::instance("a", kind, kind.map(|_| "http://a/"));
+        instance.check.headers = headers;
+        planned(&instance)
     };
     for kind in [None, Some("HttpGet")] {
         let headers = fields(&[("Authorization", "Bearer secret"), ("host", "shop.example")]);
@@ -476,13 +349,9 @@ fn headers_are_sent_by_http_checks_and_never_displayed() {
         };
         assert_eq!(sent["authorization"], "Bearer secret");
         assert_eq!(sent["host"], "shop.example");
-        for text in [
-            format!("{check:?} {check}"),
-            notices.join(" "),
-            format!("{headers:?}"),
-        ] {
-            assert!(!text.contains("secret") && !text.contains("shop"), "{text}");
-        }
+        let output = format!("{check:?} {check} {notices:?} {headers:?}");
+        assert!(!output.contains("secret"), "{output}");
+        assert!(!output.contains("shop"), "{output}");
     }
     let bad = fields(&[
         ("a b", "secret"),

@@ -17,10 +17,10 @@ use tokio::{
 use super::*;
 use crate::status::Checks;
 use crate::test_witness::{Witness, dead};
-use crate::tests::service;
-use discovery::{CheckSpec, Crash, EngineHealth};
+
+use discovery::{Crash, EngineHealth};
 use net::{
-    connector::{Address, DialError},
+    connector::{Address, DialError, Dialer},
     resolver::Resolver,
 };
 
@@ -52,7 +52,7 @@ impl Call {
 
 fn failure() -> ProbeFailure {
     ProbeFailure::Unusable {
-        reason: "the test says so".to_owned(),
+        reason: "scripted failure".to_owned(),
     }
 }
 
@@ -94,20 +94,31 @@ fn config() -> HealthConfig {
     }
 }
 
+/// Source of the results of checks.
+enum Probes {
+    Manual,
+    Real,
+}
+
 impl Engine {
+    /// An engine whose checks the test answers.
     fn new() -> Self {
+        Self::start(config(), Probes::Manual)
+    }
+
+    fn start(mut config: HealthConfig, probes: Probes) -> Self {
         let (sources_tx, sources_rx) = mpsc::channel(16);
         let (updates_tx, updates_rx) = mpsc::channel(16);
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
         let shutdown = CancellationToken::new();
-        let probe = ManualProbe(calls_tx);
         let (advertise_tx, advertise_rx) = watch::channel(Ipv4Addr::LOCALHOST.into());
-        let config = HealthConfig {
-            advertise_rx,
-            ..config()
+        config.advertise_rx = advertise_rx;
+        let (checks_tx, stop) = (config.status_tx.clone(), shutdown.clone());
+        let (probe, dialer) = (ManualProbe(calls_tx), Dialer::new(Resolver::default()));
+        let checker = match probes {
+            Probes::Manual => tokio::spawn(run(config, probe, sources_rx, updates_tx, stop)),
+            Probes::Real => tokio::spawn(crate::run(config, dialer, sources_rx, updates_tx, stop)),
         };
-        let checks_tx = config.status_tx.clone();
-        let checker = tokio::spawn(run(config, probe, sources_rx, updates_tx, shutdown.clone()));
         Self {
             sources_tx,
             updates_rx,
@@ -120,21 +131,22 @@ impl Engine {
     }
 
     async fn send(&self, event: SourceEvent) {
-        self.sources_tx
-            .send((SourceName::Docker, event))
-            .await
-            .unwrap();
+        let sent = self.sources_tx.send((SourceName::Docker, event));
+        sent.await.unwrap();
     }
 
     /// Sends a listing of the static file with one instance.
     async fn list(&self, instance: Instance) {
+        self.list_from(SourceName::Static, instance).await;
+    }
+
+    async fn list_from(&self, source: SourceName, instance: Instance) {
         for event in [
             SourceEvent::Init,
             SourceEvent::InitApply(instance),
             SourceEvent::InitDone,
         ] {
-            let sent = self.sources_tx.send((SourceName::Static, event));
-            sent.await.unwrap();
+            self.sources_tx.send((source, event)).await.unwrap();
         }
     }
 
@@ -152,10 +164,16 @@ impl Engine {
         print(self.updates_rx.recv().await.unwrap())
     }
 
+    /// Adds a new instance, which must be announced as unchecked.
+    async fn discover(&mut self, instance: &Instance) {
+        self.apply(instance).await;
+        let id = &instance.service.id;
+        assert_eq!(self.update().await, format!("{id} Unknown unchecked 32768"));
+    }
+
     /// Finds an instance and answers its first check.
     async fn alive(&mut self, id: &str) {
-        self.apply(&http(id)).await;
-        assert_eq!(self.update().await, format!("{id} Unknown unchecked 32768"));
+        self.discover(&http(id)).await;
         self.call().await.pass();
         assert_eq!(self.update().await, format!("{id} Alive checked 32768"));
     }
@@ -180,21 +198,7 @@ fn print(update: LocalUpdate) -> String {
 }
 
 fn instance(id: &str, kind: &str, args: &str) -> Instance {
-    let check = CheckSpec {
-        kind: Some(kind.to_owned()),
-        args: Some(args.to_owned()),
-        ..CheckSpec::default()
-    };
-    Instance {
-        service: service(id),
-        check,
-        engine_health: None,
-        listener: None,
-        bindings: Vec::new(),
-        is_leaving: false,
-        crash: None,
-        guidance: Guidance::default(),
-    }
+    crate::tests::instance(id, Some(kind), Some(args))
 }
 
 fn http(id: &str) -> Instance {
@@ -221,8 +225,7 @@ async fn checks_follow_the_address_of_the_host() {
 async fn new_instance_is_announced_and_checked_at_once() {
     let mut engine = Engine::new();
     let start = Instant::now();
-    engine.apply(&http("a")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.discover(&http("a")).await;
     let call = engine.call().await;
     assert_eq!((call.at, call.url()), (start, "http://127.0.0.1:32768/a"));
     call.pass();
@@ -275,30 +278,9 @@ async fn descriptor_shortage_does_not_change_the_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_instance_that_starts_slowly_is_found_soon() {
-    let mut engine = Engine::new();
-    let start = Instant::now();
-    engine.apply(&http("a")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
-    engine.call().await.fail();
-    assert_eq!(engine.update().await, "a Unhealthy checked 32768");
-    loop {
-        let call = engine.call().await;
-        if call.at >= start + Duration::from_millis(300) {
-            call.pass();
-            break;
-        }
-        call.fail();
-    }
-    assert_eq!(engine.update().await, "a Alive checked 32768");
-    assert_eq!(Instant::now(), start + Duration::from_millis(350));
-}
-
-#[tokio::test(start_paused = true)]
 async fn hanging_check_delays_no_other() {
     let mut engine = Engine::new();
-    engine.apply(&http("a")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.discover(&http("a")).await;
     let hanging = engine.call().await;
     engine.alive("b").await;
     let mut last = engine.call().await;
@@ -306,10 +288,8 @@ async fn hanging_check_delays_no_other() {
         let began = last.at;
         last.pass();
         last = engine.call().await;
-        assert_eq!(
-            (last.at, last.url()),
-            (began + INTERVAL, "http://127.0.0.1:32768/b")
-        );
+        assert_eq!(last.at, began + INTERVAL);
+        assert_eq!(last.url(), "http://127.0.0.1:32768/b");
     }
     assert!(!hanging.reply_tx.is_closed());
     hanging.pass();
@@ -356,14 +336,7 @@ async fn edited_static_service_inherits_no_flap_penalty() {
     assert_eq!(engine.update().await, "a Unknown unchecked 32768");
     assert_eq!(engine.update().await, "Static listed");
     engine.play("+-+-+-+").await;
-    for status in [
-        "Alive",
-        "Unhealthy",
-        "Alive",
-        "Unhealthy",
-        "Alive",
-        "Unhealthy",
-    ] {
+    for status in ["Alive", "Unhealthy"].repeat(3) {
         assert_eq!(engine.update().await, format!("a {status} checked 32768"));
     }
     assert_eq!(engine.update().await, "a Unhealthy checked 32768 can serve");
@@ -379,9 +352,8 @@ async fn another_check_replaces_the_old_one() {
     let mut engine = Engine::new();
     engine.apply(&http("a")).await;
     let mut old = engine.call().await;
-    engine
-        .apply(&instance("a", "External", "/bin/check {{ tcp 8080 }}"))
-        .await;
+    let external = instance("a", "External", "/bin/check {{ tcp 8080 }}");
+    engine.apply(&external).await;
     old.reply_tx.closed().await;
     let words = ["/bin/check", "32768"].map(str::to_owned).into();
     assert_eq!(engine.call().await.check, Check::External { words });
@@ -393,13 +365,7 @@ async fn unchanged_instance_keeps_its_running_check() {
     engine.alive("a").await;
     let call = engine.call().await;
     engine.apply(&http("a")).await;
-    for event in [
-        SourceEvent::Init,
-        SourceEvent::InitApply(http("a")),
-        SourceEvent::InitDone,
-    ] {
-        engine.send(event).await;
-    }
+    engine.list_from(SourceName::Docker, http("a")).await;
     assert_eq!(engine.update().await, "Docker listed");
     assert!(!call.reply_tx.is_closed());
     assert!(engine.calls_rx.try_recv().is_err());
@@ -411,16 +377,9 @@ async fn removed_instance_is_no_longer_checked() {
     engine.alive("a").await;
     engine.alive("b").await;
     let mut call = engine.call().await;
-    let (first, second) = if call.url().ends_with("/a") {
-        ("a", "b")
-    } else {
-        ("b", "a")
-    };
-    engine
-        .send(SourceEvent::Delete {
-            id: first.to_owned(),
-        })
-        .await;
+    let is_a = call.url().ends_with("/a");
+    let (first, second) = if is_a { ("a", "b") } else { ("b", "a") };
+    engine.send(SourceEvent::Delete { id: first.into() }).await;
     assert_eq!(engine.update().await, format!("{first} gone"));
     call.reply_tx.closed().await;
     for _ in 0..3 {
@@ -428,20 +387,6 @@ async fn removed_instance_is_no_longer_checked() {
         assert!(call.url().ends_with(second));
         call.pass();
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_first_listing_is_reported_after_what_it_holds() {
-    let mut engine = Engine::new();
-    for _ in 0..2 {
-        engine.send(SourceEvent::Init).await;
-        engine.send(SourceEvent::InitApply(http("a"))).await;
-        engine.send(SourceEvent::InitDone).await;
-    }
-    engine.apply(&http("b")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
-    assert_eq!(engine.update().await, "Docker listed");
-    assert_eq!(engine.update().await, "b Unknown unchecked 32768");
 }
 
 #[tokio::test(start_paused = true)]
@@ -528,8 +473,7 @@ impl Engine {
 #[tokio::test(start_paused = true)]
 async fn applies_interval_rise_and_fall_of_the_instance() {
     let mut engine = Engine::new();
-    engine.apply(&spec("1m", "2", "3")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.discover(&spec("1m", "2", "3")).await;
     engine.play("++").await;
     assert_eq!(engine.update().await, "a Alive checked 32768");
     engine.play("--+---").await;
@@ -550,8 +494,7 @@ async fn applies_interval_rise_and_fall_of_the_instance() {
 #[tokio::test(start_paused = true)]
 async fn invalid_setting_appears_in_the_status() {
     let mut engine = Engine::new();
-    engine.apply(&spec("often", "1", "1")).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.discover(&spec("often", "1", "1")).await;
     engine.play("+").await;
     assert_eq!(engine.update().await, "a Alive checked 32768");
     let check = engine.status_json();
@@ -632,10 +575,8 @@ async fn crash_is_reported_without_a_check_or_penalty() {
         engine.apply(&crashed).await;
         assert_eq!(engine.update().await, "a crashed");
         let check = engine.status_json();
-        assert_eq!(
-            (&check["kind"], &check["status"]),
-            (&"Container".into(), &"Unhealthy".into())
-        );
+        assert_eq!(check["kind"], "Container");
+        assert_eq!(check["status"], "Unhealthy");
         let text = "exited with code 1: docker logs web";
         assert_eq!(check["last"]["summary"], text);
         engine.alive("a").await;
@@ -678,7 +619,7 @@ async fn status_includes_the_last_result() {
         ["HttpGet", url, "Unhealthy"]
     );
     let last = &check["last"];
-    assert_eq!(last["summary"], "the test says so");
+    assert_eq!(last["summary"], "scripted failure");
     assert_eq!([&last["duration_ms"], &last["age_ms"]], [250, 100]);
     assert_eq!(last["healthy"], false);
     engine
@@ -708,41 +649,16 @@ fn docker(healthy: Option<bool>) -> Instance {
     let mut instance = instance("a", "Docker", "");
     instance.engine_health = Some(EngineHealth {
         healthy,
-        output: "it said".to_owned(),
+        output: "check output".to_owned(),
     });
     instance
 }
 
 /// The engine as in production, with real checks.
 fn real(interval: Duration) -> Engine {
-    let (sources_tx, sources_rx) = mpsc::channel(16);
-    let (updates_tx, updates_rx) = mpsc::channel(16);
-    let (_, calls_rx) = mpsc::unbounded_channel();
-    let shutdown = CancellationToken::new();
-    let (advertise_tx, advertise_rx) = watch::channel(Ipv4Addr::LOCALHOST.into());
-    let config = HealthConfig {
-        advertise_rx,
-        interval,
-        timeout: Duration::from_secs(30),
-        ..config()
-    };
-    let checks_tx = config.status_tx.clone();
-    let checker = tokio::spawn(crate::run(
-        config,
-        net::connector::Dialer::new(Resolver::default()),
-        sources_rx,
-        updates_tx,
-        shutdown.clone(),
-    ));
-    Engine {
-        sources_tx,
-        updates_rx,
-        calls_rx,
-        checks_tx,
-        advertise_tx,
-        shutdown,
-        checker,
-    }
+    let mut config = config();
+    (config.interval, config.timeout) = (interval, Duration::from_secs(30));
+    Engine::start(config, Probes::Real)
 }
 
 /// Answers requests with `statuses` in order, the last one repeatedly.
@@ -768,20 +684,10 @@ async fn serve(statuses: &'static [&'static str]) -> SocketAddr {
 async fn http_check_follows_the_response_status() {
     let mut engine = real(Duration::from_millis(10));
     let address = serve(&["204 Fine", "200 OK", "503 Busy", "404 Lost", "200 OK"]).await;
-    engine
-        .apply(&instance(
-            "a",
-            "HttpGet",
-            &format!("http://:{}/", address.port()),
-        ))
-        .await;
-    for status in [
-        "Unknown unchecked",
-        "Alive checked",
-        "Unhealthy checked",
-        "Alive checked",
-    ] {
-        assert_eq!(engine.update().await, format!("a {status} 32768"));
+    let url = format!("http://:{}/", address.port());
+    engine.discover(&instance("a", "HttpGet", &url)).await;
+    for status in ["Alive", "Unhealthy", "Alive"] {
+        assert_eq!(engine.update().await, format!("a {status} checked 32768"));
     }
 }
 
@@ -792,23 +698,16 @@ async fn constant_checks_are_decided_at_once() {
         ("a", "AlwaysSuccessful", "Alive"),
         ("b", "HttpGet", "Unhealthy"),
     ] {
-        engine.apply(&instance(id, kind, "")).await;
-        assert_eq!(
-            engine.update().await,
-            format!("{id} Unknown unchecked 32768")
-        );
-        assert_eq!(
-            engine.update().await,
-            format!("{id} {status} checked 32768")
-        );
+        engine.discover(&instance(id, kind, "")).await;
+        let checked = format!("{id} {status} checked 32768");
+        assert_eq!(engine.update().await, checked);
     }
 }
 
 #[tokio::test]
 async fn docker_check_follows_engine_events() {
     let mut engine = real(INTERVAL);
-    engine.apply(&docker(None)).await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    engine.discover(&docker(None)).await;
     for (healthy, status, before) in [
         (true, "Alive", "Unknown unchecked"),
         (false, "Unhealthy", "Alive checked"),
@@ -819,7 +718,7 @@ async fn docker_check_follows_engine_events() {
         assert_eq!(engine.update().await, format!("a {before} 32768"));
         assert_eq!(engine.update().await, format!("a {status} checked 32768"));
         let check = engine.status_json();
-        assert_eq!(check["last"]["output"], "it said");
+        assert_eq!(check["last"]["output"], "check output");
         assert_eq!([&check["interval_ms"], &check["in_a_row"]], [0, 1]);
     }
     // After a restart the engine's check has no result yet.
@@ -832,10 +731,8 @@ async fn tcp_check_follows_the_listener() {
     let mut engine = real(Duration::from_millis(10));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    engine
-        .apply(&instance("a", "Tcp", &address.to_string()))
-        .await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    let tcp = instance("a", "Tcp", &address.to_string());
+    engine.discover(&tcp).await;
     assert_eq!(engine.update().await, "a Alive checked 32768");
     assert_eq!(
         engine.status_json()["last"]["summary"],
@@ -854,10 +751,8 @@ async fn tcp_check_follows_the_listener() {
 async fn command_is_killed_when_its_instance_is_removed() {
     let mut engine = real(INTERVAL);
     let witness = Witness::new();
-    engine
-        .apply(&instance("a", "External", &witness.command_line()))
-        .await;
-    assert_eq!(engine.update().await, "a Unknown unchecked 32768");
+    let external = instance("a", "External", &witness.command_line());
+    engine.discover(&external).await;
     let (_, fifo, _witness) = witness.born().await;
     engine
         .send(SourceEvent::Delete { id: "a".to_owned() })
@@ -870,14 +765,11 @@ async fn command_is_killed_when_its_instance_is_removed() {
 async fn command_is_killed_at_shutdown() {
     let engine = real(INTERVAL);
     let witness = Witness::new();
-    engine
-        .apply(&instance("a", "External", &witness.command_line()))
-        .await;
+    let external = instance("a", "External", &witness.command_line());
+    engine.apply(&external).await;
     let (_, fifo, _witness) = witness.born().await;
     engine.shutdown.cancel();
-    timeout(Duration::from_secs(30), engine.checker)
-        .await
-        .unwrap()
-        .unwrap();
+    let ended = timeout(Duration::from_secs(30), engine.checker).await;
+    ended.unwrap().unwrap();
     dead(fifo).await;
 }

@@ -5,7 +5,11 @@ use std::{convert::Infallible, net::Ipv4Addr, time::Duration};
 
 use http_body_util::StreamBody;
 use hyper::{Response, body::Frame, server::conn::http2 as server, service::service_fn};
-use tokio::{net::TcpListener, sync::mpsc};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpListener,
+    sync::mpsc,
+};
 
 use super::*;
 use crate::test_tls;
@@ -49,13 +53,13 @@ async fn serve_on<S>(stream: S, script: Script, requests_tx: mpsc::UnboundedSend
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let (script, requests_tx) = (script.clone(), requests_tx.clone());
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             let _ = requests_tx.send((head.uri.to_string(), head.headers, body));
-            let data = script.data.into_iter().map(|it| Frame::data(it.into()));
+            let data = script.data.into_iter().map(|data| Frame::data(data.into()));
             let trailers = headers(&script.trailers);
             let last = (!trailers.is_empty()).then(|| Frame::trailers(trailers));
             let frames = data.chain(last).map(Ok::<Frame<Bytes>, Infallible>);
@@ -67,7 +71,7 @@ where
         }
     });
     let _ = server::Builder::new(TokioExecutor::new())
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), service)
         .await;
 }
 
@@ -193,28 +197,14 @@ async fn malformed_responses_are_errors() {
         data: vec![data.to_vec()],
         ..good.clone()
     };
+    let [mut not_found, mut html, mut unfinished] = [(); 3].map(|()| good.clone());
+    not_found.status = 404;
+    html.headers = vec![("content-type", "text/html")];
+    unfinished.trailers.clear();
     for (script, reason) in [
-        (
-            Script {
-                status: 404,
-                ..good.clone()
-            },
-            "HTTP status 404",
-        ),
-        (
-            Script {
-                headers: vec![("content-type", "text/html")],
-                ..good.clone()
-            },
-            "text/html",
-        ),
-        (
-            Script {
-                trailers: vec![],
-                ..good.clone()
-            },
-            "without a gRPC status",
-        ),
+        (not_found, "HTTP status 404"),
+        (html, "text/html"),
+        (unfinished, "without a gRPC status"),
         (data(&[0, 0, 0]), "shorter than a gRPC message"),
         (data(&[1, 0, 0, 0, 2, 8, 1]), "compressed"),
         (data(&[0, 0, 0, 0, 9, 8, 1]), "not exactly one gRPC message"),
@@ -235,10 +225,8 @@ async fn http1_server_is_an_error() {
     let (listener, target) = listen().await;
     let other = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let answer = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
-        tokio::io::AsyncWriteExt::write_all(&mut stream, answer)
-            .await
-            .unwrap();
+        let response = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
+        stream.write_all(response).await.unwrap();
         stream
     };
     let (outcome, _stream) = tokio::join!(outcome(&target), other);
@@ -252,9 +240,7 @@ async fn silent_server_times_out() {
     let check = tokio::spawn(async move { outcome(&target).await });
     let (mut stream, _) = listener.accept().await.unwrap();
     // The client's preface: from here on, only the response is missing.
-    tokio::io::AsyncReadExt::read_exact(&mut stream, &mut [0; 24])
-        .await
-        .unwrap();
+    stream.read_exact(&mut [0; 24]).await.unwrap();
     tokio::time::pause();
     tokio::time::advance(AMPLE).await;
     let error = check.await.unwrap().unwrap_err();

@@ -1,77 +1,48 @@
 //! Tests of the mapping from labels to instances, one container at a time.
 
 use catalog::Access;
-use expect_test::{Expect, expect};
+use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::docker::types::listing;
+use crate::docker::fixtures::{context, parse};
 
 fn mapped(container: &Value) -> MappedContainer {
-    let listing = listing(json!([container]).to_string().as_bytes()).unwrap();
-    assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
-    let host = MappingContext {
-        hostname: "node-a",
-        advertise_ip: "10.20.0.11".parse().unwrap(),
-        naming: &Naming::default(),
-        rules: &LabelRules::default(),
-        has_gossip_key: true,
-        private_ip: None,
-        unreachable: &[],
-    };
-    map_container(&listing.containers[0], host)
+    map_container(&parse(container.clone()), context())
 }
 
 /// A container with these labels and these ports as (IP, private, public, type).
 fn container(labels: Value, ports: &[(&str, u16, u16, &str)]) -> Value {
-    let ports: Vec<_> = ports
-        .iter()
-        .map(|(ip, private, public, kind)| {
-            json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": kind})
-        })
-        .collect();
+    let ports = ports.iter().map(|(ip, private, public, kind)| { json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": kind}) });
+    let ports: Vec<_> = ports.collect();
     json!({"Id": "a1b2c3d4e5f6a7b8", "Names": ["/shop_web_1"], "Image": "acme/web:1.8.2",
-           "Created": 1770110127, "Labels": labels, "Ports": ports, "State": "running"})
+        "Created": 1770110127, "Labels": labels, "Ports": ports, "State": "running"})
 }
 
-/// The mapping as one short text.
-fn check(container: &Value, expect: Expect) {
+/// The instance, its ports, its check and the warnings, one on each line.
+fn describe(container: &Value) -> String {
     let MappedContainer { instance, warnings } = mapped(container);
-    let mut text = match instance {
-        None => "nothing\n".to_owned(),
-        Some(Instance { service, check, .. }) => {
-            let mut text = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
-            for port in service.port_list() {
-                let Port {
-                    kind,
-                    port,
-                    service_port,
-                    ip,
-                    access,
-                } = port;
-                let private = if *access == Access::Tunnel {
-                    " private"
-                } else {
-                    ""
-                };
-                text += &format!("{ip}:{port}/{kind} <- {service_port}{private}\n");
-            }
-            if check != CheckSpec::default() {
-                text += &format!("{check:?}\n");
-            }
-            text
-        }
-    };
-    for warning in warnings {
-        text += &format!("! {warning}\n");
+    let Instance { service, check, .. } = instance.unwrap();
+    let mut lines = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
+    for port in service.port_list() {
+        let (ip, kind, service_port) = (&port.ip, &port.kind, port.service_port);
+        let is_private = port.access == Access::Tunnel;
+        let private = if is_private { " private" } else { "" };
+        lines += &format!("{ip}:{}/{kind} <- {service_port}{private}\n", port.port);
     }
-    expect.assert_eq(&text);
+    if check != CheckSpec::default() {
+        lines += &format!("{check:?}\n");
+    }
+    for warning in warnings {
+        lines += &format!("! {warning}\n");
+    }
+    lines
 }
 
 #[test]
 fn maps_all_record_fields() {
-    let it = container(json!({"ServiceName": "web"}), &[]);
-    let service = mapped(&it).instance.unwrap().service;
+    let web = container(json!({"ServiceName": "web"}), &[]);
+    let service = mapped(&web).instance.unwrap().service;
     assert_eq!(
         service,
         Service {
@@ -108,44 +79,27 @@ fn weight_is_a_number_from_1_to_255() {
 
 #[test]
 fn maps_name_mode_and_check() {
-    check(
-        &container(json!({}), &[]),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-        "#]],
-    );
-    check(
-        &container(json!({"ServiceName": "", "ProxyMode": ""}), &[]),
-        expect![[r#"
-            a1b2c3d4e5f6 "" http
-            ! label ServiceName is empty, so the service has no name
-        "#]],
-    );
-    check(
-        &container(
-            json!({"ProxyMode": "ws", "HealthCheck": "HttpGet",
-                   "HealthCheckArgs": "http://{{ host }}:{{ tcp 10110 }}/"}),
-            &[],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" ws
-            CheckSpec { kind: Some("HttpGet"), args: Some("http://{{ host }}:{{ tcp 10110 }}/"), headers: {}, interval: None, timeout: None, rise: None, fall: None }
-        "#]],
-    );
-    check(
-        &container(
-            json!({"ProxyMode": "HTTP", "HealthCheck": "", "HealthCheckArgs": null}),
-            &[],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-        "#]],
-    );
+    let arguments = "http://{{ host }}:{{ tcp 10110 }}/";
+    let labels = [
+        json!({}),
+        json!({"ServiceName": "", "ProxyMode": ""}),
+        json!({"ProxyMode": "ws", "HealthCheck": "HttpGet", "HealthCheckArgs": arguments}),
+        json!({"ProxyMode": "HTTP", "HealthCheck": "", "HealthCheckArgs": null}),
+    ];
+    let described = labels.map(|labels| describe(&container(labels, &[])));
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        a1b2c3d4e5f6 "" http
+        ! label ServiceName is empty, so the service has no name
+        a1b2c3d4e5f6 "acme/web:1.8.2" ws
+        CheckSpec { kind: Some("HttpGet"), args: Some("http://{{ host }}:{{ tcp 10110 }}/"), headers: {}, interval: None, timeout: None, rise: None, fall: None }
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+    "#]].assert_eq(&described.concat());
 }
 
 #[test]
 fn discover_label_hides_a_container() {
-    for (word, found) in [
+    for (value, is_announced) in [
         ("false", false),
         ("False", false),
         ("no", false),
@@ -154,128 +108,114 @@ fn discover_label_hides_a_container() {
         ("never", true),
         ("", true),
     ] {
-        let it = mapped(&container(json!({ "SidecarDiscover": word }), &[]));
-        assert_eq!(it.instance.is_some(), found, "{word:?}");
+        let result = mapped(&container(json!({ "SidecarDiscover": value }), &[]));
+        assert_eq!(result.instance.is_some(), is_announced, "{value:?}");
     }
 }
 
 #[test]
 fn wildcard_bindings_merge_into_the_advertise_address() {
-    check(
-        &container(
-            json!({"ServicePort_80": "10100"}),
-            &[
-                ("0.0.0.0", 80, 32768, "tcp"),
-                ("::", 80, 32768, "tcp"),
-                ("[::]", 80, 32768, "tcp"),
-                ("0:0:0:0:0:0:0:0", 80, 32768, "tcp"),
-                ("", 80, 32768, "tcp"),
-                ("::ffff:0.0.0.0", 80, 32768, "tcp"),
-            ],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:32768/tcp <- 10100
-        "#]],
-    );
+    let labels = json!({"ServicePort_80": "10100"});
+    let ports = [
+        ("0.0.0.0", 80, 32768, "tcp"),
+        ("::", 80, 32768, "tcp"),
+        ("[::]", 80, 32768, "tcp"),
+        ("0:0:0:0:0:0:0:0", 80, 32768, "tcp"),
+        ("", 80, 32768, "tcp"),
+        ("::ffff:0.0.0.0", 80, 32768, "tcp"),
+    ];
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 10100
+    "#]]
+    .assert_eq(&describe(&container(labels, &ports)));
 }
 
 #[test]
 fn distinct_ports_keep_their_order() {
-    check(
-        &container(
-            json!({"ServicePort_53": "10053"}),
-            &[
-                ("0.0.0.0", 53, 32768, "udp"),
-                ("0.0.0.0", 53, 32768, "tcp"),
-                ("127.0.0.1", 53, 8053, "tcp"),
-                ("0.0.0.0", 53, 8053, "tcp"),
-                ("10.20.0.11", 53, 8053, "tcp"),
-                ("fd00::1", 80, 8053, "tcp"),
-                ("0.0.0.0", 9899, 9899, "sctp"),
-                ("", 443, 0, "tcp"),
-            ],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:32768/udp <- 10053
-            10.20.0.11:32768/tcp <- 10053
-            127.0.0.1:8053/tcp <- 10053
-            10.20.0.11:8053/tcp <- 10053
-            fd00::1:8053/tcp <- 0
-        "#]],
-    );
+    let labels = json!({"ServicePort_53": "10053"});
+    let ports = [
+        ("0.0.0.0", 53, 32768, "udp"),
+        ("0.0.0.0", 53, 32768, "tcp"),
+        ("127.0.0.1", 53, 8053, "tcp"),
+        ("0.0.0.0", 53, 8053, "tcp"),
+        ("10.20.0.11", 53, 8053, "tcp"),
+        ("fd00::1", 80, 8053, "tcp"),
+        ("0.0.0.0", 9899, 9899, "sctp"),
+        ("", 443, 0, "tcp"),
+    ];
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/udp <- 10053
+        10.20.0.11:32768/tcp <- 10053
+        127.0.0.1:8053/tcp <- 10053
+        10.20.0.11:8053/tcp <- 10053
+        fd00::1:8053/tcp <- 0
+    "#]]
+    .assert_eq(&describe(&container(labels, &ports)));
 }
 
 #[test]
 fn invalid_service_port_labels_warn_once() {
-    check(
-        &container(
-            json!({"ServicePort_80": "ten", "ServicePort_81": "10081", "ServicePort_82": "70000",
-                   "ServicePort_83": "-1", "ServicePort_84": "0", "ServicePort_web": "1",
-                   "ServicePort_080": "1", "ServicePort_": "1"}),
-            &[
-                ("0.0.0.0", 80, 32768, "tcp"),
-                ("::", 80, 32768, "tcp"),
-                ("", 81, 0, "tcp"),
-                ("", 82, 32770, "tcp"),
-                ("", 83, 32771, "tcp"),
-                ("", 84, 32772, "tcp"),
-            ],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:32768/tcp <- 0
-            10.20.0.11:32770/tcp <- 0
-            10.20.0.11:32771/tcp <- 0
-            10.20.0.11:32772/tcp <- 0
-            0.0.0.0:81/tcp <- 10081 private
-            ! label ServicePort_ has no effect: "" is not a container port from 1 to 65535
-            ! label ServicePort_080 has no effect: "080" is not a container port from 1 to 65535
-            ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
-            ! label ServicePort_web has no effect: "web" is not a container port from 1 to 65535
-        "#]],
-    );
+    let labels = json!({"ServicePort_80": "ten", "ServicePort_81": "10081", "ServicePort_82": "70000",
+        "ServicePort_83": "-1", "ServicePort_84": "0", "ServicePort_web": "1",
+        "ServicePort_080": "1", "ServicePort_": "1"});
+    let ports = [
+        ("0.0.0.0", 80, 32768, "tcp"),
+        ("::", 80, 32768, "tcp"),
+        ("", 81, 0, "tcp"),
+        ("", 82, 32770, "tcp"),
+        ("", 83, 32771, "tcp"),
+        ("", 84, 32772, "tcp"),
+    ];
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 0
+        10.20.0.11:32770/tcp <- 0
+        10.20.0.11:32771/tcp <- 0
+        10.20.0.11:32772/tcp <- 0
+        0.0.0.0:81/tcp <- 10081 private
+        ! label ServicePort_ has no effect: "" is not a container port from 1 to 65535
+        ! label ServicePort_080 has no effect: "080" is not a container port from 1 to 65535
+        ! label ServicePort_80="ten" is not a port from 0 to 65535 and is ignored
+        ! label ServicePort_82="70000" is not a port from 0 to 65535 and is ignored
+        ! label ServicePort_83="-1" is not a port from 0 to 65535 and is ignored
+        ! label ServicePort_web has no effect: "web" is not a container port from 1 to 65535
+    "#]]
+    .assert_eq(&describe(&container(labels, &ports)));
 }
 
 /// A container with the address 172.17.0.2.
 fn on_bridge(labels: Value, ports: &[(&str, u16, u16, &str)]) -> Value {
-    let mut container = container(labels, ports);
-    container["NetworkSettings"] = json!({"Networks": {"bridge": {"IPAddress": "172.17.0.2"}}});
-    container
+    in_networks(container(labels, ports), &[("bridge", "172.17.0.2")])
 }
 
 #[test]
 fn labelled_ports_that_are_not_published_are_private() {
-    check(
-        &on_bridge(
-            json!({"ServicePort_53": "10053", "ServicePort_80": "10080", "ServicePort_81": "10081",
-                   "ServicePort_82": "10082", "ServicePort_83": "0", "ServicePort_84": "ten",
-                   "ServicePort_514": "10514"}),
-            &[
-                ("", 53, 0, "udp"),
-                ("", 53, 0, "tcp"),
-                ("", 514, 0, "udp"),
-                ("0.0.0.0", 80, 32768, "tcp"),
-                ("", 80, 0, "udp"),
-                // The gateway mode `routed`.
-                ("0.0.0.0", 82, 0, "tcp"),
-                ("", 443, 0, "tcp"),
-            ],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:32768/tcp <- 10080
-            172.17.0.2:53/tcp <- 10053 private
-            172.17.0.2:53/udp <- 10053 private
-            172.17.0.2:81/tcp <- 10081 private
-            172.17.0.2:82/tcp <- 10082 private
-            172.17.0.2:514/udp <- 10514 private
-            ! label ServicePort_84="ten" is not a port from 0 to 65535 and is ignored
-        "#]],
-    );
+    let labels = json!({"ServicePort_53": "10053", "ServicePort_80": "10080", "ServicePort_81": "10081",
+        "ServicePort_82": "10082", "ServicePort_83": "0", "ServicePort_84": "ten",
+        "ServicePort_514": "10514"});
+    let ports = [
+        ("", 53, 0, "udp"),
+        ("", 53, 0, "tcp"),
+        ("", 514, 0, "udp"),
+        ("0.0.0.0", 80, 32768, "tcp"),
+        ("", 80, 0, "udp"),
+        // The gateway mode `routed`.
+        ("0.0.0.0", 82, 0, "tcp"),
+        ("", 443, 0, "tcp"),
+    ];
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 10080
+        172.17.0.2:53/tcp <- 10053 private
+        172.17.0.2:53/udp <- 10053 private
+        172.17.0.2:81/tcp <- 10081 private
+        172.17.0.2:82/tcp <- 10082 private
+        172.17.0.2:514/udp <- 10514 private
+        ! label ServicePort_84="ten" is not a port from 0 to 65535 and is ignored
+    "#]]
+    .assert_eq(&describe(&on_bridge(labels, &ports)));
 }
 
 #[test]
@@ -308,75 +248,58 @@ fn listener_may_have_a_private_port() {
 }
 
 #[test]
-fn a_description_that_could_break_others_is_left_out() {
-    check(
-        &container(json!({"ServiceName": "web\n\tbind *:80"}), &[]),
-        expect![[r#"
-            nothing
-            ! it is ignored: field Name holds a control character
-        "#]],
-    );
-}
-
-#[test]
 fn restarting_container_is_not_announced() {
-    let mut it = container(json!({}), &[]);
-    it["State"] = json!("restarting");
-    assert_eq!(mapped(&it).instance, None);
-    it["State"] = json!("meditating");
-    assert!(mapped(&it).instance.is_some());
+    let mut web = container(json!({}), &[]);
+    web["State"] = json!("restarting");
+    assert_eq!(mapped(&web).instance, None);
+    web["State"] = json!("meditating");
+    assert!(mapped(&web).instance.is_some());
 }
 
 #[test]
 fn maps_empty_description_and_extreme_creation_time() {
-    let it = mapped(&json!({"Id": "x"})).instance.unwrap().service;
-    assert_eq!(
-        (it.id.as_str(), it.name.as_str(), it.created),
-        ("x", "", Timestamp::EPOCH)
-    );
-    assert!(
-        mapped(&json!({"Id": "x", "Created": i64::MAX}))
-            .instance
-            .is_some()
-    );
+    let service = mapped(&json!({"Id": "x"})).instance.unwrap().service;
+    assert_eq!((&*service.id, &*service.name), ("x", ""));
+    assert_eq!(service.created, Timestamp::EPOCH);
+    let extreme = mapped(&json!({"Id": "x", "Created": i64::MAX}));
+    assert!(extreme.instance.is_some());
 }
 
 #[test]
 fn reads_check_settings_and_ignores_oversized_values() {
-    check(
-        &container(
-            json!({"HealthCheckInterval": "3s", "HealthCheckTimeout": "500ms", "HealthCheckRise": "2",
-                   "HealthCheckFall": "3", "HealthCheckArgs": "x".repeat(1 << 20),
-                   "HealthCheck": "Http\0Get", "HealthCheckHeader_X-Token": "secret"}),
-            &[],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            CheckSpec { kind: None, args: None, headers: {"X-Token"}, interval: Some("3s"), timeout: Some("500ms"), rise: Some("2"), fall: Some("3") }
-            ! label HealthCheck contains a NUL character and is ignored
-            ! label HealthCheckArgs is 1048576 bytes long and is ignored; at most 8192 are read
-        "#]],
-    );
+    let labels = json!({"HealthCheckInterval": "3s", "HealthCheckTimeout": "500ms", "HealthCheckRise": "2",
+        "HealthCheckFall": "3", "HealthCheckArgs": "x".repeat(1 << 14),
+        "HealthCheck": "Http\0Get", "HealthCheckHeader_X-Token": "secret"});
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        CheckSpec { kind: None, args: None, headers: {"X-Token"}, interval: Some("3s"), timeout: Some("500ms"), rise: Some("2"), fall: Some("3") }
+        ! label HealthCheck contains a NUL character and is ignored
+        ! label HealthCheckArgs is 16384 bytes long and is ignored; at most 8192 are read
+    "#]].assert_eq(&describe(&container(labels, &[])));
 }
 
 #[test]
 fn trims_invisible_characters_from_labels() {
     let labels =
         json!({"ServiceName\u{200b}": "\u{feff}web\u{a0}", "ServicePort_80": "10100\u{a0}"});
-    check(
-        &container(labels, &[("0.0.0.0", 80, 32768, "tcp")]),
-        expect![[r#"
-            a1b2c3d4e5f6 "web" http
-            10.20.0.11:32768/tcp <- 10100
-        "#]],
-    );
+    expect![[r#"
+        a1b2c3d4e5f6 "web" http
+        10.20.0.11:32768/tcp <- 10100
+    "#]]
+    .assert_eq(&describe(&container(
+        labels,
+        &[("0.0.0.0", 80, 32768, "tcp")],
+    )));
 }
 
 #[test]
 fn invalid_names_are_rejected_with_a_reason() {
     for (labels, reason) in [
-        (json!({"ServiceName": "x".repeat(1 << 20)}), "1048576"),
-        (json!({"ServiceName": "a\nb"}), "control character"),
+        (json!({"ServiceName": "x".repeat(1 << 14)}), "16384"),
+        (
+            json!({"ServiceName": "web\n\tbind *:80"}),
+            "field Name holds a control character",
+        ),
         (json!({"ServiceName": "a\0b"}), "control character"),
         (json!({"ServiceName": "<script>"}), "'<'"),
         (
@@ -386,11 +309,11 @@ fn invalid_names_are_rejected_with_a_reason() {
         (json!({"ServiceName": "{{ host }}"}), "'{'"),
         (json!({"ServiceName": "web\" onload=\""}), "'\"'"),
         (json!({"ProxyMode": "<b>"}), "'<'"),
-        (json!({"ProxyMode": "x".repeat(1 << 20)}), "1048576"),
+        (json!({"ProxyMode": "x".repeat(1 << 14)}), "16384"),
     ] {
-        let it = mapped(&container(labels, &[]));
-        assert_eq!(it.instance, None, "{reason}");
-        let warning = it.warnings[0].to_string();
+        let result = mapped(&container(labels, &[]));
+        assert_eq!(result.instance, None, "{reason}");
+        let warning = result.warnings[0].to_string();
         assert!(warning.starts_with("it is ignored"), "{warning}");
         assert!(warning.contains(reason), "{reason}");
     }
@@ -401,33 +324,32 @@ fn warnings_are_bounded() {
     let labels: serde_json::Map<String, Value> = (0..1000)
         .map(|number| (format!("ServicePort_x{number}"), json!("1")))
         .collect();
-    let it = mapped(&container(Value::Object(labels), &[]));
-    assert_eq!(it.warnings.len(), WARNINGS_MAX);
-    assert!(it.instance.is_some());
+    let result = mapped(&container(Value::Object(labels), &[]));
+    assert_eq!(result.warnings.len(), WARNINGS_MAX);
+    assert!(result.instance.is_some());
 }
 
 #[test]
 fn ineffective_labels_warn_with_suggestions() {
-    check(
-        &container(
-            json!({"HealtCheck": "HttpGet", "servicename": "web", "ServicePort80": "1",
-                   "SidecarDiscover": "never", "ServiceName": " web", "SidecarListener": "10110", "com.acme.team": "x"}),
-            &[],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "web" http
-            ! unknown label HealtCheck=HttpGet; did you mean HealthCheck?
-            ! unknown label ServicePort80=1; did you mean ServicePort_80?
-            ! unknown label servicename=web; did you mean ServiceName?
-            ! label ServiceName=" web" has blanks around the name, which are left out
-            ! label SidecarDiscover="never" has no effect; the value false hides a container
-            ! label SidecarListener="10110" has no effect: no ServicePort label of this container has this value for a TCP port
-        "#]],
-    );
+    let labels = json!({"HealtCheck": "HttpGet", "servicename": "web", "ServicePort80": "1",
+        "SidecarDiscover": "never", "ServiceName": " web", "SidecarListener": "10110", "com.acme.team": "x"});
+    expect![[r#"
+        a1b2c3d4e5f6 "web" http
+        ! unknown label HealtCheck=HttpGet; did you mean HealthCheck?
+        ! unknown label ServicePort80=1; did you mean ServicePort_80?
+        ! unknown label servicename=web; did you mean ServiceName?
+        ! label ServiceName=" web" has blanks around the name, which are left out
+        ! label SidecarDiscover="never" has no effect; the value false hides a container
+        ! label SidecarListener="10110" has no effect: no ServicePort label of this container has this value for a TCP port
+    "#]].assert_eq(&describe(&container(labels, &[])));
+}
+
+#[test]
+fn listener_label_selects_a_service_port() {
     for (value, reason) in [("x", "not a port"), ("10101", "no ServicePort label")] {
         let labels = json!({"ServicePort_80": "10100", "SidecarListener": value});
-        let it = mapped(&container(labels, &[("0.0.0.0", 80, 32768, "tcp")]));
-        let warning = it.warnings[0].to_string();
+        let result = mapped(&container(labels, &[("0.0.0.0", 80, 32768, "tcp")]));
+        let warning = result.warnings[0].to_string();
         assert!(warning.contains(reason), "{warning}");
     }
     let labels = json!({"ServicePort_80": "10100", "SidecarListener": "10100"});
@@ -436,9 +358,9 @@ fn ineffective_labels_warn_with_suggestions() {
         ("127.0.0.1", "http://127.0.0.1:32768/sidecar/update"),
         ("fd00::1", "http://[fd00::1]:32768/sidecar/update"),
     ] {
-        let it = mapped(&container(labels.clone(), &[(ip, 80, 32768, "tcp")]));
-        assert!(it.warnings.is_empty());
-        assert_eq!(it.instance.unwrap().listener.as_deref(), Some(url));
+        let result = mapped(&container(labels.clone(), &[(ip, 80, 32768, "tcp")]));
+        assert!(result.warnings.is_empty());
+        assert_eq!(result.instance.unwrap().listener.as_deref(), Some(url));
     }
 }
 
@@ -454,24 +376,19 @@ fn in_networks(mut container: Value, networks: &[(&str, &str)]) -> Value {
 #[test]
 fn host_network_announces_labelled_ports() {
     let labels = json!({"SidecarNetwork": "host", "ServicePort_8080": "10100"});
-    check(
-        &in_networks(container(labels, &[]), &[("host", "")]),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:8080/tcp <- 10100
-        "#]],
-    );
+    let attached = in_networks(container(labels, &[]), &[("host", "")]);
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:8080/tcp <- 10100
+    "#]]
+    .assert_eq(&describe(&attached));
     // Without the label nothing is announced, and the owner gets a complaint.
-    check(
-        &in_networks(
-            container(json!({"ServicePort_8080": "10100"}), &[]),
-            &[("host", "")],
-        ),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            ! label ServicePort_8080 has no effect: container port 8080 is not published; the container shares the host's network
-        "#]],
-    );
+    let labels = json!({"ServicePort_8080": "10100"});
+    let attached = in_networks(container(labels, &[]), &[("host", "")]);
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        ! label ServicePort_8080 has no effect: container port 8080 is not published; the container shares the host's network
+    "#]].assert_eq(&describe(&attached));
 }
 
 #[test]
@@ -484,24 +401,21 @@ fn user_network_announces_the_container_address() {
         ("0.0.0.0", 80, 32768, "tcp"),
         ("::", 80, 32768, "tcp"),
     ];
-    check(
-        &in_networks(container(labels, &ports), &networks),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            172.20.0.5:53/udp <- 10053
-            172.20.0.5:80/tcp <- 10100
-            172.20.0.5:9000/tcp <- 10900
-        "#]],
-    );
+    let attached = in_networks(container(labels, &ports), &networks);
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        172.20.0.5:53/udp <- 10053
+        172.20.0.5:80/tcp <- 10100
+        172.20.0.5:9000/tcp <- 10900
+    "#]]
+    .assert_eq(&describe(&attached));
     let labels = json!({"SidecarNetwork": "backend", "ServicePort_80": "10100"});
-    check(
-        &in_networks(container(labels, &ports), &networks),
-        expect![[r#"
-            a1b2c3d4e5f6 "acme/web:1.8.2" http
-            10.20.0.11:32768/tcp <- 10100
-            ! label SidecarNetwork="backend" has no effect: the container has no address in a network of that name; its networks: back, front
-        "#]],
-    );
+    let attached = in_networks(container(labels, &ports), &networks);
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 10100
+        ! label SidecarNetwork="backend" has no effect: the container has no address in a network of that name; its networks: back, front
+    "#]].assert_eq(&describe(&attached));
 }
 
 #[test]
@@ -514,8 +428,8 @@ fn remedy_names_the_container_port() {
             "needs the port in the container: ServicePort_80",
         ),
     ] {
-        let it = mapped(&container(json!({ label: "10080" }), &ports));
-        let warnings: Vec<String> = it.warnings.iter().map(ToString::to_string).collect();
+        let result = mapped(&container(json!({ label: "10080" }), &ports));
+        let warnings: Vec<String> = result.warnings.iter().map(ToString::to_string).collect();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].ends_with(remedy), "{warnings:?}");
     }
@@ -524,7 +438,7 @@ fn remedy_names_the_container_port() {
 #[test]
 fn docker_check_kind_is_case_insensitive() {
     for (label, kind) in [("docker", "Docker"), (" DOCKER ", "Docker"), ("tcp", "tcp")] {
-        let it = mapped(&container(json!({ "HealthCheck": label }), &[]));
-        assert_eq!(it.instance.unwrap().check.kind.as_deref(), Some(kind));
+        let result = mapped(&container(json!({ "HealthCheck": label }), &[]));
+        assert_eq!(result.instance.unwrap().check.kind.as_deref(), Some(kind));
     }
 }

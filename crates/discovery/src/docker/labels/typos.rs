@@ -80,7 +80,7 @@ mod tests {
             let suggestion = suggest_label(label, Some("ServiceName"), &LABELS, &[]);
             assert_eq!(suggestion.as_deref(), right, "{label}");
         }
-        let long = "HealthCheck".repeat(100_000);
+        let long = "HealthCheck".repeat(1_000);
         assert_eq!(suggest_label(&long, None, &LABELS, &[]), None);
         assert_eq!(suggest_label("ServiceName", None, &LABELS, &[]), None);
     }

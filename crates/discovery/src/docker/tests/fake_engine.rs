@@ -1,7 +1,7 @@
 //! Fake Docker engine on a Unix socket, and the source that follows it. The engine answers from a list of
 //! containers that the test changes; the test writes the events byte by byte.
 
-use std::sync::Arc;
+use std::{ops::Deref, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use tokio::{
@@ -21,86 +21,69 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) const A: &str = "aaaaaaaaaaaa0000000000000000000000000000000000000000000000000000";
 pub(super) const B: &str = "bbbbbbbbbbbb0000000000000000000000000000000000000000000000000000";
 
-/// Running containers, as the engine lists them.
-type Containers = Arc<Mutex<Vec<Value>>>;
-/// The engine's software, and whether it reports `live-restore`.
-type Settings = Arc<Mutex<(&'static str, bool)>>;
+/// Data that the test and the engine's task share.
+pub(super) struct EngineState {
+    /// Containers, as the engine lists them.
+    pub(super) containers: Mutex<Vec<Value>>,
+    /// The engine's software, and whether it reports `live-restore`.
+    pub(super) settings: Mutex<(&'static str, bool)>,
+    /// Request lines, in order.
+    pub(super) requests: Mutex<Vec<String>>,
+    streams_tx: mpsc::Sender<UnixStream>,
+    /// The numbers of answered requests: for the settings, and others.
+    answers_tx: watch::Sender<(usize, usize)>,
+}
 
 pub(super) struct FakeEngine {
-    pub(super) containers: Containers,
-    pub(super) settings: Settings,
+    state: Arc<EngineState>,
     /// The event connections, in the order they were opened.
     streams_rx: mpsc::Receiver<UnixStream>,
-    /// Request lines, in order.
-    pub(super) requests: Arc<Mutex<Vec<String>>>,
-    /// The numbers of answered requests since the engine was started: for its settings, and others.
-    answers_rx: watch::Receiver<(usize, usize)>,
     pub(super) task: JoinHandle<()>,
     pub(super) directory: tempfile::TempDir,
+}
+
+impl Deref for FakeEngine {
+    type Target = EngineState;
+
+    fn deref(&self) -> &EngineState {
+        &self.state
+    }
 }
 
 impl FakeEngine {
     pub(super) fn start(containers: Vec<Value>) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let containers: Containers = Arc::new(Mutex::new(containers));
-        let settings = Arc::new(Mutex::new(("Docker/20.10.24", false)));
-        let requests = Arc::default();
         let listener = UnixListener::bind(directory.path().join("docker.sock")).unwrap();
-        let (task, streams_rx, answers_rx) =
-            Self::serve(listener, &containers, &settings, &requests);
+        let (streams_tx, streams_rx) = mpsc::channel(8);
+        let state = Arc::new(EngineState {
+            containers: Mutex::new(containers),
+            settings: Mutex::new(("Docker/20.10.24", false)),
+            requests: Mutex::default(),
+            streams_tx,
+            answers_tx: watch::Sender::default(),
+        });
         Self {
-            containers,
-            settings,
+            task: tokio::spawn(serve(listener, state.clone())),
+            state,
             streams_rx,
-            requests,
-            answers_rx,
-            task,
             directory,
         }
     }
 
-    fn serve(
-        listener: UnixListener,
-        containers: &Containers,
-        settings: &Settings,
-        requests: &Arc<Mutex<Vec<String>>>,
-    ) -> (
-        JoinHandle<()>,
-        mpsc::Receiver<UnixStream>,
-        watch::Receiver<(usize, usize)>,
-    ) {
-        let (streams_tx, streams_rx) = mpsc::channel(8);
-        let (containers, requests) = (Arc::clone(containers), Arc::clone(requests));
-        let settings = Arc::clone(settings);
-        let (answers_tx, answers_rx) = watch::channel((0, 0));
-        let task = tokio::spawn(async move {
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                answer(stream, &containers, &settings, &requests, &streams_tx).await;
-                let latest = requests.lock().await.last().cloned();
-                let is_info = latest.is_some_and(|request| request.contains("/info "));
-                answers_tx.send_modify(|(infos, others)| {
-                    *if is_info { infos } else { others } += 1;
-                });
-            }
-        });
-        (task, streams_rx, answers_rx)
-    }
-
     pub(super) fn endpoint(&self) -> Endpoint {
-        Endpoint::Unix(self.directory.path().join("docker.sock"))
+        Endpoint::Unix(self.socket())
     }
 
     /// Stops listening, like an engine that ends.
-    pub(super) async fn stop(&mut self) {
+    async fn stop(&mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
-        std::fs::remove_file(self.directory.path().join("docker.sock")).unwrap();
+        std::fs::remove_file(self.socket()).unwrap();
     }
 
     /// Opens the socket, like an engine that starts and does not answer yet.
     pub(super) fn open_socket(&self) -> UnixListener {
-        UnixListener::bind(self.directory.path().join("docker.sock")).unwrap()
+        UnixListener::bind(self.socket()).unwrap()
     }
 
     pub(super) fn start_again(&mut self) {
@@ -109,39 +92,29 @@ impl FakeEngine {
 
     /// Answers requests, also those that the socket has accepted before.
     pub(super) fn serve_at(&mut self, listener: UnixListener) {
-        (self.task, self.streams_rx, self.answers_rx) =
-            Self::serve(listener, &self.containers, &self.settings, &self.requests);
+        self.task = tokio::spawn(serve(listener, self.state.clone()));
     }
 
     /// Waits until the source has read the settings this many times.
     pub(super) async fn settings_read(&mut self, times: usize) {
-        let read = self.answers_rx.wait_for(|(infos, _)| *infos >= times);
-        let read = timeout(PATIENCE, read).await;
-        read.expect("a request in time").expect("a running engine");
+        let mut answers_rx = self.answers_tx.subscribe();
+        let read = answers_rx.wait_for(|(infos, _)| *infos >= times);
+        timeout(PATIENCE, read).await.unwrap().unwrap();
     }
 
     pub(super) async fn event_stream(&mut self) -> UnixStream {
         let stream = timeout(PATIENCE, self.streams_rx.recv()).await;
-        stream
-            .expect("a subscription in time")
-            .expect("a running engine")
+        stream.expect("a subscription in time").unwrap()
     }
-}
 
-/// Sends an event and waits until the source has refreshed its container, with this number of requests.
-pub(super) async fn send_and_wait(
-    engine: &mut FakeEngine,
-    stream: &mut UnixStream,
-    event: &str,
-    requests: usize,
-) {
-    let (_, before) = *engine.answers_rx.borrow_and_update();
-    send(stream, &[event]).await;
-    let looked = engine
-        .answers_rx
-        .wait_for(|(_, others)| *others >= before + requests);
-    let looked = timeout(PATIENCE, looked).await;
-    looked.expect("a look in time").expect("a running engine");
+    pub(super) fn socket(&self) -> PathBuf {
+        self.directory.path().join("docker.sock")
+    }
+
+    /// Replaces the container at this position, without an event.
+    pub(super) async fn set(&self, index: usize, container: Value) {
+        self.containers.lock().await[index] = container;
+    }
 }
 
 impl Drop for FakeEngine {
@@ -150,14 +123,20 @@ impl Drop for FakeEngine {
     }
 }
 
+async fn serve(listener: UnixListener, state: Arc<EngineState>) {
+    loop {
+        let (stream, _) = listener.accept().await.unwrap();
+        respond(stream, &state).await;
+        let latest = state.requests.lock().await.last().cloned();
+        let is_info = latest.is_some_and(|request| request.contains("/info "));
+        state.answers_tx.send_modify(|(infos, others)| {
+            *if is_info { infos } else { others } += 1;
+        });
+    }
+}
+
 /// Answers one request. Event connections get their head and are passed to the test.
-async fn answer(
-    mut stream: UnixStream,
-    containers: &Containers,
-    settings: &Settings,
-    requests: &Mutex<Vec<String>>,
-    streams_tx: &mpsc::Sender<UnixStream>,
-) {
+async fn respond(mut stream: UnixStream, state: &EngineState) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         let Ok(byte) = stream.read_u8().await else {
@@ -167,84 +146,49 @@ async fn answer(
     }
     let request = String::from_utf8(request).unwrap();
     let line = request.lines().next().unwrap().to_owned();
-    requests.lock().await.push(line.clone());
+    state.requests.lock().await.push(line.clone());
     let path = line.split(' ').nth(1).unwrap();
-    if path == "/_ping" {
-        let head = "HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nContent-Length: 2\r\n\r\nOK";
-        // The source may have given up while the engine was starting.
-        let _ = stream.write_all(head.as_bytes()).await;
-    } else if path == "/v1.41/info" {
-        let (software, live_restore) = *settings.lock().await;
-        let body = json!({"LiveRestoreEnabled": live_restore}).to_string();
-        let head = format!(
-            "HTTP/1.1 200 OK\r\nServer: {software} (linux)\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream
-            .write_all(format!("{head}{body}").as_bytes())
-            .await
-            .unwrap();
-    } else if path.starts_with("/v1.41/events?filters=%7B") {
-        let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\
-                    Transfer-Encoding: chunked\r\n\r\n";
+    if path.starts_with("/v1.41/events?filters=%7B") {
+        let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
         if path.contains("create") {
             // No test creates containers: the stream is open and silent.
             tokio::spawn(async move { stream.read_u8().await });
         } else {
-            streams_tx.send(stream).await.unwrap();
+            state.streams_tx.send(stream).await.unwrap();
         }
-    } else if let Some(id) = path
-        .strip_prefix("/v1.41/containers/")
-        .and_then(|it| it.strip_suffix("/json"))
-    {
-        let listed = containers.lock().await.clone();
-        let found = listed.iter().find(|it| it["Id"] == id);
-        let (status, body) = match found {
-            Some(container) => ("200 OK", container["Inspected"].to_string()),
-            None => (
-                "404 Not Found",
-                r#"{"message":"No such container"}"#.to_owned(),
-            ),
-        };
-        let head = format!(
-            "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream
-            .write_all(format!("{head}{body}").as_bytes())
-            .await
-            .unwrap();
-    } else if let Some(driver) = path.strip_prefix("/v1.41/networks/") {
-        let body = json!({ "Name": driver, "Driver": driver }).to_string();
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
-        stream
-            .write_all(format!("{head}{body}").as_bytes())
-            .await
-            .unwrap();
-    } else if path.starts_with("/v1.41/containers/json") {
-        let listed = containers.lock().await.clone();
-        let asked = |it: &&Value| {
-            if it["State"] == "exited" && !path.ends_with("?all=1") {
-                return false;
-            }
-            let id = it["Id"].as_str().unwrap_or("none");
-            path.ends_with("/json") || path.ends_with("?all=1") || path.contains(id)
-        };
-        let body = Value::from_iter(listed.iter().filter(asked).cloned()).to_string();
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
-        stream
-            .write_all(format!("{head}{body}").as_bytes())
-            .await
-            .unwrap();
-    } else {
-        let head = "HTTP/1.1 404 Not Found\r\nContent-Length: 26\r\n\r\n";
-        let body = r#"{"message":"page not found"}"#;
-        stream
-            .write_all(format!("{head}{body}").as_bytes())
-            .await
-            .unwrap();
+        return;
     }
+    let (software, live_restore) = *state.settings.lock().await;
+    let containers = state.containers.lock().await.clone();
+    let (status, body) = match document(path, &containers, live_restore) {
+        Some(body) => ("200 OK", body.to_string()),
+        None => ("404 Not Found", json!({"message": "not found"}).to_string()),
+    };
+    let fields = format!("Api-Version: 1.41\r\nServer: {software} (linux)");
+    let length = body.len();
+    let response =
+        format!("HTTP/1.1 {status}\r\n{fields}\r\nContent-Length: {length}\r\n\r\n{body}");
+    // The source may have given up while the engine was starting.
+    let _ = stream.write_all(response.as_bytes()).await;
+}
+
+/// The document at a path of the API. Each network is named after its driver.
+fn document(path: &str, containers: &[Value], live_restore: bool) -> Option<Value> {
+    let has_id = |container: &&Value| path.contains(container["Id"].as_str().unwrap());
+    let mut named = containers.iter().filter(has_id);
+    Some(match path.split(['/', '?']).collect::<Vec<_>>()[1..] {
+        ["_ping"] => json!("OK"),
+        ["v1.41", "info"] => json!({"LiveRestoreEnabled": live_restore}),
+        ["v1.41", "networks", driver] => json!({"Name": driver, "Driver": driver}),
+        ["v1.41", "containers", "json", "all=1"] => containers.into(),
+        ["v1.41", "containers", "json", _filter] => {
+            let running = named.filter(|container| container["State"] != "exited");
+            running.cloned().collect()
+        }
+        ["v1.41", "containers", _id, "json"] => named.next()?["Inspected"].clone(),
+        _ => return None,
+    })
 }
 
 pub(super) fn container(id: &str, name: &str, public_port: u16) -> Value {
@@ -264,38 +208,107 @@ pub(super) fn event(action: &str, id: &str) -> String {
 
 pub(super) fn event_at(action: &str, id: &str, nanos: i64) -> String {
     let attributes = json!({"ServiceName": "web", "name": "web_1"});
-    let actor = json!({"ID": id, "Attributes": attributes});
-    json!({"Type": "container", "Action": action, "Actor": actor, "timeNano": nanos}).to_string()
-        + "\n"
+    event_line("container", action, id, attributes, nanos)
 }
 
 /// The event for a container that ends with an error.
 pub(super) fn failure(exit_code: i64, id: &str) -> String {
     let attributes = json!({"exitCode": exit_code.to_string(), "name": "web_1"});
-    let actor = json!({"ID": id, "Attributes": attributes});
-    json!({"Type": "container", "Action": "die", "Actor": actor, "timeNano": 1_000}).to_string()
-        + "\n"
+    event_line("container", "die", id, attributes, 1_000)
 }
 
 /// The event for a container that joins or leaves a network.
 pub(super) fn network_event(action: &str, id: &str) -> String {
-    let actor = json!({"ID": "net", "Attributes": {"container": id, "name": "app"}});
-    json!({"Type": "network", "Action": action, "Actor": actor, "timeNano": 1_000}).to_string()
-        + "\n"
+    let attributes = json!({"container": id, "name": "app"});
+    event_line("network", action, "net", attributes, 1_000)
 }
 
 pub(super) fn kill(signal: u8, id: &str) -> String {
-    let actor = json!({"ID": id, "Attributes": {"signal": signal.to_string()}});
-    json!({"Type": "container", "Action": "kill", "Actor": actor, "timeNano": 1_000}).to_string()
-        + "\n"
+    let attributes = json!({"signal": signal.to_string()});
+    event_line("container", "kill", id, attributes, 1_000)
 }
 
-/// Sends each piece as a chunk of its own.
-pub(super) async fn send(stream: &mut UnixStream, pieces: &[&str]) {
-    for piece in pieces {
-        let chunk = format!("{:x}\r\n{piece}\r\n", piece.len());
-        stream.write_all(chunk.as_bytes()).await.unwrap();
-        stream.flush().await.unwrap();
+fn event_line(kind: &str, action: &str, id: &str, attributes: Value, nanos: i64) -> String {
+    let actor = json!({"ID": id, "Attributes": attributes});
+    json!({"Type": kind, "Action": action, "Actor": actor, "timeNano": nanos}).to_string() + "\n"
+}
+
+/// A fake engine, a source that follows it, and the event stream between them.
+pub(super) struct Session {
+    pub(super) engine: FakeEngine,
+    pub(super) source: Source,
+    pub(super) stream: UnixStream,
+    /// The first listing of the source.
+    pub(super) listed: Vec<String>,
+}
+
+impl Session {
+    /// A session with the container `web`, which has the ID [`A`] and the port 32768.
+    pub(super) async fn of_web() -> Self {
+        Self::start([container(A, "web", 32768)]).await
+    }
+
+    pub(super) async fn start(containers: impl Into<Vec<Value>>) -> Self {
+        Self::configured(containers, |_| {}).await
+    }
+
+    /// Starts both sides and waits for the first listing.
+    pub(super) async fn configured(
+        containers: impl Into<Vec<Value>>,
+        change: impl FnOnce(&mut DockerConfig),
+    ) -> Self {
+        let mut engine = FakeEngine::start(containers.into());
+        let mut config = config(engine.endpoint());
+        change(&mut config);
+        let mut source = Source::with(config);
+        let listed = source.listing().await;
+        let stream = engine.event_stream().await;
+        Self {
+            engine,
+            source,
+            stream,
+            listed,
+        }
+    }
+
+    /// Sends each piece as a chunk of its own.
+    pub(super) async fn send(&mut self, pieces: &[&str]) {
+        for piece in pieces {
+            let chunk = format!("{:x}\r\n{piece}\r\n", piece.len());
+            self.stream.write_all(chunk.as_bytes()).await.unwrap();
+        }
+    }
+
+    /// Sends an event and waits until the source has refreshed its container, with this number of requests.
+    pub(super) async fn send_and_wait(&mut self, event: &str, requests: usize) {
+        let mut answers_rx = self.engine.answers_tx.subscribe();
+        let (_, before) = *answers_rx.borrow();
+        self.send(&[event]).await;
+
+        let refreshed = answers_rx.wait_for(|(_, others)| *others >= before + requests);
+        timeout(PATIENCE, refreshed).await.unwrap().unwrap();
+    }
+
+    /// Causes a listing by a malformed event, and returns it.
+    pub(super) async fn relist(&mut self) -> Vec<String> {
+        self.send(&["?\n"]).await;
+        self.source.listing().await
+    }
+
+    /// Waits for the next complete listing.
+    pub(super) async fn listing(&mut self) -> Vec<String> {
+        self.source.listing().await
+    }
+
+    /// Asserts the next event of the source.
+    pub(super) async fn expect(&mut self, event: impl AsRef<str>) {
+        assert_eq!(self.source.next().await, event.as_ref());
+    }
+
+    /// Ends the engine's process.
+    pub(super) async fn stop_engine(&mut self) {
+        self.engine.stop().await;
+        self.stream.shutdown().await.unwrap();
     }
 }
 
@@ -304,7 +317,7 @@ pub(super) struct Source {
     pub(super) events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     pub(super) shutdown: CancellationToken,
     pub(super) task: JoinHandle<()>,
-    sources_tx: watch::Sender<Sources>,
+    pub(super) sources_tx: watch::Sender<Sources>,
 }
 
 impl Source {
@@ -312,16 +325,12 @@ impl Source {
         Self::with(config(endpoint))
     }
 
-    pub(super) fn with(config: DockerConfig) -> Self {
+    fn with(config: DockerConfig) -> Self {
         let (events_tx, events_rx) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
         let sources_tx = config.sources_tx.clone();
-        let task = tokio::spawn(run(
-            config,
-            Resolver::default(),
-            events_tx,
-            shutdown.clone(),
-        ));
+        let running = run(config, Resolver::default(), events_tx, shutdown.clone());
+        let task = tokio::spawn(running);
         Self {
             events_rx,
             shutdown,
@@ -331,8 +340,13 @@ impl Source {
     }
 
     /// Status in `/api/v2/local`.
-    pub(super) fn shown(&self) -> Value {
+    pub(super) fn status(&self) -> Value {
         self.sources_tx.borrow().document()
+    }
+
+    /// The part of the status that describes this source.
+    pub(super) fn docker_status(&self) -> Value {
+        self.status()["sources"]["docker"].take()
     }
 
     pub(super) async fn silence(&mut self, period: Duration) {
@@ -344,12 +358,12 @@ impl Source {
         let event = timeout(PATIENCE, self.events_rx.recv()).await;
         let (source, event) = event.expect("an event in time").expect("a running source");
         assert_eq!(source, SourceName::Docker);
-        let instance = |instance: &Instance| {
+        let describe = |instance: &Instance| {
             let service = &instance.service;
-            let ports: Vec<_> = service.port_list().iter().map(|it| it.port).collect();
+            let ports: Vec<_> = service.port_list().iter().map(|port| port.port).collect();
             let health = instance.engine_health.as_ref();
-            let health =
-                health.map_or_else(String::new, |it| format!(" {:?} {}", it.healthy, it.output));
+            let health = health.map(|health| format!(" {:?} {}", health.healthy, health.output));
+            let health = health.unwrap_or_default();
             let leaving = if instance.is_leaving { " leaving" } else { "" };
             let crash = instance.crash.as_ref();
             let crash = crash.map_or_else(String::new, |crash| format!(" {crash}"));
@@ -358,9 +372,9 @@ impl Source {
         };
         match event {
             SourceEvent::Init => "init".into(),
-            SourceEvent::InitApply(it) => format!("listed {}", instance(&it)),
+            SourceEvent::InitApply(instance) => format!("listed {}", describe(&instance)),
             SourceEvent::InitDone => "done".into(),
-            SourceEvent::Apply(it) => format!("apply {}", instance(&it)),
+            SourceEvent::Apply(instance) => format!("apply {}", describe(&instance)),
             SourceEvent::Delete { id } => format!("delete {id}"),
         }
     }
@@ -383,7 +397,7 @@ impl Source {
     }
 }
 
-pub(super) fn config(endpoint: Endpoint) -> DockerConfig {
+fn config(endpoint: Endpoint) -> DockerConfig {
     let advertise_ip = "10.20.0.11".parse().unwrap();
     DockerConfig {
         has_gossip_key: false,

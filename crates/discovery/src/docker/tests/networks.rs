@@ -25,69 +25,65 @@ fn vpn(port: u16, second: u32) -> Value {
 }
 
 fn remarks(source: &Source) -> String {
-    source.shown()["remarks"].to_string()
+    source.status()["remarks"].to_string()
+}
+
+/// Waits for a remark. No listing until then may contain an instance.
+async fn await_remark(session: &mut Session, remark: &str) {
+    while !remarks(&session.source).contains(remark) {
+        assert_eq!(session.listing().await, [""; 0]);
+    }
 }
 
 #[tokio::test]
 async fn recheck_finds_port_changed_by_a_network_event() {
-    let mut engine = FakeEngine::start(vec![container(A, "web", 32768)]);
-    let mut source = Source::start(engine.endpoint());
-    source.listing().await;
-    let mut stream = engine.event_stream().await;
+    let mut session = Session::of_web().await;
     for (action, port) in [("connect", 32769), ("disconnect", 32770)] {
         // When the event arrives, the listing still has the old port.
         let event = network_event(action, A);
-        send_and_wait(&mut engine, &mut stream, &event, 1).await;
-        engine.containers.lock().await[0] = container(A, "web", port);
-        assert_eq!(
-            source.next().await,
-            format!("apply aaaaaaaaaaaa web [{port}]")
-        );
+        session.send_and_wait(&event, 1).await;
+        session.engine.set(0, container(A, "web", port)).await;
+        let expected = format!("apply aaaaaaaaaaaa web [{port}]");
+        session.expect(expected).await;
     }
 }
 
 #[tokio::test]
 async fn shared_network_announces_the_ports_of_its_owner() {
     let web = |second| user_of(B, container(A, "web", 0), second);
-    let mut engine = FakeEngine::start(vec![web(2), vpn(9111, 1)]);
-    let mut source = Source::start(engine.endpoint());
-    assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [9111]"]);
-    assert_eq!(remarks(&source), "[]");
-    let mut stream = engine.event_stream().await;
+    let mut session = Session::start([web(2), vpn(9111, 1)]).await;
+    assert_eq!(session.listed, ["listed aaaaaaaaaaaa web [9111]"]);
+    assert_eq!(remarks(&session.source), "[]");
 
     // The owner has another port.
-    engine.containers.lock().await[1] = vpn(9222, 1);
-    send(&mut stream, &[&network_event("connect", B)]).await;
-    assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web [9222]"]);
+    session.engine.set(1, vpn(9222, 1)).await;
+    session.send(&[&network_event("connect", B)]).await;
+    assert_eq!(session.listing().await, ["listed aaaaaaaaaaaa web [9222]"]);
 
     // The owner ends, and has a new network after its restart.
-    send(&mut stream, &[&kill(15, B)]).await;
-    while !source.listing().await.is_empty() {}
-    assert!(remarks(&source).contains("uses the network of vpn_1, which is stopping"));
-    engine.containers.lock().await[1]["State"] = json!("exited");
-    engine.containers.lock().await[1]["Inspected"] = json!({"State": {"Running": false}});
-    send(&mut stream, &[&event("die", B)]).await;
+    session.send(&[&kill(15, B)]).await;
+    while !session.listing().await.is_empty() {}
+    assert!(remarks(&session.source).contains("uses the network of vpn_1, which is stopping"));
+    let mut exited = vpn(9222, 1);
+    exited["State"] = json!("exited");
+    exited["Inspected"] = json!({"State": {"Running": false}});
+    session.engine.set(1, exited).await;
+    session.send(&[&event("die", B)]).await;
     let stopped = "docker start bbbbbbbbbbbb && docker restart web_1";
-    while !remarks(&source).contains(stopped) {
-        assert_eq!(source.listing().await, [""; 0]);
-    }
-    engine.containers.lock().await[1] = vpn(9222, 3);
-    send(&mut stream, &[&event("start", B)]).await;
-    while !remarks(&source)
-        .contains("vpn_1, which owns the network, was started after web_1; docker restart web_1")
-    {
-        assert_eq!(source.listing().await, [""; 0]);
-    }
-    engine.containers.lock().await[0] = web(4);
-    send(&mut stream, &[&event("die", A), &event("start", A)]).await;
-    while source.listing().await.is_empty() {}
-    assert_eq!(remarks(&source), "[]");
+    await_remark(&mut session, stopped).await;
+    session.engine.set(1, vpn(9222, 3)).await;
+    session.send(&[&event("start", B)]).await;
+    let remark = "vpn_1, which owns the network, was started after web_1; docker restart web_1";
+    await_remark(&mut session, remark).await;
+    session.engine.set(0, web(4)).await;
+    session.send(&[&event("die", A), &event("start", A)]).await;
+    while session.listing().await.is_empty() {}
+    assert_eq!(remarks(&session.source), "[]");
 
-    engine.containers.lock().await.pop();
-    send(&mut stream, &[&event("die", B)]).await;
-    while !remarks(&source).contains("bbbbbbbbbbbb, which owned the network, was removed") {
-        assert_eq!(source.listing().await, [""; 0]);
-    }
+    session.engine.containers.lock().await.pop();
+    session.send(&[&event("die", B)]).await;
+    let remark = "bbbbbbbbbbbb, which owned the network, was removed";
+    await_remark(&mut session, remark).await;
 }
 
 #[tokio::test]
@@ -113,14 +109,11 @@ async fn unreachable_private_port_is_omitted_with_a_remedy() {
             "connect the container to a bridge network",
         ),
     ] {
-        let engine = FakeEngine::start(containers);
-        let mut source = Source::start(engine.endpoint());
-        assert_eq!(source.listing().await, ["listed aaaaaaaaaaaa web []"]);
-        let remark = remarks(&source);
-        assert!(
-            remark.contains("192.0.2.7 is not on a bridge of this host"),
-            "{remark}"
-        );
+        let session = Session::start(containers).await;
+        assert_eq!(session.listed, ["listed aaaaaaaaaaaa web []"]);
+        let remark = remarks(&session.source);
+        let cause = "192.0.2.7 is not on a bridge of this host";
+        assert!(remark.contains(cause), "{remark}");
         assert!(remark.contains(remedy), "{remark}");
     }
 }
@@ -134,17 +127,15 @@ async fn macvlan_container_has_a_remark_with_remedies() {
         container
     };
     // The fake engine names networks after their drivers.
-    let engine = FakeEngine::start(vec![of(A, "macvlan"), of(B, "bridge")]);
-    let mut source = Source::start(engine.endpoint());
-    source.listing().await;
-    let shown = source.shown();
-    let remarks = shown["remarks"].as_array().unwrap();
+    let session = Session::start([of(A, "macvlan"), of(B, "bridge")]).await;
+    let status = session.source.status();
+    let remarks = status["remarks"].as_array().unwrap();
     let [remark] = &remarks[..] else {
-        panic!("{shown}");
+        panic!("{status}");
     };
     assert_eq!(remark["subject"], "macvlan_1 (aaaaaaaaaaaa)");
-    let remark = remark["remarks"].to_string();
+    let notice = remark["remarks"].to_string();
     for part in ["own containers in a macvlan network", "HealthCheck=Docker"] {
-        assert!(remark.contains(part), "{remark}");
+        assert!(notice.contains(part), "{notice}");
     }
 }

@@ -1,25 +1,25 @@
 //! Recorded answers of engines.
 
 use catalog::Protocol;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
-use crate::{EngineHealth, binding::HostAddress};
+use crate::{EngineHealth, binding::HostAddress, docker::fixtures::parse};
 
 #[test]
 fn malformed_container_hides_no_other() {
-    let found = listing(
+    let parsed = listing(
         br#"[{"Id":"aa","Image":"a:1","State":"meditating"},
              {"Id":"bb","Created":"yesterday"},
              {"Id":"cc","Ports":null,"Labels":null,"Names":null,"New":{"x":[1]}},
              7, {"Id":""}, {"Id":"dd","Ports":[{"PrivatePort":70000}]}]"#,
     )
     .unwrap();
-    let ids: Vec<_> = found.containers.iter().map(|it| it.id.as_str()).collect();
-    assert_eq!(ids, ["aa", "cc"]);
-    let unreadable: Vec<_> = found.unreadable.iter().map(|it| it.id.as_deref()).collect();
-    assert_eq!(unreadable, [Some("bb"), None, None, Some("dd")]);
-    assert!(found.unreadable[0].reason.contains("yesterday"));
+    let ids = parsed.containers.iter().map(|container| &*container.id);
+    assert_eq!(Vec::from_iter(ids), ["aa", "cc"]);
+    let ids = parsed.unreadable.iter().map(|entry| entry.id.as_deref());
+    assert_eq!(Vec::from_iter(ids), [Some("bb"), None, None, Some("dd")]);
+    assert!(parsed.unreadable[0].reason.contains("yesterday"));
 }
 
 #[test]
@@ -41,113 +41,71 @@ fn create_event_has_the_service_ports_of_its_labels() {
 
 #[test]
 fn parses_docker_and_podman_events() {
+    use EventAction::{
+        Ended, Health, Network, Other, OutOfMemory, Paused, Renamed, Resumed, Started,
+    };
     let id = || "ab".to_owned();
-    for (line, expected) in [
-        (
-            r#"{"Type":"container","Action":"start","Actor":{"ID":"ab"}}"#,
-            EventAction::Started(id()),
-        ),
-        (
-            r#"{"status":"start","id":"ab","from":"x","time":1}"#,
-            EventAction::Started(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"die","Actor":{"ID":"ab"}}"#,
-            EventAction::Ended(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"die","Actor":{"ID":"ab","Attributes":{"exitCode":"0"}}}"#,
-            EventAction::Ended(id()),
-        ),
-        (
-            r#"{"Action":"died","Actor":{"ID":"ab","Attributes":{"containerExitCode":"3","name":"web"}}}"#,
-            EventAction::Failed {
-                id: id(),
-                exit_code: 3,
-                name: Some("web".to_owned()),
-            },
-        ),
-        (
-            r#"{"Type":"container","Action":"died","status":"died","id":"ab"}"#,
-            EventAction::Ended(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"remove","Actor":{"ID":"ab"}}"#,
-            EventAction::Ended(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"health_status","Actor":{"ID":"ab"}}"#,
-            EventAction::Health(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"cleanup","Actor":{"ID":"ab"}}"#,
-            EventAction::Other,
-        ),
-        (
-            r#"{"Type":"container","Action":"init","Actor":{"ID":"ab"}}"#,
-            EventAction::Other,
-        ),
-        (
-            r#"{"Type":"container","Action":"destroy","id":"ab"}"#,
-            EventAction::Ended(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"pause","id":"ab"}"#,
-            EventAction::Paused(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"unpause","id":"ab"}"#,
-            EventAction::Resumed(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"rename","Actor":{"ID":"ab"}}"#,
-            EventAction::Renamed(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"oom","Actor":{"ID":"ab"}}"#,
-            EventAction::OutOfMemory(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"health_status: unhealthy","Actor":{"ID":"ab"}}"#,
-            EventAction::Health(id()),
-        ),
-        (
-            r#"{"Action":"kill","Actor":{"ID":"ab","Attributes":{"signal":"15"}}}"#,
-            EventAction::Signalled {
-                id: id(),
-                signal: Some(15),
-            },
-        ),
-        (
-            r#"{"Action":"kill","id":"ab"}"#,
-            EventAction::Signalled {
-                id: id(),
-                signal: None,
-            },
-        ),
-        (
-            r#"{"Type":"network","Action":"connect","Actor":{"ID":"n","Attributes":{"container":"ab"}}}"#,
-            EventAction::Network(id()),
-        ),
-        (
-            r#"{"Type":"network","Action":"disconnect","Actor":{"ID":"ab","Attributes":{"name":"web"}}}"#,
-            EventAction::Network(id()),
-        ),
-        (
-            r#"{"Type":"container","Action":"exec_die","id":"ab"}"#,
-            EventAction::Other,
-        ),
-        (
-            r#"{"Type":"network","Action":"destroy","Actor":{"ID":"ab"}}"#,
-            EventAction::Other,
-        ),
-        ("\r", EventAction::Other),
-        ("{}", EventAction::Other),
+    let action_of = |line: Value| event(line.to_string().as_bytes()).action;
+    for (action, expected) in [
+        ("start", Started(id())),
+        ("die", Ended(id())),
+        ("died", Ended(id())),
+        ("remove", Ended(id())),
+        ("destroy", Ended(id())),
+        ("pause", Paused(id())),
+        ("unpause", Resumed(id())),
+        ("rename", Renamed(id())),
+        ("oom", OutOfMemory(id())),
+        ("health_status", Health(id())),
+        ("health_status: unhealthy", Health(id())),
+        ("cleanup", Other),
+        ("init", Other),
+        ("exec_die", Other),
     ] {
-        assert_eq!(event(line.as_bytes()).action, expected, "{line}");
+        // The current form, that of Podman, and that before API 1.22.
+        for line in [
+            json!({"Type": "container", "Action": action, "Actor": {"ID": "ab"}}),
+            json!({"Type": "container", "Action": action, "status": action, "id": "ab"}),
+            json!({"status": action, "id": "ab", "from": "x", "time": 1}),
+        ] {
+            assert_eq!(action_of(line), expected, "{action}");
+        }
     }
+
+    let signalled = |signal| EventAction::Signalled { id: id(), signal };
+    let failed = EventAction::Failed {
+        id: id(),
+        exit_code: 3,
+        name: Some("web".to_owned()),
+    };
+    let podman_exit = json!({"containerExitCode": "3", "name": "web"});
+    for (action, attributes, expected) in [
+        ("die", json!({"exitCode": "0"}), Ended(id())),
+        ("died", podman_exit, failed),
+        ("kill", json!({"signal": "15"}), signalled(Some(15))),
+        ("kill", json!(null), signalled(None)),
+    ] {
+        let line = json!({"Action": action, "Actor": {"ID": "ab", "Attributes": attributes}});
+        assert_eq!(action_of(line), expected);
+    }
+
+    // The actor of a network event is the network in Docker, and the container in Podman.
+    for (action, actor, attributes, expected) in [
+        ("connect", "n", json!({"container": "ab"}), Network(id())),
+        ("disconnect", "ab", json!({"name": "web"}), Network(id())),
+        ("destroy", "ab", json!(null), Other),
+    ] {
+        let actor = json!({"ID": actor, "Attributes": attributes});
+        let line = json!({"Type": "network", "Action": action, "Actor": actor});
+        assert_eq!(action_of(line), expected);
+    }
+    assert_eq!((event(b"\r").action, event(b"{}").action), (Other, Other));
     let stamped = event(br#"{"Action":"start","id":"ab","timeNano":7}"#);
     assert_eq!(stamped.at, Some(7));
+}
+
+#[test]
+fn malformed_events_are_unreadable() {
     for line in [
         "{",
         "[1",
@@ -156,10 +114,8 @@ fn parses_docker_and_podman_events() {
         r#"{"Action":7}"#,
         "\u{0}",
     ] {
-        assert!(
-            matches!(event(line.as_bytes()).action, EventAction::Unreadable(_)),
-            "{line}"
-        );
+        let action = event(line.as_bytes()).action;
+        assert!(matches!(action, EventAction::Unreadable(_)), "{line}");
     }
 }
 
@@ -173,15 +129,14 @@ fn reads_health_from_the_listed_status() {
         ("Up 2 minutes (Paused)", None),
         ("Exited (0) 3 seconds ago", None),
     ] {
-        let text = serde_json::json!([{"Id": "aa", "Status": status}]).to_string();
-        let found = listing(text.as_bytes()).unwrap();
-        assert_eq!(found.containers[0].health(), health, "{status}");
+        let container = parse(json!({"Id": "aa", "Status": status}));
+        assert_eq!(container.health(), health, "{status}");
     }
 }
 
 #[test]
 fn parses_full_and_empty_inspections() {
-    let found = inspected(
+    let parsed = inspected(
         br#"{"State":{"Running":true,"StartedAt":"1970-01-01T00:00:01.000000005Z",
              "FinishedAt":"1970-01-01T00:00:02Z","OOMKilled":true,
              "Health":{"Status":"unhealthy","Log":[{"Output":"old"},{"Output":" refused\n"}]}},
@@ -227,7 +182,7 @@ fn parses_full_and_empty_inspections() {
         ended_at: Some(2_000_000_000),
         is_out_of_memory: true,
     };
-    assert_eq!(found.unwrap(), full);
+    assert_eq!(parsed.unwrap(), full);
     assert_eq!(inspected(b"{}").unwrap(), Inspected::default());
     let ended = br#"{"State":{"Running":false,"StartedAt":"1970-01-01T00:00:01Z"},"Config":{"StopSignal":9}}"#;
     let ended = inspected(ended).unwrap();
@@ -255,17 +210,17 @@ fn reads_health_from_docker_and_podman_inspections() {
         // Podman without a check.
         (json!({"Status": "", "FailingStreak": 0, "Log": null}), None),
     ] {
-        let text = json!({"State": {"Running": true, "Health": health}}).to_string();
-        let found = inspected(text.as_bytes()).unwrap().health;
-        let found = found.as_ref().map(|it| (it.healthy, it.output.as_str()));
-        assert_eq!(found, expected, "{text}");
+        let body = json!({"State": {"Running": true, "Health": health}}).to_string();
+        let parsed = inspected(body.as_bytes()).unwrap().health;
+        let parsed = parsed.as_ref().map(|check| (check.healthy, &*check.output));
+        assert_eq!(parsed, expected, "{body}");
     }
 }
 
 /// As Podman 4.3.1 lists a container with one port at a wildcard and one at an address.
 #[test]
 fn parses_podman_listing() {
-    let found = listing(
+    let parsed = listing(
         br#"[{"Id":"fea6fea0885ceb35","Names":["/portx"],"Image":"localhost/lab/httpd:1.0",
              "Created":1795449946,"Ports":[{"PrivatePort":81,"PublicPort":18081,"Type":"tcp"},
              {"IP":"127.0.0.1","PrivatePort":80,"PublicPort":18080,"Type":"tcp"}],
@@ -274,11 +229,11 @@ fn parses_podman_listing() {
              "Aliases":["fea6fea0885c"],"IPAddress":"10.88.0.2","GlobalIPv6Address":""}}},
              "Mounts":[],"Name":"","Config":null,"NetworkingConfig":null,"Platform":null}]"#,
     );
-    let found = found.unwrap();
-    assert!(found.unreadable.is_empty(), "{found:?}");
-    let container = &found.containers[0];
+    let parsed = parsed.unwrap();
+    assert!(parsed.unreadable.is_empty(), "{parsed:?}");
+    let container = &parsed.containers[0];
     let ports = container.ports().iter();
-    let ports: Vec<_> = ports.map(|it| (it.ip(), it.public())).collect();
+    let ports: Vec<_> = ports.map(|port| (port.ip(), port.public())).collect();
     assert_eq!(ports, [("", Some(18081)), ("127.0.0.1", Some(18080))]);
     assert_eq!(container.display_name(), "portx");
     assert_eq!(container.label("ServiceName"), Some("portx"));
@@ -290,7 +245,7 @@ fn parses_podman_listing() {
 /// As Podman 4.3.1 and 5.8.6 list the pod `shop`, and a container of a directory.
 #[test]
 fn infra_containers_of_podman_are_left_out() {
-    let found = listing(
+    let parsed = listing(
         br#"[{"Id":"3adb85831c66c617","Names":["/9e426c1890ac-infra"],
               "Image":"localhost/podman-pause:4.3.1-0","ImageID":"sha256:0490743edafad35b","Command":"",
               "Ports":[{"PrivatePort":80,"PublicPort":9080,"Type":"tcp"}],
@@ -304,9 +259,9 @@ fn infra_containers_of_podman_are_left_out() {
              {"Id":"1856cb49f18edf1b","Names":["/rooted"],"Image":"","ImageID":"sha256:",
               "Command":"/usr/bin/python3 /server.py","Ports":[],"Labels":{"ServiceName":"rooted"},"State":"running"}]"#,
     );
-    let found = found.unwrap();
-    assert!(found.unreadable.is_empty(), "{found:?}");
-    let names = found.containers.iter().map(Container::display_name);
+    let parsed = parsed.unwrap();
+    assert!(parsed.unreadable.is_empty(), "{parsed:?}");
+    let names = parsed.containers.iter().map(Container::display_name);
     assert_eq!(Vec::from_iter(names), ["72fd10af0e6b-infra", "rooted"]);
 }
 

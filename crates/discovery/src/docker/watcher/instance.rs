@@ -206,26 +206,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::docker::{names::Naming, types};
+    use crate::docker::fixtures::{context, parse};
 
     #[test]
     fn port_order_is_no_change() {
         let instance = |ports: [u16; 2]| {
-            let port = |it| json!({"PrivatePort": it, "PublicPort": it, "Type": "tcp"});
-            let text = json!([{"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}]).to_string();
-            let listing = types::listing(text.as_bytes()).unwrap();
-            let context = labels::MappingContext {
-                hostname: "node-a",
-                advertise_ip: "10.20.0.11".parse().unwrap(),
-                naming: &Naming::default(),
-                rules: &crate::docker::LabelRules::default(),
-                has_gossip_key: true,
-                private_ip: None,
-                unreachable: &[],
-            };
-            labels::map_container(&listing.containers[0], context)
-                .instance
-                .unwrap()
+            let port = |number| json!({"PrivatePort": number, "PublicPort": number, "Type": "tcp"});
+            let container = parse(json!({"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}));
+            let mapped = labels::map_container(&container, context());
+            mapped.instance.unwrap()
         };
         let first = instance([80, 443]);
         let mut swapped = instance([443, 80]);

@@ -6,7 +6,7 @@ use super::{
     super::{
         Access,
         access::CredentialCache,
-        tests::{Server, look},
+        tests::{Server, count_instances},
     },
     *,
 };
@@ -37,13 +37,58 @@ async fn read(path: &Path) -> Result<ClusterCredentials, String> {
     super::read(path, &mut PluginRunner::default()).await
 }
 
+/// Lists the cluster of a kubeconfig, and returns the number of instances.
+async fn list(path: &Path) -> Result<usize, String> {
+    count_instances(Access::Kubeconfig(path.to_owned())).await
+}
+
+/// Starts a server that requires this token, and returns its port.
+async fn serve(token: &str, has_tls: bool) -> u16 {
+    let server = Server::new(&format!("authorization: Bearer {token}\r\n"));
+    server.start(has_tls).await
+}
+
+#[tokio::test]
+async fn reads_server_ca_and_credentials() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut server = Server::new("authorization: Bearer secret\r\n");
+    server.prefix = "/k8s/c-1".to_owned();
+    let url = format!("https://127.0.0.1:{}/k8s/c-1/", server.start(true).await);
+    let list_as =
+        async |cluster: &Value, user| list(&write(directory.path(), cluster, &user)).await;
+    let root = BASE64.encode(pem("CERTIFICATE", ROOT).as_bytes());
+    let cluster = json!({ "server": url, "certificate-authority-data": root });
+    let token_file = directory.path().join("token");
+    fs::write(&token_file, "secret").unwrap();
+    let credential = r#"{"kind":"ExecCredential","apiVersion":"client.authentication.k8s.io/v1","status":{"token":"secret"}}"#;
+    for user in [
+        json!({ "token": "secret" }),
+        json!({ "tokenFile": token_file }),
+        json!({ "exec": { "command": "echo", "args": [credential], "interactiveMode": "Never" } }),
+    ] {
+        assert_eq!(list_as(&cluster, user).await, Ok(0));
+    }
+
+    let insecure = json!({ "server": url, "insecure-skip-tls-verify": true });
+    for (cluster, reason) in [
+        (cluster, "401"),
+        (json!({ "server": url }), "TLS"),
+        (insecure, "certificate-authority"),
+    ] {
+        let error = list_as(&cluster, json!({ "token": "other" })).await;
+        let error = error.unwrap_err();
+        assert!(error.contains(reason), "{error}");
+        assert!(!error.contains("other"), "{error}");
+    }
+    let error = list(Path::new("/none")).await.unwrap_err();
+    assert!(error.starts_with("/none: "), "{error}");
+}
+
 #[tokio::test]
 async fn paths_are_relative_to_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let at = |name: &str| directory.path().join(name);
-    let port = Server::new("authorization: Bearer secret\r\n")
-        .start(true)
-        .await;
+    let port = serve("secret", true).await;
     fs::create_dir(at("pki")).unwrap();
     fs::write(at("pki/ca.pem"), pem("CERTIFICATE", ROOT)).unwrap();
     fs::write(at("pki/us.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
@@ -81,7 +126,7 @@ users:
 "
         );
         fs::write(at("config"), text).unwrap();
-        assert_eq!(look(Access::Kubeconfig(at("config"))).await, Ok(0));
+        assert_eq!(list(&at("config")).await, Ok(0));
         let tls = read(&at("config")).await.unwrap().tls.unwrap();
         assert!(tls.config.client_auth_cert_resolver.has_certs());
     }
@@ -112,7 +157,7 @@ async fn exec_plugin_runs_again_after_a_rejected_token() {
             "provideClusterInfo": true,
         });
         let path = write(directory.path(), &cluster, &json!({ "exec": exec }));
-        assert_eq!(look(Access::Kubeconfig(path)).await, Ok(0));
+        assert_eq!(list(&path).await, Ok(0));
         let inputs = fs::read_to_string(runs).unwrap();
         let info: Value = serde_json::from_str(inputs.lines().next().unwrap()).unwrap();
         assert_eq!(info["apiVersion"], exec["apiVersion"]);
@@ -160,16 +205,14 @@ async fn hanging_exec_plugin_is_killed() {
 #[tokio::test]
 async fn server_without_scheme_uses_tls_if_configured() {
     let directory = tempfile::tempdir().unwrap();
-    let port = Server::new("authorization: Bearer secret\r\n")
-        .start(true)
-        .await;
+    let port = serve("secret", true).await;
     let server = format!("127.0.0.1:{port}");
     // Programs wrap long lines.
     let mut authority = BASE64.encode(pem("CERTIFICATE", ROOT).as_bytes());
     authority.insert(76, '\n');
     let cluster = json!({ "server": server, "certificate-authority-data": authority });
     let path = write(directory.path(), &cluster, &json!({ "token": "secret" }));
-    assert_eq!(look(Access::Kubeconfig(path)).await, Ok(0));
+    assert_eq!(list(&path).await, Ok(0));
     let path = write(directory.path(), &json!({ "server": server }), &json!({}));
     let credentials = read(&path).await.unwrap();
     assert_eq!(credentials.server.to_string(), server);
@@ -179,21 +222,19 @@ async fn server_without_scheme_uses_tls_if_configured() {
 #[tokio::test]
 async fn token_file_wins_over_token() {
     let directory = tempfile::tempdir().unwrap();
-    let port = Server::new("authorization: Bearer new\r\n")
-        .start(false)
-        .await;
+    let port = serve("new", false).await;
     let cluster = json!({ "server": format!("http://127.0.0.1:{port}") });
     let user = json!({ "token": "old", "tokenFile": "token" });
     let path = write(directory.path(), &cluster, &user);
     // The file is missing.
-    let error = look(Access::Kubeconfig(path.clone())).await.unwrap_err();
+    let error = list(&path).await.unwrap_err();
     assert!(error.contains("it answers 401: Unauthorized"), "{error}");
     // It has no token.
     fs::write(directory.path().join("token"), "\n").unwrap();
     let credentials = read(&path).await.unwrap();
     assert_eq!(credentials.headers["authorization"], "Bearer old");
     fs::write(directory.path().join("token"), "new").unwrap();
-    assert_eq!(look(Access::Kubeconfig(path)).await, Ok(0));
+    assert_eq!(list(&path).await, Ok(0));
 }
 
 #[tokio::test]
@@ -205,40 +246,29 @@ async fn server_certificate_with_preamble_is_accepted_as_ca() {
     let path = write(directory.path(), &cluster, &json!({}));
     let name = b"friendlyName: Schl\xfcssel\n";
     let pem = pem("CERTIFICATE", CERTIFICATE);
-    fs::write(
-        directory.path().join("ca.pem"),
-        [name, pem.as_bytes()].concat(),
-    )
-    .unwrap();
-    assert_eq!(look(Access::Kubeconfig(path)).await, Ok(0));
+    let content = [name, pem.as_bytes()].concat();
+    fs::write(directory.path().join("ca.pem"), content).unwrap();
+    assert_eq!(list(&path).await, Ok(0));
 }
 
 #[tokio::test]
 async fn sends_basic_auth_and_impersonation_headers() {
     let directory = tempfile::tempdir().unwrap();
     let user = json!({ "username": "a", "password": "b", "as": "c", "as-groups": ["d", "e"] });
-    let path = write(
-        directory.path(),
-        &json!({ "server": "http://[::1]/x/" }),
-        &user,
-    );
+    let cluster = json!({ "server": "http://[::1]/x/" });
+    let path = write(directory.path(), &cluster, &user);
     let credentials = read(&path).await.unwrap();
-    let headers: Vec<_> = credentials
-        .headers
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.to_str().unwrap()))
-        .collect();
+    let headers = credentials.headers.iter();
+    let headers = headers.map(|(name, value)| (name.as_str(), value.to_str().unwrap()));
     let wanted = [
         ("authorization", "Basic YTpi"),
         ("impersonate-user", "c"),
         ("impersonate-group", "d"),
         ("impersonate-group", "e"),
     ];
-    assert_eq!(headers, wanted);
-    assert_eq!(
-        (credentials.server.to_string(), &*credentials.path),
-        ("[::1]:80".to_owned(), "/x")
-    );
+    assert_eq!(Vec::from_iter(headers), wanted);
+    assert_eq!(credentials.server.to_string(), "[::1]:80");
+    assert_eq!(credentials.path, "/x");
 }
 
 #[tokio::test]
@@ -247,91 +277,75 @@ async fn errors_name_file_and_key_without_secrets() {
     let server = json!({ "server": "https://127.0.0.1" });
     let sh = |script: &str| json!({ "exec": { "command": "sh", "args": ["-c", script] } });
     let certificate = BASE64.encode(pem("CERTIFICATE", CERTIFICATE).as_bytes());
-    for (cluster, user, reason) in [
-        (json!({}), json!({}), "server: it is not set"),
+    let clusters = [
+        (json!({}), "server: it is not set"),
         (
             json!({ "certificate-authority": "ca.pem" }),
-            json!({}),
             "certificate-authority: ",
         ),
         (
             json!({ "server": "https://a", "certificate-authority-data": "c2VjcmV0" }),
-            json!({}),
             "certificate-authority: no certificate in it",
         ),
         (
-            server.clone(),
-            json!({ "tokenFile": "none" }),
-            "tokenFile: ",
-        ),
-        (
-            server.clone(),
-            json!({ "tokenFile": "/dev/null" }),
-            "tokenFile: the token is empty",
-        ),
-        (
-            server.clone(),
-            json!({ "token": "secret\nsecret" }),
-            "token contains more than one token",
-        ),
-        (
-            server.clone(),
-            json!({ "client-certificate-data": certificate }),
-            "client-key: ",
-        ),
-        (
-            server.clone(),
-            json!({ "client-certificate-data": certificate, "client-key-data": "c2VjcmV0" }),
-            "client-key: no private key in it",
-        ),
-        (
-            server.clone(),
-            json!({ "client-key-data": "%secret" }),
-            "client-key-data: it is not base64",
-        ),
-        (
-            server.clone(),
-            json!({ "exec": "secret" }),
-            "users[0].user.exec: invalid type",
-        ),
-        (
-            server.clone(),
-            json!({ "exec": { "command": "/none" } }),
-            "exec: the program cannot be run: ",
-        ),
-        (
-            server.clone(),
-            sh("echo secret; echo why >&2; exit 3"),
-            "exec: the program ended with exit status: 3: why",
-        ),
-        (
-            server.clone(),
-            sh("echo secret"),
-            "exec: the program printed no valid ExecCredential: ",
-        ),
-        (
-            server.clone(),
-            json!({ "auth-provider": { "name": "gcp" } }),
-            "auth-provider is not supported",
-        ),
-        (
             json!({ "server": "https://a", "proxy-url": "http://b" }),
-            json!({}),
             "proxy-url is not supported",
         ),
         (
             json!({ "server": "ftp://a" }),
-            json!({}),
             "server: it is not an https or http URL",
         ),
-    ] {
+    ];
+    let users = [
+        (json!({ "tokenFile": "none" }), "tokenFile: "),
+        (
+            json!({ "tokenFile": "/dev/null" }),
+            "tokenFile: the token is empty",
+        ),
+        (
+            json!({ "token": "secret\nsecret" }),
+            "token contains more than one token",
+        ),
+        (
+            json!({ "client-certificate-data": certificate }),
+            "client-key: ",
+        ),
+        (
+            json!({ "client-certificate-data": certificate, "client-key-data": "c2VjcmV0" }),
+            "client-key: no private key in it",
+        ),
+        (
+            json!({ "client-key-data": "%secret" }),
+            "client-key-data: it is not base64",
+        ),
+        (
+            json!({ "exec": "secret" }),
+            "users[0].user.exec: invalid type",
+        ),
+        (
+            json!({ "exec": { "command": "/none" } }),
+            "exec: the program cannot be run: ",
+        ),
+        (
+            sh("echo secret; echo why >&2; exit 3"),
+            "exec: the program ended with exit status: 3: why",
+        ),
+        (
+            sh("echo secret"),
+            "exec: the program printed no valid ExecCredential: ",
+        ),
+        (
+            json!({ "auth-provider": { "name": "gcp" } }),
+            "auth-provider is not supported",
+        ),
+    ];
+    let clusters = clusters.map(|(cluster, reason)| (cluster, json!({}), reason));
+    let users = users.map(|(user, reason)| (server.clone(), user, reason));
+    for (cluster, user, reason) in clusters.into_iter().chain(users) {
         let path = write(directory.path(), &cluster, &user);
         let error = read(&path).await.err().unwrap();
         let reason = format!("{}: {reason}", path.display());
-        assert!(
-            error.starts_with(&reason),
-            "{error}\nis expected to begin with\n{reason}"
-        );
+        assert!(error.starts_with(&reason), "{error}, not {reason}");
         assert!(!error.contains("secret"), "{error}");
     }
     let path = write(directory.path(), &server, &json!({}));

@@ -39,12 +39,8 @@ fn node(name: &str, ip: &str) -> Object<Node> {
 fn store(node_name: Option<&str>, pods: Vec<Object<Pod>>) -> (KubernetesStore, StoreUpdate) {
     let mut store = KubernetesStore::new(node_name.map(str::to_owned));
     let ports = json!([{ "port": 10020, "nodePort": 30020 }]);
-    assert!(
-        store
-            .apply_service(Event::InitApply(service("shop", "web", ports)))
-            .events
-            .is_empty()
-    );
+    let update = store.apply_service(Event::InitApply(service("shop", "web", ports)));
+    assert!(update.events.is_empty());
     assert!(store.apply_service(Event::InitDone).events.is_empty());
     for (name, ip) in [("node-a", "10.30.0.4"), ("node-b", "10.30.0.5")] {
         store.apply_node(Event::InitApply(node(name, ip)));
@@ -72,16 +68,12 @@ fn pod_is_announced_at_its_node_ports() {
         panic!("{update:?}");
     };
     let service = &instance.service;
+    assert_eq!([&service.id, &service.name], ["5b5e", "web"]);
     assert_eq!(
-        [
-            &service.id,
-            &service.name,
-            &service.image,
-            &service.hostname,
-            &service.proxy_mode
-        ],
-        ["5b5e", "web", "acme/web:1", "node-a", "http"]
+        [&service.image, &service.hostname],
+        ["acme/web:1", "node-a"]
     );
+    assert_eq!(service.proxy_mode, "http");
     assert_eq!(service.created.to_string(), "2026-02-03T09:15:27Z");
     let port = Port {
         kind: "tcp".to_owned(),
@@ -107,28 +99,35 @@ fn announces_only_eligible_pods() {
             pod("shown", label("SidecarDiscover", "yes")),
             pod("off", label("SidecarDiscover", "No")),
             pod("nameless", label("ServiceName", "")),
-            pod("waiting", |it| it["spec"]["nodeName"] = Value::Null),
-            pod("elsewhere", |it| it["spec"]["nodeName"] = "node-b".into()),
-            pod("nowhere", |it| it["spec"]["nodeName"] = "node-c".into()),
-            pod("done", |it| it["status"] = json!({ "phase": "Succeeded" })),
-            pod("leaving", |it| {
-                it["metadata"]["deletionTimestamp"] = "now".into();
+            pod("waiting", |pod| pod["spec"]["nodeName"] = Value::Null),
+            pod("elsewhere", |pod| pod["spec"]["nodeName"] = "node-b".into()),
+            pod("nowhere", |pod| pod["spec"]["nodeName"] = "node-c".into()),
+            pod("done", |pod| {
+                pod["status"] = json!({ "phase": "Succeeded" });
             }),
-            pod("sick", |it| {
-                it["status"]["conditions"][0]["status"] = "False".into();
+            pod("leaving", |pod| {
+                pod["metadata"]["deletionTimestamp"] = "now".into();
             }),
-            pod("odd", |it| {
-                it["spec"]["containers"][0]["image"] = "<script>".into();
+            pod("sick", |pod| {
+                pod["status"]["conditions"][0]["status"] = "False".into();
+            }),
+            pod("odd", |pod| {
+                pod["spec"]["containers"][0]["image"] = "<script>".into();
             }),
         ]
     };
     let ids = |update: &StoreUpdate| -> Vec<String> {
         let instances = announced(update);
-        instances.iter().map(|it| it.service.id.clone()).collect()
+        let ids = instances.iter().map(|instance| instance.service.id.clone());
+        ids.collect()
     };
     let (_, update) = store(Some("node-a"), pods());
     assert_eq!(ids(&update), ["plain", "shown", "sick"]);
-    let remarked: Vec<&str> = update.remarks.iter().map(|it| it.0.as_str()).collect();
+    let remarked: Vec<&str> = update
+        .remarks
+        .iter()
+        .map(|entry| entry.0.as_str())
+        .collect();
     assert_eq!(remarked, ["shop/leaving", "shop/odd"]);
     let sick = announced(&update)[2].engine_health.clone().unwrap();
     assert_eq!(sick.healthy, Some(false));
@@ -144,45 +143,39 @@ fn announces_only_eligible_pods() {
 fn uses_only_services_of_the_pod_namespace() {
     let (mut store, _) = store(None, vec![pod("a", |_| {})]);
     let other = service("other", "web", json!([{ "port": 1, "nodePort": 30001 }]));
-    assert_eq!(
-        announced(&store.apply_service(Event::Apply(other)))[0]
-            .service
-            .port_list()
-            .len(),
-        1
-    );
+    let update = store.apply_service(Event::Apply(other));
+    assert_eq!(announced(&update)[0].service.port_list().len(), 1);
     // A second Service adds its ports; of two with one port the first by name counts.
     let ports = json!([{ "port": 10020, "nodePort": 30099 }, { "port": 10021, "nodePort": 30021 }]);
     let update = store.apply_service(Event::Apply(service("shop", "web-2", ports)));
     let ports = announced(&update)[0].service.port_list();
-    let ports: Vec<_> = ports.iter().map(|it| (it.service_port, it.port)).collect();
+    let ports: Vec<_> = ports
+        .iter()
+        .map(|port| (port.service_port, port.port))
+        .collect();
     assert_eq!(ports, [(10020, 30020), (10021, 30021)]);
 
     store.apply_service(Event::Delete(service("shop", "web", json!([]))));
     let update = store.apply_service(Event::Delete(service("shop", "web-2", json!([]))));
     assert_eq!(announced(&update)[0].service.ports, None);
-    assert!(
-        update.remarks[0].1[0].contains("ServiceName=web"),
-        "{update:?}"
-    );
+    let remark = &update.remarks[0].1[0];
+    assert!(remark.contains("ServiceName=web"), "{remark}");
 }
 
 #[test]
 fn sends_only_relevant_changes() {
     let (mut store, _) = store(Some("node-a"), vec![pod("a", |_| {})]);
-    let heartbeat = pod("a", |it| it["status"]["startTime"] = "later".into());
+    let heartbeat = pod("a", |pod| pod["status"]["startTime"] = "later".into());
     assert!(store.apply_pod(Event::Apply(heartbeat)).events.is_empty());
-    assert!(
-        store
-            .apply_node(Event::Apply(node("node-a", "10.30.0.4")))
-            .events
-            .is_empty()
-    );
+    let same_node = node("node-a", "10.30.0.4");
+    assert!(store.apply_node(Event::Apply(same_node)).events.is_empty());
 
     let update = store.apply_pod(Event::Apply(pod("b", |_| {})));
-    assert!(matches!(&update.events[..], [SourceEvent::Apply(it)] if it.service.id == "b"));
+    assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.service.id == "b"));
     assert_eq!(store.instances(), 2);
-    let leaving = pod("b", |it| it["metadata"]["deletionTimestamp"] = "now".into());
+    let leaving = pod("b", |pod| {
+        pod["metadata"]["deletionTimestamp"] = "now".into();
+    });
     let update = store.apply_pod(Event::Apply(leaving.clone()));
     assert_eq!(update.events, [SourceEvent::Delete { id: "b".to_owned() }]);
     assert_eq!(update.remarks[0].1.len(), 1);
@@ -206,7 +199,9 @@ fn sends_only_relevant_changes() {
 fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Vec<String>) {
     let find = |list: &str, name: &str| {
         let mut objects = items(list).into_iter();
-        objects.find(|it| it["metadata"]["name"] == name).unwrap()
+        objects
+            .find(|object| object["metadata"]["name"] == name)
+            .unwrap()
     };
     let mut pod = find("list-pods", "web-0");
     let mut service = find("list-services", service);
@@ -223,13 +218,12 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
     store.apply_node(Event::InitDone);
     store.apply_pod(Event::InitApply(object(pod)));
     let update = store.apply_pod(Event::InitDone);
-    let remarks = update.remarks.iter().flat_map(|it| it.1.clone());
+    let remarks = update.remarks.iter().flat_map(|entry| entry.1.clone());
     (announced(&update)[0].service.clone(), remarks.collect())
 }
 
 #[test]
 fn node_address_follows_the_service_family() {
-    let ip = |service: &Service| service.port_list().first().map(|it| it.ip.clone());
     let v6 = json!({ "type": "InternalIP", "address": "2001:db8::11" });
     let external = json!({ "type": "ExternalIP", "address": "203.0.113.11" });
     for (addresses, families, address) in [
@@ -250,13 +244,10 @@ fn node_address_follows_the_service_family() {
                 node["status"]["addresses"] = addresses.clone();
             }
         });
-        assert_eq!(
-            ip(&service).as_deref(),
-            address,
-            "{addresses:?}, {families}"
-        );
+        let ip = service.port_list().first().map(|port| &*port.ip);
+        assert_eq!(ip, address, "{addresses:?}, {families}");
         let reason = "node n1 has no InternalIP or ExternalIP of its address family";
-        let is_reported = remarks.iter().any(|it| it.ends_with(reason));
+        let is_reported = remarks.iter().any(|remark| remark.ends_with(reason));
         assert_eq!(is_reported, address.is_none(), "{remarks:?}");
     }
 }
@@ -312,8 +303,6 @@ fn unknown_node_name_has_a_remark() {
     let (_, update) = store(Some("node-x"), vec![pod("a", |_| {})]);
     assert!(announced(&update).is_empty());
     assert_eq!(update.remarks[0].0, "node node-x");
-    assert!(
-        update.remarks[0].1[0].contains("SIDECAR_NODE_NAME"),
-        "{update:?}"
-    );
+    let remark = &update.remarks[0].1[0];
+    assert!(remark.contains("SIDECAR_NODE_NAME"), "{remark}");
 }

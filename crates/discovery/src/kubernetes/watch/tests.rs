@@ -20,7 +20,9 @@ fn list_watch(from_cache: bool) -> ListWatch<Node> {
 }
 
 fn page(names: &[&str], meta: Value) -> String {
-    let items = names.iter().map(|it| json!({ "metadata": { "name": it } }));
+    let items = names
+        .iter()
+        .map(|name| json!({ "metadata": { "name": name } }));
     json!({ "metadata": meta, "items": items.collect::<Vec<_>>() }).to_string()
 }
 
@@ -36,20 +38,17 @@ fn listed() -> ListWatch<Node> {
 
 fn line(kind: &str, name: &str, version: u32) -> String {
     let meta = json!({ "name": name, "resourceVersion": version.to_string() });
-    format!(
-        "{}\n",
-        json!({ "type": kind, "object": { "metadata": meta } })
-    )
+    json!({ "type": kind, "object": { "metadata": meta } }).to_string() + "\n"
 }
 
 fn drain(list_watch: &mut ListWatch<Node>) -> Vec<String> {
     let events = std::iter::from_fn(|| list_watch.event());
     let lines = events.map(|event| match event {
         Event::Init => "init".to_owned(),
-        Event::InitApply(it) => format!("listed {}", it.key),
+        Event::InitApply(node) => format!("listed {}", node.key),
         Event::InitDone => "done".to_owned(),
-        Event::Apply(it) => format!("apply {}", it.key),
-        Event::Delete(it) => format!("delete {}", it.key),
+        Event::Apply(node) => format!("apply {}", node.key),
+        Event::Delete(node) => format!("delete {}", node.key),
     });
     lines.collect()
 }
@@ -128,13 +127,10 @@ fn expired_continue_token_restarts_without_pages() {
 #[test]
 fn follows_recorded_pod_lifecycle() {
     let mut list_watch = ListWatch::<Pod>::new(list_watch(true).selection);
-    list_watch
-        .receive_page(body("list-empty").as_bytes())
-        .unwrap();
+    let (empty, life) = (body("list-empty"), body("watch-pod-life"));
+    list_watch.receive_page(empty.as_bytes()).unwrap();
     list_watch.start_watch();
-    list_watch
-        .receive(body("watch-pod-life").as_bytes())
-        .unwrap();
+    list_watch.receive(life.as_bytes()).unwrap();
     let mut states = Vec::new();
     while let Some(event) = list_watch.event() {
         states.push(match event {
@@ -174,7 +170,7 @@ fn interrupted_watch_yields_each_change_once() {
         let version: u32 = position(&list_watch).unwrap().parse().unwrap();
         list_watch.start_watch();
         let versions = [6, 8, 9];
-        let rest = lines.iter().zip(versions).filter(|it| it.1 > version);
+        let rest = lines.iter().zip(versions).filter(|entry| entry.1 > version);
         for (line, _) in rest {
             list_watch.receive(line.as_bytes()).unwrap();
         }

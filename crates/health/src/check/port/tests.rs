@@ -1,15 +1,14 @@
 //! Ports of containers as engines list them, and the checks made of them.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use crate::{
     check::{Check, CheckDefaults, CheckPlan, plan},
-    policy::CheckPolicy,
-    tests::service,
+    tests::instance,
 };
 use catalog::Port;
 use discovery::{
-    CheckSpec, Instance,
+    Instance,
     binding::{Binding, HostAddress},
 };
 
@@ -29,41 +28,28 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         port: *port,
         container_ips: vec!["172.17.0.2".parse().unwrap()],
     });
-    let mut service = service("a");
-    service.ports = Some(announced.collect());
-    Instance {
-        service,
-        check: CheckSpec {
-            kind: kind.map(str::to_owned),
-            args: Some(args.to_owned()).filter(|it| !it.is_empty()),
-            ..CheckSpec::default()
-        },
-        engine_health: None,
-        listener: None,
-        bindings: bindings.collect(),
-        is_leaving: false,
-        crash: None,
-        guidance: discovery::Guidance::default(),
-    }
+    let mut instance = instance("a", kind, Some(args).filter(|args| !args.is_empty()));
+    instance.service.ports = Some(announced.collect());
+    instance.bindings = bindings.collect();
+    instance
 }
 
 fn planned(instance: &Instance) -> CheckPlan {
-    let defaults = CheckDefaults {
-        advertise_ip: "10.20.0.11".parse().unwrap(),
-        default_endpoint: "/".to_owned(),
-        policy: CheckPolicy {
-            interval: Duration::from_secs(3),
-            timeout: Duration::from_secs(3),
-            rise: 1,
-            fall: 1,
-        },
-    };
-    plan(instance, &defaults)
+    let (ip, interval) = ([10, 20, 0, 11].into(), Duration::from_secs(3));
+    plan(instance, &CheckDefaults::new(ip, "/", interval, interval))
 }
 
 fn notices(plan: &CheckPlan) -> String {
     let notices = plan.notices.iter().map(ToString::to_string);
     notices.collect::<Vec<_>>().join("; ")
+}
+
+/// The endpoints in the container that a TCP check tests behind its address.
+fn behind(plan: &CheckPlan) -> Option<Vec<SocketAddr>> {
+    match &plan.check {
+        Check::Tcp { container, .. } => container.clone(),
+        other => panic!("{other:?}"),
+    }
 }
 
 #[test]
@@ -85,7 +71,8 @@ fn default_port_is_independent_of_listing_order() {
             assert_eq!(plan.check.to_string(), target, "{ports:?}");
         }
         // Without any ServicePort, the lowest container port.
-        let plain: Vec<_> = ports.iter().map(|it| (it.0, it.1, it.2, 0)).collect();
+        let mut plain = ports.clone();
+        plain.iter_mut().for_each(|port| port.3 = 0);
         let plan = planned(&container(&plain, Some("Tcp"), ""));
         assert_eq!(plan.check.to_string(), "10.20.0.11:32773", "{plain:?}");
     }
@@ -121,11 +108,8 @@ fn tcp_check_of_a_published_port_includes_the_container() {
         (everywhere, "172.17.0.2:80", false),
     ] {
         let plan = planned(&container(&[port], Some("Tcp"), args));
-        let Check::Tcp { container, .. } = &plan.check else {
-            panic!("{args}: {:?}", plan.check);
-        };
         let endpoint = "172.17.0.2:80".parse().unwrap();
-        assert_eq!(*container, is_known.then(|| vec![endpoint]), "{args}");
+        assert_eq!(behind(&plan), is_known.then(|| vec![endpoint]), "{args}");
         assert_eq!(notices(&plan), "", "{args}");
     }
 }
@@ -143,13 +127,7 @@ fn container_without_an_address_has_a_notice() {
     let mut instance = container(&[("172.17.0.2", 80, 80, 10080)], Some("Tcp"), "");
     instance.service.ports.as_mut().unwrap()[0].ip = "172.17.0.2".to_owned();
     let plan = planned(&instance);
-    assert!(matches!(
-        plan.check,
-        Check::Tcp {
-            container: None,
-            ..
-        }
-    ));
+    assert_eq!(behind(&plan), None);
 }
 
 #[test]
@@ -204,13 +182,7 @@ fn private_port_is_checked_at_the_container_address() {
     for (ports, args) in [(&[][..], ""), (&published, "{{ host }}:{{ tcp 9500 }}")] {
         let plan = planned(&with_private(container(ports, Some("Tcp"), args)));
         assert_eq!(plan.check.to_string(), "172.17.0.2:80");
-        assert!(matches!(
-            plan.check,
-            Check::Tcp {
-                container: None,
-                ..
-            }
-        ));
+        assert_eq!(behind(&plan), None);
         assert_eq!(notices(&plan), "");
     }
 }

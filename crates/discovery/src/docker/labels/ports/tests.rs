@@ -4,9 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::docker::{
+    fixtures::{context, parse},
     labels::{MappingContext, map_container},
-    names::Naming,
-    types::listing,
 };
 
 const IPV4: &str = "10.20.0.11";
@@ -17,7 +16,7 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
     let ports = bindings.iter().map(|(ip, private, public)| {
         json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": "tcp"})
     });
-    described(json!({
+    parse(json!({
         "Id": "a1b2c3d4e5f6",
         "Labels": {"ServicePort_80": "10080"},
         "Ports": ports.collect::<Value>(),
@@ -28,19 +27,23 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
     }))
 }
 
-fn described(container: Value) -> Container {
-    let listed = listing(json!([container]).to_string().as_bytes()).unwrap();
-    listed.containers.into_iter().next().unwrap()
-}
-
 /// The announced endpoints, and the complaints.
 fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String) {
     let mut warnings = Vec::new();
     let ports = ports(container, advertise_ip.parse().unwrap(), &mut warnings);
     let endpoints = ports.announced.iter();
-    let endpoints = endpoints.map(|it| format!("{} {} <- {}", it.ip, it.port, it.service_port));
+    let endpoints =
+        endpoints.map(|port| format!("{} {} <- {}", port.ip, port.port, port.service_port));
     let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
     (endpoints.collect(), warnings.join("; "))
+}
+
+/// The endpoints in the container behind a port of an IPv4 host.
+fn behind(container: &Container, port: u16) -> Vec<String> {
+    let bindings = ports(container, IPV4.parse().unwrap(), &mut Vec::new()).bindings;
+    let binding = bindings.iter().find(|binding| binding.port == port);
+    let endpoints = binding.unwrap().endpoints();
+    endpoints.map(|endpoint| endpoint.to_string()).collect()
 }
 
 #[test]
@@ -153,20 +156,15 @@ fn remedy_names_a_working_option_or_the_gateway_mode() {
             "with -p '[::]::80' (in a network with IPv6 addresses)",
         ),
     ] {
-        let container = described(json!({
+        let container = parse(json!({
             "Id": "a1b2c3d4e5f6",
             "Labels": {"ServicePort_80": "10080"},
             "Ports": ports,
             "NetworkSettings": {"Networks": {network: addresses}},
         }));
         let context = MappingContext {
-            hostname: "node-a",
             advertise_ip: advertise_ip.parse().unwrap(),
-            naming: &Naming::default(),
-            rules: &crate::docker::LabelRules::default(),
-            has_gossip_key: true,
-            private_ip: None,
-            unreachable: &[],
+            ..context()
         };
         let warnings = map_container(&container, context).warnings;
         let warning = warnings[0].to_string();
@@ -179,44 +177,33 @@ fn remedy_names_a_working_option_or_the_gateway_mode() {
 #[test]
 fn bindings_use_container_addresses_of_their_family() {
     let container = container(&[("::", 80, 32782), ("0.0.0.0", 80, 32783)]);
-    let mapped = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
-    let endpoints = |port: u16| -> Vec<String> {
-        let mut bindings = mapped.bindings.iter();
-        let binding = bindings.find(|it| it.port == port).unwrap();
-        binding.endpoints().map(|it| it.to_string()).collect()
-    };
-    assert_eq!(endpoints(32783), ["172.17.0.2:80", "172.20.0.2:80"]);
-    assert_eq!(endpoints(32782), ["[fd01::2]:80"]);
+
+    assert_eq!(
+        behind(&container, 32783),
+        ["172.17.0.2:80", "172.20.0.2:80"]
+    );
+    assert_eq!(behind(&container, 32782), ["[fd01::2]:80"]);
     // Without an IPv6 address in the container, Docker's proxy connects to the IPv4 one.
-    let plain = described(json!({
+    let plain = parse(json!({
         "Id": "a1b2c3d4e5f6",
         "Ports": [{"IP": "::", "PrivatePort": 80, "PublicPort": 32782, "Type": "tcp"}],
         "NetworkSettings": {"Networks": {"bridge": {"IPAddress": "172.17.0.2"}}},
     }));
-    let mapped = ports(&plain, IPV4.parse().unwrap(), &mut Vec::new());
-    let endpoints: Vec<String> = mapped.bindings[0]
-        .endpoints()
-        .map(|it| it.to_string())
-        .collect();
-    assert_eq!(endpoints, ["172.17.0.2:80"]);
+    assert_eq!(behind(&plain, 32782), ["172.17.0.2:80"]);
 }
 
 #[test]
 fn network_label_binds_ports_to_the_container_address() {
     for (network, address) in [("back", "172.20.0.5"), ("host", IPV4)] {
         let own = if network == "host" { "" } else { address };
-        let container = described(json!({
+        let container = parse(json!({
             "Id": "a1b2c3d4e5f6",
             "Labels": {"SidecarNetwork": network, "ServicePort_80": "10080"},
             "NetworkSettings": {"Networks": {network: {"IPAddress": own}}},
         }));
-        let mapped = ports(&container, IPV4.parse().unwrap(), &mut Vec::new());
-        let endpoints: Vec<String> = mapped.bindings[0]
-            .endpoints()
-            .map(|it| it.to_string())
-            .collect();
-        assert_eq!(endpoints, [format!("{address}:80")]);
-        assert_eq!(mapped.announced[0].ip, address);
+        assert_eq!(behind(&container, 80), [format!("{address}:80")]);
+        let (endpoints, _) = announced(&container, IPV4);
+        assert_eq!(endpoints, [format!("{address} 80 <- 10080")]);
     }
 }
 

@@ -1,0 +1,38 @@
+//! Containers and mapping settings for the tests of several modules.
+
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use super::{
+    LabelRules, Naming,
+    labels::MappingContext,
+    types::{Container, listing},
+};
+
+/// Parses a listing in which all containers are valid.
+pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
+    let listing = listing(containers.to_string().as_bytes()).unwrap();
+    assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
+    listing.containers
+}
+
+/// Parses one container of a listing.
+pub(super) fn parse(container: Value) -> Container {
+    parse_all(&Value::Array(vec![container])).remove(0)
+}
+
+/// Default settings of the host `node-a` at 10.20.0.11, with a gossip key.
+pub(super) fn context() -> MappingContext<'static> {
+    static NAMING: LazyLock<Naming> = LazyLock::new(Naming::default);
+    static RULES: LazyLock<LabelRules> = LazyLock::new(LabelRules::default);
+    MappingContext {
+        hostname: "node-a",
+        advertise_ip: [10, 20, 0, 11].into(),
+        naming: &NAMING,
+        rules: &RULES,
+        has_gossip_key: true,
+        private_ip: None,
+        unreachable: &[],
+    }
+}
