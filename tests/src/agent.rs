@@ -72,7 +72,7 @@ pub enum Route {
 }
 
 /// Whether the body is the proxy's own error for a service without healthy instances.
-fn is_told_as_gone(body: &str) -> bool {
+fn is_no_instance_error(body: &str) -> bool {
     body.starts_with("sidecar: no instance of ") && body.ends_with(" is healthy\n")
 }
 
@@ -85,7 +85,7 @@ impl Host {
             }) => Route::Answer(body.trim_end().to_owned()),
             Ok(Response {
                 status: 503, body, ..
-            }) if is_told_as_gone(&body) => Route::Closed,
+            }) if is_no_instance_error(&body) => Route::Closed,
             Ok(Response { status, body, .. }) => Route::Broken(format!("{status}: {body}")),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Route::Closed,
             Err(error) => Route::Broken(error.to_string()),
@@ -104,7 +104,7 @@ impl Host {
         let mut counts = BTreeMap::new();
         for _ in 0..requests {
             match self.route(service_port) {
-                Route::Answer(answer) => *counts.entry(answer).or_default() += 1,
+                Route::Answer(response) => *counts.entry(response).or_default() += 1,
                 other => return Err(format!("{} at {service_port}: {other:?}", self.name)),
             }
         }
@@ -116,12 +116,12 @@ impl Host {
     /// # Errors
     /// With the actual response.
     pub fn expect_route(&self, service_port: u16, expected: &Route) -> Result<(), String> {
-        let found = self.route(service_port);
-        if found == *expected {
+        let actual = self.route(service_port);
+        if actual == *expected {
             return Ok(());
         }
         Err(format!(
-            "on {} port {service_port} is {found:?}, not {expected:?}",
+            "on {} port {service_port} is {actual:?}, not {expected:?}",
             self.name
         ))
     }
@@ -207,9 +207,8 @@ impl<'lab> AgentBuilder<'lab> {
 
     /// Appends arguments to the command line.
     #[must_use]
-    pub fn args(mut self, words: &[&str]) -> Self {
-        self.command
-            .extend(words.iter().map(|&word| word.to_owned()));
+    pub fn args(mut self, args: &[&str]) -> Self {
+        self.command.extend(args.iter().map(|&arg| arg.to_owned()));
         self
     }
 
@@ -268,12 +267,12 @@ fn spawn(
     dir: &Path,
     title: &str,
     program: &Path,
-    words: &[String],
+    args: &[String],
     env: &[(String, String)],
 ) -> Process {
     let program = program.display().to_string();
     let command: Vec<&str> = std::iter::once(program.as_str())
-        .chain(words.iter().map(String::as_str))
+        .chain(args.iter().map(String::as_str))
         .collect();
     Process::start(host, dir, title, &[], &command, env)
 }
@@ -343,7 +342,7 @@ impl Agent {
 
     /// Sets an environment variable from the next start on.
     pub fn set(&mut self, name: &str, value: &str) {
-        self.env.retain(|(it, _)| it != name);
+        self.env.retain(|(variable, _)| variable != name);
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
@@ -411,11 +410,11 @@ impl Agent {
     /// # Errors
     /// When it does not respond.
     pub fn members(&self) -> Result<BTreeSet<String>, String> {
-        let answer = self
+        let response = self
             .api("/api/services.json")
             .map_err(|error| error.to_string())?
             .json();
-        let members = answer
+        let members = response
             .member("ClusterMembers")
             .map(Json::members)
             .unwrap_or_default();
@@ -427,13 +426,13 @@ impl Agent {
     /// # Errors
     /// With the members that it lists.
     pub fn expect_members(&self, names: &[&str]) -> Result<(), String> {
-        let found = self.members()?;
+        let actual = self.members()?;
         let wanted: BTreeSet<_> = names.iter().map(|&name| name.to_owned()).collect();
-        if found == wanted {
+        if actual == wanted {
             return Ok(());
         }
         Err(format!(
-            "{} lists {found:?}, not {wanted:?}",
+            "{} lists {actual:?}, not {wanted:?}",
             self.host.name
         ))
     }
@@ -443,8 +442,8 @@ impl Agent {
     /// # Errors
     /// With the conditions that are missing.
     pub fn expect_ready(&self) -> Result<(), String> {
-        let answer = self.api("/ready").map_err(|error| error.to_string())?;
-        (answer.status == 200).then_some(()).ok_or(answer.body)
+        let response = self.api("/ready").map_err(|error| error.to_string())?;
+        (response.status == 200).then_some(()).ok_or(response.body)
     }
 
     /// Metrics by name prefix: name with labels, and value.
@@ -452,8 +451,8 @@ impl Agent {
     /// # Errors
     /// When it does not respond.
     pub fn metrics(&self, name: &str) -> Result<BTreeMap<String, f64>, String> {
-        let answer = self.api("/metrics").map_err(|error| error.to_string())?;
-        let lines = answer.body.lines().filter(|line| line.starts_with(name));
+        let response = self.api("/metrics").map_err(|error| error.to_string())?;
+        let lines = response.body.lines().filter(|line| line.starts_with(name));
         lines
             .map(|line| {
                 let (series, value) = line.rsplit_once(' ').ok_or(line)?;
@@ -470,11 +469,11 @@ impl Agent {
     /// When it does not respond.
     pub fn instances(&self, service: &str) -> Result<Vec<Instance>, String> {
         let path = format!("/api/services/{service}.json");
-        let answer = self.api(&path).map_err(|error| error.to_string())?;
-        if answer.status == 404 {
+        let response = self.api(&path).map_err(|error| error.to_string())?;
+        if response.status == 404 {
             return Ok(Vec::new());
         }
-        let json = answer.json();
+        let json = response.json();
         let list = json
             .member("Services")
             .and_then(|services| services.member(service));
@@ -499,16 +498,16 @@ impl Agent {
     /// # Errors
     /// With the instances that it lists.
     pub fn expect_instances(&self, service: &str, wanted: &[(&str, Status)]) -> Result<(), String> {
-        let found = self.instances(service)?;
-        let mut found: Vec<_> = found.iter().map(|i| (i.host.as_str(), i.status)).collect();
+        let actual = self.instances(service)?;
+        let mut actual: Vec<_> = actual.iter().map(|i| (i.host.as_str(), i.status)).collect();
         let mut wanted = wanted.to_vec();
-        found.sort();
+        actual.sort();
         wanted.sort();
-        if found == wanted {
+        if actual == wanted {
             return Ok(());
         }
         Err(format!(
-            "{} lists {found:?} of {service}, not {wanted:?}",
+            "{} lists {actual:?} of {service}, not {wanted:?}",
             self.host.name
         ))
     }

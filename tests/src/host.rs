@@ -206,20 +206,20 @@ impl Host {
     /// When it fails or is not installed.
     pub fn said(&self, command: &[&str]) -> String {
         self.try_said(command)
-            .unwrap_or_else(|words| panic!("`{}` failed: {words}", command.join(" ")))
+            .unwrap_or_else(|stderr| panic!("`{}` failed: {stderr}", command.join(" ")))
     }
 
     /// PIDs of the processes of this host with this text in their command line.
     pub fn processes(&self, word: &str) -> Vec<i32> {
         let listed = tools::output(&["ip", "netns", "pids", &self.namespace]).stdout;
         let listed = String::from_utf8_lossy(&listed).into_owned();
-        let numbers = listed.split_whitespace().filter_map(|it| it.parse().ok());
+        let numbers = listed.split_whitespace().filter_map(|pid| pid.parse().ok());
         numbers
             .filter(|number: &i32| {
-                let words = fs::read(format!("/proc/{number}/cmdline")).unwrap_or_default();
-                words
+                let cmdline = fs::read(format!("/proc/{number}/cmdline")).unwrap_or_default();
+                cmdline
                     .split(|byte| *byte == 0)
-                    .any(|it| it == word.as_bytes())
+                    .any(|arg| arg == word.as_bytes())
             })
             .collect()
     }

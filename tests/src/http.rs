@@ -137,7 +137,7 @@ pub(crate) fn split(stream: TcpStream) -> io::Result<(Head, BufReader<TcpStream>
     let status = first
         .strip_prefix("HTTP/1.")
         .and_then(|rest| rest.split(' ').nth(1)?.parse().ok())
-        .ok_or_else(|| io::Error::other(format!("not the head of an answer: {first:?}")))?;
+        .ok_or_else(|| io::Error::other(format!("malformed response head: {first:?}")))?;
     let mut headers = Vec::new();
     loop {
         let line = line(&mut reader)?;

@@ -244,7 +244,7 @@ impl Lab {
         tools::run(&["ip", "netns", "add", &namespace]);
         let inner = ["ip", "-n", &namespace];
         let outer = ["ip", "-n", &host.namespace];
-        let run = |at: &[&str], words: &[&str]| tools::run(&[at, words].concat());
+        let run = |at: &[&str], args: &[&str]| tools::run(&[at, args].concat());
         let pair = [
             "link", "add", "behind", "type", "veth", "peer", "name", "eth0",
         ];
@@ -372,9 +372,8 @@ impl Drop for Lab {
 
 /// Runs `ip` in a namespace, with these arguments separated by blanks.
 fn ip(namespace: &str, command: &str) {
-    let words = ["ip", "-n", namespace].into_iter();
-    let words: Vec<&str> = words.chain(command.split(' ')).collect();
-    tools::run(&words);
+    let prefix = ["ip", "-n", namespace].into_iter();
+    tools::run(&prefix.chain(command.split(' ')).collect::<Vec<_>>());
 }
 
 /// Adds an address to an interface. Disables duplicate address detection for IPv6, which takes a second.
@@ -391,8 +390,10 @@ const OPEN_FILES: u64 = 16 * 1024;
 
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let enough = limit.maximum.map_or(OPEN_FILES, |it| it.min(OPEN_FILES));
-    if limit.current.is_some_and(|it| it < enough) {
+    let enough = limit
+        .maximum
+        .map_or(OPEN_FILES, |hard| hard.min(OPEN_FILES));
+    if limit.current.is_some_and(|soft| soft < enough) {
         let raised = Rlimit {
             current: Some(enough),
             ..limit

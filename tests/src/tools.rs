@@ -22,8 +22,8 @@ pub(crate) fn search_path() -> String {
 /// # Panics
 /// When it is missing, with the command that installs it.
 pub fn require(program: &str) -> PathBuf {
-    if let Some(found) = find(program) {
-        return found;
+    if let Some(path) = find(program) {
+        return path;
     }
     let mut packages = PACKAGES.lines().filter_map(|line| line.split_once(' '));
     let package = packages.find(|(name, _)| *name == program);
@@ -34,7 +34,7 @@ pub fn require(program: &str) -> PathBuf {
         "ansible-playbook" => "pip install ansible requests".to_owned(),
         _ => format!("apt-get install -y {package}"),
     };
-    panic!("`{program}` is not installed, and this test is made of it: {remedy}");
+    panic!("`{program}` is not installed, and this test needs it: {remedy}");
 }
 
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
