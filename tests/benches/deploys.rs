@@ -22,7 +22,7 @@ fn main() {
         kills: 2,
     };
     let number = |name: &str, usual: usize| {
-        std::env::var(name).map_or(usual, |it| it.parse::<usize>().unwrap())
+        std::env::var(name).map_or(usual, |number| number.parse::<usize>().unwrap())
     };
     let requests = number("DEPLOYS_REQUESTS", 1_000_000);
     let rounds = number("DEPLOYS_ROUNDS", 8);
@@ -32,12 +32,9 @@ fn main() {
     let engine = Engine::start(&lab, lab.host(0), "container\n");
     let haproxy = Haproxy::new(&lab, "run");
     let mut agent = AgentBuilder::new(&lab, 0);
-    if std::env::var("DEPLOYS_PROXY").is_ok_and(|it| it == "haproxy") {
-        agent = agent
-            .env("SIDECAR_PROXY", "haproxy")
-            .env("SIDECAR_HAPROXY_PORTS", "9500-9509")
-            .env("SIDECAR_HAPROXY_POOLS", "4,4")
-            .env("SIDECAR_HAPROXY_DIR", &haproxy.dir().display().to_string());
+    if std::env::var("DEPLOYS_PROXY").is_ok_and(|proxy| proxy == "haproxy") {
+        agent = haproxy.with_ports(agent, "9500-9509");
+        agent = agent.env("SIDECAR_HAPROXY_POOLS", "4,4");
     }
     let backend = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
     let mut deploys = Deploys::start(&lab, &engine, agent, backend);

@@ -38,7 +38,7 @@ fn main() {
         api.node(&format!("node-{number}"), &format!("10.30.1.{number}"));
     }
     for number in 0..SERVICES {
-        let port = u16::try_from(number).expect("there are fewer than ports");
+        let port = u16::try_from(number).expect("the number fits into a port");
         api.service(
             "default",
             &format!("s{number}"),
@@ -68,12 +68,12 @@ fn main() {
     let mut events = agent
         .host
         .events(agent.api_address(), "/api/v2/events?topics=changes", &[])
-        .expect("the agent tells of changes");
+        .expect("the agent streams changes");
     let spent = agent.processor_time();
     let mut latencies = thread::scope(|scope| {
         let listener = scope.spawn(|| listen(&mut events, &awaited));
         change(&api, &awaited);
-        listener.join().expect("every change was told")
+        listener.join().expect("every change arrives")
     });
     let spent = agent.processor_time() - spent;
     latencies.sort();
@@ -89,7 +89,7 @@ fn main() {
         spent.as_secs_f64()
     );
     // Half of the changes made a pod unready, a quarter deleted one, and a quarter created one.
-    eventually("the agent knows what there is", PATIENCE, || {
+    eventually("the catalog is complete", PATIENCE, || {
         alive(&agent, PODS - CHANGES / 2)
     });
     println!(
@@ -124,11 +124,11 @@ fn change(api: &KubeApi, awaited: &Awaited) {
             2 => "Tombstone",
             _ => "Alive",
         };
-        let told = (status, Instant::now());
+        let expected = (status, Instant::now());
         awaited
             .lock()
-            .expect("nobody panics")
-            .insert(changed.uid(), told);
+            .expect("the lock is not poisoned")
+            .insert(changed.uid(), expected);
         match status {
             "Tombstone" => api.delete(&changed),
             status => {
@@ -153,7 +153,7 @@ fn listen(events: &mut EventStream, awaited: &Awaited) -> Vec<Duration> {
             continue;
         }
         let instance = &event.json()["instance"];
-        let mut awaited = awaited.lock().expect("nobody panics");
+        let mut awaited = awaited.lock().expect("the lock is not poisoned");
         let id = instance["id"].as_str().unwrap_or_default();
         if let Some((status, at)) = awaited.get(id)
             && instance["status"] == *status
@@ -166,12 +166,12 @@ fn listen(events: &mut EventStream, awaited: &Awaited) -> Vec<Duration> {
 }
 
 fn alive(agent: &Agent, wanted: usize) -> Result<(), String> {
-    let found = agent.metrics("sidecar_checks")?;
-    let alive = found.get("sidecar_checks{kind=\"Kubernetes\",status=\"Alive\"}");
+    let metrics = agent.metrics("sidecar_checks")?;
+    let alive = metrics.get("sidecar_checks{kind=\"Kubernetes\",status=\"Alive\"}");
     if alive.copied().unwrap_or(0.0) == wanted as f64 {
         return Ok(());
     }
-    Err(format!("{found:?}"))
+    Err(format!("{metrics:?}"))
 }
 
 fn memory_mb(agent: &Agent, field: &str) -> u64 {

@@ -27,7 +27,7 @@ const STOPPED: Duration = Duration::from_secs(15);
 /// Containers that are started or stopped in parallel.
 const AT_ONCE: usize = 4;
 /// `docker kill` returns when the signal is sent. The process ends a moment later.
-const KILL_FELT: Duration = Duration::from_millis(200);
+const KILL_DELAY: Duration = Duration::from_millis(200);
 
 /// Replacements in a round.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +59,7 @@ pub struct Deploys<'lab> {
 #[derive(Debug, Clone)]
 struct Event {
     at: Instant,
-    what: String,
+    description: String,
 }
 
 impl<'lab> Deploys<'lab> {
@@ -83,7 +83,7 @@ impl<'lab> Deploys<'lab> {
             kills: Vec::new(),
         };
         deploys.scale(2);
-        deploys.is_ready();
+        deploys.await_ready();
         eventually("they are reached", STARTED, || {
             match deploys.agent.host.route(SERVICE_PORT) {
                 Route::Answer(_) => Ok(()),
@@ -128,9 +128,9 @@ impl<'lab> Deploys<'lab> {
         }
     }
 
-    fn event(&self, what: String) {
+    fn event(&self, description: String) {
         let at = Instant::now();
-        let event = Event { at, what };
+        let event = Event { at, description };
         self.events
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -141,7 +141,9 @@ impl<'lab> Deploys<'lab> {
     fn scale(&mut self, to: usize) {
         let begin = self.number;
         self.number += to.saturating_sub(self.running.len());
-        let new: Vec<_> = (begin..self.number).map(|it| format!("web-{it}")).collect();
+        let new: Vec<_> = (begin..self.number)
+            .map(|number| format!("web-{number}"))
+            .collect();
         let surplus = self.running.len().saturating_sub(to);
         let old: Vec<_> = self.running.drain(..surplus).collect();
         self.ended += old.len();
@@ -153,37 +155,20 @@ impl<'lab> Deploys<'lab> {
     /// Starts a container and waits until the agent lists it as healthy.
     fn run(&self, name: &str) {
         self.event(format!("start of {name}"));
-        let id = self.engine.docker(&[
-            "run",
-            "-d",
-            "--rm",
-            "-P",
-            "--name",
-            name,
-            "-l",
-            &format!("ServiceName={SERVICE}"),
-            "-l",
-            &format!("ServicePort_80={SERVICE_PORT}"),
-            "-l",
-            "HealthCheck=HttpGet",
-            "-l",
-            &format!("HealthCheckArgs=http://{{{{ host }}}}:{{{{ tcp {SERVICE_PORT} }}}}/"),
-            IMAGE,
-            "/lab-backend",
-            "0.0.0.0:80",
-            name,
-            LINGER_MS,
-        ]);
-        eventually(&format!("{name} is well"), STARTED, || {
-            let found = self.agent.instances(SERVICE)?;
-            let well = |it: &crate::Instance| it.status == Status::Alive && id.starts_with(&it.id);
-            found
+        let id = self.engine.cli(&format!(
+            "run -d --rm -P --name {name} -l ServiceName={SERVICE} -l ServicePort_80={SERVICE_PORT} \
+             -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{{{ host }}}}:{{{{ tcp {SERVICE_PORT} }}}}/' \
+             {IMAGE} /lab-backend 0.0.0.0:80 {name} {LINGER_MS}"
+        ));
+        eventually(&format!("{name} is healthy"), STARTED, || {
+            let instances = self.agent.instances(SERVICE)?;
+            let new = instances
                 .iter()
-                .any(well)
-                .then_some(())
-                .ok_or_else(|| format!("{found:?}"))
+                .find(|instance| id.starts_with(&instance.id));
+            let is_alive = new.is_some_and(|instance| instance.status == Status::Alive);
+            is_alive.then_some(()).ok_or(format!("{instances:?}"))
         });
-        self.event(format!("{name} is well"));
+        self.event(format!("{name} is healthy"));
     }
 
     fn stop(&self, name: &str) {
@@ -198,7 +183,7 @@ impl<'lab> Deploys<'lab> {
         self.event(format!("kill of {name}"));
         let begun = Instant::now();
         self.engine.docker(&["kill", &name]);
-        self.kills.push((begun, Instant::now() + KILL_FELT));
+        self.kills.push((begun, Instant::now() + KILL_DELAY));
     }
 
     fn restart_agent(&mut self) {
@@ -207,11 +192,11 @@ impl<'lab> Deploys<'lab> {
         let (exit, _) = self.agent.ends(STOPPED);
         assert_eq!(exit, Exit::Code(0));
         self.agent.restart();
-        self.is_ready();
+        self.await_ready();
         self.event("the agent is ready".to_owned());
     }
 
-    fn is_ready(&self) {
+    fn await_ready(&self) {
         eventually("the agent is ready", STARTED, || self.agent.expect_ready());
     }
 
@@ -219,10 +204,15 @@ impl<'lab> Deploys<'lab> {
     /// when an instance was killed.
     pub fn inexcusable<'a>(&self, report: &'a Report) -> Vec<&'a Failure> {
         let excused = |failure: &Failure| {
-            let felt = |(begun, over): &(_, _)| failure.failed >= *begun && failure.sent <= *over;
-            !failure.idempotent && self.kills.iter().any(felt)
+            let overlaps =
+                |(begun, over): &(_, _)| failure.failed >= *begun && failure.sent <= *over;
+            !failure.idempotent && self.kills.iter().any(overlaps)
         };
-        report.failures.iter().filter(|it| !excused(it)).collect()
+        report
+            .failures
+            .iter()
+            .filter(|failure| !excused(failure))
+            .collect()
     }
 
     /// Summary of the results, as text.
@@ -267,12 +257,12 @@ impl<'lab> Deploys<'lab> {
             };
             let event = events.iter().min_by_key(distance);
             let near = event.map_or_else(String::new, |event| {
-                let word = if event.at <= failure.failed {
+                let order = if event.at <= failure.failed {
                     "after"
                 } else {
                     "before"
                 };
-                format!("{:?} {word} {}", distance(&event), event.what)
+                format!("{:?} {order} {}", distance(&event), event.description)
             });
             let _ = writeln!(
                 text,

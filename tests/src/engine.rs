@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -18,7 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{
-    Lab, control_group, host::Host, image::Image, process::Process, tools, wait::eventually,
+    AgentBuilder, Lab, control_group, host::Host, image::Image, process::Process, tools,
+    wait::eventually,
 };
 
 /// The image that [`Engine::start`] creates: `httpd` on port 80, serving `/www`.
@@ -97,32 +98,26 @@ impl Engine {
         let at = |name: &str| dir.join(name).display().to_string();
         let url = format!("unix://{}", socket.display());
         let down = dir.join("down");
-        let down_text = down.display().to_string();
-        let socket_text = socket.display().to_string();
         let (data, exec, pid) = (at("data"), at("exec"), at("pid"));
-        let group = format!("/{}", lab.tag());
-        let mut command = vec![
-            "sh",
-            "-c",
-            SUPERVISE,
-            "sh",
-            &down_text,
-            &socket_text,
-            "dockerd",
+        let (group, driver) = (format!("/{}", lab.tag()), storage_driver(&dir));
+        let supervisor = ["sh", "-c", SUPERVISE, "sh", &at("down"), &at("docker.sock")];
+        let files = [
             "--data-root",
             &data,
             "--exec-root",
             &exec,
             "--pidfile",
             &pid,
+        ];
+        let settings = [
             "--host",
             &url,
             "--storage-driver",
-            storage_driver(&dir),
+            driver,
             "--cgroup-parent",
             &group,
         ];
-        command.extend(options);
+        let command = [&supervisor[..], &["dockerd"], &files, &settings, options].concat();
         let process = Process::start(
             host,
             lab.dir(),
@@ -160,21 +155,59 @@ impl Engine {
     /// # Panics
     /// When it does not.
     pub fn wait(&self) {
-        eventually("the Docker engine answers", START, || {
-            let answer = self.ask("GET /_ping HTTP/1.0\r\n\r\n");
-            let answer = answer.map_err(|error| error.to_string())?;
-            answer.contains(" 200 ").then_some(()).ok_or(answer)
+        eventually("the Docker engine responds", START, || {
+            self.request("GET /_ping", "")
         });
     }
 
-    /// Sends a request to its API and returns the response.
-    fn ask(&self, request: &str) -> io::Result<String> {
-        let mut stream = UnixStream::connect(&self.socket)?;
-        stream.set_read_timeout(Some(START))?;
-        stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+    /// Sends a request to its API, and returns the body of a successful response. It needs much less processor time than
+    /// `docker`.
+    fn request(&self, line: &str, body: &str) -> Result<String, String> {
+        let exchange = || {
+            let mut stream = UnixStream::connect(&self.socket)?;
+            stream.set_read_timeout(Some(START))?;
+            let request = format!(
+                "{line} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(request.as_bytes())?;
+            io::read_to_string(stream)
+        };
+        let response = exchange().map_err(|error| format!("{line}: {error}"))?;
+        match response.split_once("\r\n\r\n") {
+            Some((head, body)) if head.starts_with("HTTP/1.0 2") => Ok(body.to_owned()),
+            _ => Err(format!("{line}: {response}")),
+        }
+    }
+
+    fn document(&self, path: &str) -> Value {
+        let body = self.request(&format!("GET {path}"), "");
+        serde_json::from_str(&body.expect("the engine responds")).expect("the API returns JSON")
+    }
+
+    /// The description of a container, as in `docker inspect`.
+    ///
+    /// # Panics
+    /// When there is no such container.
+    pub fn inspect(&self, container: &str) -> Value {
+        self.document(&format!("/containers/{container}/json"))
+    }
+
+    /// IDs of the running containers, or of all.
+    ///
+    /// # Panics
+    /// When the engine does not respond.
+    pub fn containers(&self, all: bool) -> Vec<String> {
+        let list = self.document(&format!("/containers/json?all={all}"));
+        let containers = list.as_array().into_iter().flatten();
+        let ids = containers.filter_map(|container| container["Id"].as_str());
+        ids.map(str::to_owned).collect()
+    }
+
+    /// An agent on a host that announces the containers of this engine.
+    pub fn agent<'lab>(&self, lab: &'lab Lab, host: usize) -> AgentBuilder<'lab> {
+        let agent = AgentBuilder::new(lab, host).env("SIDECAR_DISCOVERY", "docker");
+        agent.env("DOCKER_URL", &self.url())
     }
 
     /// Path of the engine's socket.
@@ -207,16 +240,39 @@ impl Engine {
             .to_owned()
     }
 
+    /// Runs `docker` with the words of a line, as [`Engine::docker`] does. A word in single quotes may contain blanks.
+    pub fn cli(&self, line: &str) -> String {
+        let mut words = Vec::new();
+        for (index, part) in line.split('\'').enumerate() {
+            match index % 2 {
+                0 => words.extend(part.split_whitespace()),
+                _ => words.push(part),
+            }
+        }
+        self.docker(&words)
+    }
+
+    /// Starts a container of [`IMAGE`] with these options of `docker run`, and returns its ID.
+    pub fn run(&self, name: &str, options: &str) -> String {
+        self.cli(&format!("run -d --name {name} {options} {IMAGE}"))
+    }
+
+    /// The same with a shell script in place of the web server. The script has no single quotes.
+    pub fn run_script(&self, name: &str, options: &str, script: &str) -> String {
+        self.cli(&format!(
+            "run -d --name {name} {options} {IMAGE} /bin/sh -c '{script}'"
+        ))
+    }
+
     /// The host port that `docker run -P` assigned to a container's port 80.
     ///
     /// # Panics
     /// When the container has none.
     pub fn published_port(&self, container: &str) -> u16 {
-        let text = self.docker(&["port", container, "80/tcp"]);
-        text.lines()
-            .next()
-            .and_then(|line| line.rsplit(':').next()?.parse().ok())
-            .unwrap_or_else(|| panic!("{container} has no published port: {text:?}"))
+        let ports = &self.inspect(container)["NetworkSettings"]["Ports"];
+        let port = ports["80/tcp"][0]["HostPort"].as_str();
+        port.and_then(|port| port.parse().ok())
+            .unwrap_or_else(|| panic!("{container} has no published port: {ports}"))
     }
 
     /// Creates and starts a container from an API description, for options that the command line lacks.
@@ -224,16 +280,10 @@ impl Engine {
     /// # Panics
     /// When the engine refuses.
     pub fn run_described(&self, name: &str, description: &Value) {
-        let body = description.to_string();
-        let request = format!(
-            "POST /containers/create?name={name} HTTP/1.0\r\nContent-Type: application/json\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let answer = self.ask(&request);
-        let answer = answer.unwrap_or_else(|error| panic!("creating {name}: {error}"));
-        assert!(answer.contains(" 201 "), "creating {name}: {answer}");
-        self.docker(&["start", name]);
+        let create = format!("POST /containers/create?name={name}");
+        self.request(&create, &description.to_string())
+            .and_then(|_| self.request(&format!("POST /containers/{name}/start"), ""))
+            .expect("the engine accepts the container");
     }
 
     /// Imports an image of the lab's web server, `lab-backend`. Its containers serve for one second after SIGTERM.
@@ -242,12 +292,8 @@ impl Engine {
     /// When the engine rejects it.
     pub fn import_backend(&self, lab: &Lab, program: &Path, name: &str) {
         let command = r#"CMD ["/lab-backend", "0.0.0.0:80", "backend", "1000"]"#;
-        self.import_files(
-            lab,
-            name,
-            &[(program, "lab-backend")],
-            &["EXPOSE 80", command],
-        );
+        let files = [(program, "lab-backend")];
+        self.import_files(lab, name, &files, &["EXPOSE 80", command]);
     }
 
     /// Imports an image of files of this machine, each with its path in the image; see [`Image::of_files`] and
@@ -274,11 +320,11 @@ impl Engine {
             .stderr(Stdio::piped())
             .spawn()
             .expect("docker can be started");
-        let mut input = child.stdin.take().expect("it is piped");
+        let mut input = child.stdin.take().expect("standard input is piped");
         // If the engine rejects it, its own message is more useful than this error.
         let _ = input.write_all(&image.archive);
         drop(input);
-        let output = child.wait_with_output().expect("its end can be awaited");
+        let output = child.wait_with_output().expect("docker ends");
         assert!(
             output.status.success(),
             "docker import {name}: {}",
@@ -332,14 +378,14 @@ impl Engine {
             let Some((command, rest)) = stat.rsplit_once(')') else {
                 continue;
             };
-            let mut words = rest.split_whitespace();
-            let (state, parent) = (words.next(), words.next());
+            let mut fields = rest.split_whitespace();
+            let (state, parent) = (fields.next(), fields.next());
             if command.ends_with("(dockerd") && state != Some("Z") {
                 daemons.push(pid);
             }
             parents.insert(pid, parent?.parse::<i32>().ok()?);
         }
-        let first = i32::try_from(self.process.pid()).expect("Linux has no larger ones");
+        let first = i32::try_from(self.process.pid()).expect("a PID fits into 32 bits");
         let is_ours = |&pid: &i32| {
             let line = std::iter::successors(Some(pid), |pid| parents.get(pid).copied());
             line.take(parents.len()).any(|pid| pid == first)

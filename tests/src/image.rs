@@ -34,7 +34,10 @@ impl Image {
             // `ldd` fails for static programs and for files that are no programs.
             let needed = tools::output(&["ldd", &file.display().to_string()]).stdout;
             let needed = String::from_utf8_lossy(&needed).into_owned();
-            for library in needed.split_whitespace().filter(|it| it.starts_with('/')) {
+            for library in needed
+                .split_whitespace()
+                .filter(|word| word.starts_with('/'))
+            {
                 copy(Path::new(library), &root.path().join(&library[1..]));
             }
         }

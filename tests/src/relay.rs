@@ -15,10 +15,10 @@ use crate::host::Host;
 
 /// Relays connections from its port to a socket until the test ends.
 #[derive(Debug, Clone)]
-pub struct Relay(Arc<Orders>);
+pub struct Relay(Arc<Control>);
 
 #[derive(Debug, Default)]
-struct Orders {
+struct Control {
     cut_next_event: AtomicBool,
     cuts: AtomicUsize,
 }
@@ -31,11 +31,11 @@ impl Relay {
     pub fn start(host: &Host, at: SocketAddr, socket: &str) -> Self {
         let relay = Self(Arc::default());
         let (listener, socket) = (host.listen(at), socket.to_owned());
-        let orders = Arc::clone(&relay.0);
+        let control = Arc::clone(&relay.0);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 // An error closes the client's connection.
-                drop(carry(client, &socket, &orders));
+                drop(relay_connection(client, &socket, &control));
             }
         });
         relay
@@ -53,11 +53,11 @@ impl Relay {
 }
 
 /// Relays both directions of a connection. When either side closes it or fails, both are closed.
-fn carry(client: TcpStream, socket: &str, orders: &Arc<Orders>) -> io::Result<()> {
+fn relay_connection(client: TcpStream, socket: &str, control: &Arc<Control>) -> io::Result<()> {
     let engine = UnixStream::connect(socket)?;
     let (mut from_client, mut to_engine) = (client.try_clone()?, engine.try_clone()?);
     let is_events = Arc::new(AtomicBool::new(false));
-    let (asked, orders) = (Arc::clone(&is_events), Arc::clone(orders));
+    let (is_watching, control) = (Arc::clone(&is_events), Arc::clone(control));
     thread::spawn(move || {
         let mut buffer = [0; 16 << 10];
         while let Ok(length @ 1..) = from_client.read(&mut buffer) {
@@ -67,7 +67,7 @@ fn carry(client: TcpStream, socket: &str, orders: &Arc<Orders>) -> io::Result<()
                 .nth(1)
                 .unwrap_or_default();
             if path.windows(7).any(|part| part == b"/events") {
-                asked.store(true, Ordering::SeqCst);
+                is_watching.store(true, Ordering::SeqCst);
             }
             if to_engine.write_all(request).is_err() {
                 break;
@@ -79,15 +79,15 @@ fn carry(client: TcpStream, socket: &str, orders: &Arc<Orders>) -> io::Result<()
     thread::spawn(move || {
         let mut buffer = [0; 16 << 10];
         while let Ok(length @ 1..) = from_engine.read(&mut buffer) {
-            let told = &buffer[..length];
+            let data = &buffer[..length];
             let is_event = is_events.load(Ordering::SeqCst)
-                && told.windows(8).any(|part| part == b"\"Action\"");
-            if is_event && orders.cut_next_event.swap(false, Ordering::SeqCst) {
-                let _ = to_client.write_all(&told[..length / 2]);
-                orders.cuts.fetch_add(1, Ordering::SeqCst);
+                && data.windows(8).any(|part| part == b"\"Action\"");
+            if is_event && control.cut_next_event.swap(false, Ordering::SeqCst) {
+                let _ = to_client.write_all(&data[..length / 2]);
+                control.cuts.fetch_add(1, Ordering::SeqCst);
                 break;
             }
-            if to_client.write_all(told).is_err() {
+            if to_client.write_all(data).is_err() {
                 break;
             }
         }

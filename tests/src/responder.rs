@@ -29,19 +29,28 @@ impl Answer {
         }
     }
 
-    /// A status with an empty body.
+    /// A status, with its number as the body.
     pub fn status(status: u16) -> Self {
         Self {
             status,
             body: format!("{status}\n"),
         }
     }
+
+    fn serialise(&self) -> String {
+        let Self { status, body } = self;
+        let length = body.len();
+        format!(
+            "HTTP/1.1 {status} X\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n{body}"
+        )
+    }
 }
 
 #[derive(Debug, Default)]
 struct Script {
-    answers: HashMap<String, Answer>,
-    asked: HashMap<String, Vec<Instant>>,
+    /// Serialised responses by path.
+    responses: HashMap<String, String>,
+    requests: HashMap<String, Vec<Instant>>,
     closed: bool,
 }
 
@@ -85,17 +94,20 @@ impl Responder {
     }
 
     /// Sets the response of `path`.
-    pub fn set(&self, path: &str, answer: Answer) {
-        lock(&self.script).answers.insert(path.to_owned(), answer);
+    pub fn set(&self, path: &str, response: Answer) {
+        self.set_raw(path, &response.serialise());
+    }
+
+    /// Sets the bytes of the response of `path`. With none, the client waits.
+    pub fn set_raw(&self, path: &str, response: &str) {
+        let responses = &mut lock(&self.script).responses;
+        responses.insert(path.to_owned(), response.to_owned());
     }
 
     /// Times of the requests for `path`, oldest first.
     pub fn asked(&self, path: &str) -> Vec<Instant> {
-        lock(&self.script)
-            .asked
-            .get(path)
-            .cloned()
-            .unwrap_or_default()
+        let times = lock(&self.script).requests.get(path).cloned();
+        times.unwrap_or_default()
     }
 }
 
@@ -121,12 +133,12 @@ fn serve(listener: &TcpListener, script: &Arc<Mutex<Script>>) {
         };
         thread::spawn(move || {
             // The client may disconnect at any time.
-            let _ = answer(stream, &script);
+            let _ = respond(stream, &script);
         });
     }
 }
 
-fn answer(mut stream: TcpStream, script: &Mutex<Script>) -> std::io::Result<()> {
+fn respond(mut stream: TcpStream, script: &Mutex<Script>) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
         let mut request = String::new();
@@ -141,25 +153,13 @@ fn answer(mut stream: TcpStream, script: &Mutex<Script>) -> std::io::Result<()> 
             }
         }
         let path = request.split(' ').nth(1).unwrap_or("/").to_owned();
-        let answer = {
+        let response = {
             let mut script = lock(script);
-            script
-                .asked
-                .entry(path.clone())
-                .or_default()
-                .push(Instant::now());
-            script
-                .answers
-                .get(&path)
-                .cloned()
-                .unwrap_or_else(|| Answer::ok(&format!("{path}\n")))
+            let times = script.requests.entry(path.clone()).or_default();
+            times.push(Instant::now());
+            script.responses.get(&path).cloned()
         };
-        let text = format!(
-            "HTTP/1.1 {} X\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{}",
-            answer.status,
-            answer.body.len(),
-            answer.body
-        );
-        stream.write_all(text.as_bytes())?;
+        let response = response.unwrap_or_else(|| Answer::ok(&format!("{path}\n")).serialise());
+        stream.write_all(response.as_bytes())?;
     }
 }

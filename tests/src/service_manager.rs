@@ -1,6 +1,6 @@
 //! A real systemd on one host of the lab, with only the project's unit, or in a new Debian system.
 
-use std::{fmt::Write as _, fs, path::Path, time::Duration};
+use std::{fmt::Write as _, fs, time::Duration};
 
 use crate::{AgentBuilder, Lab, Process, binary, project, tools, wait::eventually};
 
@@ -81,7 +81,7 @@ impl ServiceManager {
                 .and_then(|()| fs::write(&path, text))
                 .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         };
-        let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/sidecar.service");
+        let unit = project().join("packaging/sidecar.service");
         let unit =
             fs::read_to_string(&unit).unwrap_or_else(|error| panic!("{}: {error}", unit.display()));
         write("sidecar.service", &unit);
@@ -133,7 +133,7 @@ impl ServiceManager {
             &[("container".to_owned(), "lab".to_owned())],
         );
         let manager = Self { process };
-        eventually("systemd answers", START, || {
+        eventually("systemd responds", START, || {
             manager.systemctl(&["is-active", "lab.target"])
         });
         manager
@@ -143,8 +143,8 @@ impl ServiceManager {
     ///
     /// # Errors
     /// With its error output, when it fails.
-    pub fn systemctl(&self, words: &[&str]) -> Result<String, String> {
-        self.run(&[&["systemctl"], words].concat())
+    pub fn systemctl(&self, arguments: &[&str]) -> Result<String, String> {
+        self.run(&[&["systemctl"], arguments].concat())
     }
 
     /// Output of a command in the namespaces of systemd, without the environment of the test.
@@ -154,18 +154,10 @@ impl ServiceManager {
     pub fn run(&self, command: &[&str]) -> Result<String, String> {
         let first = self.first_process()?;
         let entrance = [
-            "nsenter",
-            "--target",
-            &first,
-            "--mount",
-            "--pid",
-            "--net",
-            "--uts",
-            "/usr/bin/env",
-            "-i",
-            "PATH=/usr/sbin:/usr/bin:/sbin:/bin",
+            "nsenter", "--target", &first, "--mount", "--pid", "--net", "--uts",
         ];
-        let output = tools::output(&[&entrance[..], command].concat());
+        let environment = ["/usr/bin/env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"];
+        let output = tools::output(&[&entrance[..], &environment, command].concat());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if output.status.success() {
             Ok(text(&output.stdout))

@@ -23,43 +23,30 @@ impl Identity {
     pub fn make(directory: &Path, ip: &str) -> Self {
         let at = |name: &str| directory.join(name).display().to_string();
         let [ca, ca_key, cert, key] = ["ca.crt", "ca.key", "server.crt", "server.key"].map(at);
-        let new_key = [
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:prime256v1",
-            "-nodes",
-            "-days",
-            "2",
-        ];
-        let request = ["openssl", "req", "-x509"];
-        let authority = ["-subj", "/CN=lab", "-keyout", &ca_key, "-out", &ca];
-        tools::run(&[&request[..], &new_key, &authority].concat());
-        let san = format!("subjectAltName=IP:{ip}");
-        let signed = [
-            "-CA",
-            &ca,
-            "-CAkey",
-            &ca_key,
-            "-subj",
-            "/CN=server",
-            "-addext",
-            &san,
-            "-addext",
-            "basicConstraints=critical,CA:FALSE",
-            "-keyout",
-            &key,
-            "-out",
-            &cert,
-        ];
-        tools::run(&[&request[..], &new_key, &signed].concat());
+        let request =
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
+        let create = |options: &str, files: &[&str]| {
+            let words = request.split(' ').chain(options.split(' '));
+            tools::run(&[&Vec::from_iter(words), files].concat());
+        };
+        create("-subj /CN=lab", &["-keyout", &ca_key, "-out", &ca]);
+        let server = format!(
+            "-subj /CN=server -addext subjectAltName=IP:{ip} -addext basicConstraints=critical,CA:FALSE"
+        );
+        create(
+            &server,
+            &[
+                "-CA", &ca, "-CAkey", &ca_key, "-keyout", &key, "-out", &cert,
+            ],
+        );
         let read = |path: &str| fs::read(path).unwrap_or_else(|error| panic!("{path}: {error}"));
         let certificate = CertificateDer::from_pem_slice(&read(&cert)).expect("openssl wrote it");
         let key = PrivateKeyDer::from_pem_slice(&read(&key)).expect("openssl wrote it");
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .and_then(|it| {
-                it.with_no_client_auth()
+            .and_then(|builder| {
+                builder
+                    .with_no_client_auth()
                     .with_single_cert(vec![certificate], key)
             });
         Self(Arc::new(

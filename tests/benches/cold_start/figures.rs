@@ -11,12 +11,12 @@ const ROUNDS: usize = 20;
 const SERF_PORT: u16 = 7373;
 const POLL: Duration = Duration::from_micros(200);
 
-/// Starts a program on a host, kills it when it `answers`, and returns the time to that answer.
-fn first_answer(host: &Host, mut command: Command, answers: impl Fn() -> bool) -> Duration {
+/// Starts a program on a host, kills it when it `responds`, and returns the time until then.
+fn time_to_response(host: &Host, mut command: Command, responds: impl Fn() -> bool) -> Duration {
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let started = Instant::now();
     let mut child = host.within(|| command.spawn()).expect("it can be started");
-    while !answers() {
+    while !responds() {
         thread::sleep(POLL);
     }
     let took = started.elapsed();
@@ -25,11 +25,11 @@ fn first_answer(host: &Host, mut command: Command, answers: impl Fn() -> bool) -
 }
 
 #[expect(clippy::print_stdout, reason = "the figures are what a bench is for")]
-fn report(who: &str, mut times: Vec<Duration>) -> Duration {
+fn report(program: &str, mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     let median = times[times.len() / 2];
     println!(
-        "{who}: median {median:.1?}, longest {:.1?}",
+        "{program}: median {median:.1?}, longest {:.1?}",
         times[times.len() - 1]
     );
     median
@@ -48,14 +48,16 @@ pub(crate) fn run() {
         agent
             .env("SIDECAR_STATE_DIR", "")
             .env("SIDECAR_DISCOVERY", "static");
-        ours.push(first_answer(host, agent, || {
+        ours.push(time_to_response(host, agent, || {
             host.get(api, "/health")
-                .is_ok_and(|answer| answer.status == 200)
+                .is_ok_and(|response| response.status == 200)
         }));
         let commands = SocketAddr::from((Ipv4Addr::LOCALHOST, SERF_PORT));
         let mut serf = Command::new(require("serf"));
         serf.args(["agent", "-bind", &format!("{}:7950", host.ip)]);
-        serfs.push(first_answer(host, serf, || host.connect(commands).is_ok()));
+        serfs.push(time_to_response(host, serf, || {
+            host.connect(commands).is_ok()
+        }));
     }
     let (ours, serfs) = (report("sidecar", ours), report("serf", serfs));
     println!("ratio {:.2}", ours.as_secs_f64() / serfs.as_secs_f64());

@@ -64,18 +64,18 @@ fn targets(count: u16) -> Vec<Value> {
 }
 
 fn alive(agent: &Agent, count: u16) -> Result<(), String> {
-    let found = agent.metrics("sidecar_checks")?;
-    let alive = found.get("sidecar_checks{kind=\"HttpGet\",status=\"Alive\"}");
+    let metrics = agent.metrics("sidecar_checks")?;
+    let alive = metrics.get("sidecar_checks{kind=\"HttpGet\",status=\"Alive\"}");
     if alive.copied().unwrap_or(0.0) == f64::from(count) {
         return Ok(());
     }
-    Err(format!("{found:?}"))
+    Err(format!("{metrics:?}"))
 }
 
 /// Number of check results so far.
 fn checks(agent: &Agent) -> f64 {
-    let found = agent.metrics("sidecar_check_results_total");
-    found.expect("the agent answers").values().sum()
+    let metrics = agent.metrics("sidecar_check_results_total");
+    metrics.expect("the agent responds").values().sum()
 }
 
 /// CPU time of the agent.
@@ -94,6 +94,6 @@ fn memory_kib(agent: &Agent) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
     number
-        .and_then(|it| it.parse().ok())
+        .and_then(|number| number.parse().ok())
         .expect("a number of KiB")
 }

@@ -1,5 +1,5 @@
 //! A scripted Kubernetes API server. It lists and watches with resource versions, pages, selectors and bookmarks. Its
-//! errors are recorded answers of a real server.
+//! errors are recorded responses of a real server.
 //!
 //! It stores pods, Services and nodes, and can require a token and permissions. The test alone decides about the objects:
 //! there is no scheduler, and no port is open unless the test opens it.
@@ -28,7 +28,7 @@ const PLURALS: [&str; 3] = ["pods", "services", "nodes"];
 /// Failure of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The recorded answer with this name.
+    /// The recorded response with this name.
     Answer(&'static str),
     /// The connection closes without a response.
     HangUp,
@@ -77,8 +77,8 @@ impl Cluster {
         self.script.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn command<T>(&self, act: impl FnOnce(&mut Script) -> T) -> T {
-        let result = act(&mut self.script());
+    fn update<T>(&self, change: impl FnOnce(&mut Script) -> T) -> T {
+        let result = change(&mut self.script());
         self.changed.notify_all();
         result
     }
@@ -275,7 +275,8 @@ impl KubeApi {
 
     /// Creates or replaces an object without validation.
     pub fn set(&self, plural: &'static str, key: &str, object: Option<Value>) {
-        self.cluster.command(|it| it.store.set(plural, key, object));
+        self.cluster
+            .update(|script| script.store.set(plural, key, object));
     }
 
     /// The object as stored.
@@ -288,7 +289,9 @@ impl KubeApi {
     /// # Panics
     /// When there is no such recording.
     pub fn load(&self, recording: &str, service: &str) {
-        let plural = PLURALS.into_iter().find(|it| recording.ends_with(it));
+        let plural = PLURALS
+            .into_iter()
+            .find(|plural| recording.ends_with(plural));
         let plural = plural.expect("the name of a list ends with the kind of its objects");
         for mut object in recordings::items(recording) {
             let meta = &mut object["metadata"];
@@ -302,56 +305,58 @@ impl KubeApi {
     /// Allows only what these manifests grant from now on.
     pub fn grant(&self, manifests: &[&Path]) {
         let rules = Rules::read(manifests);
-        self.cluster.command(|it| it.rules = Some(rules));
+        self.cluster.update(|script| script.rules = Some(rules));
     }
 
     /// Accepts only this token from now on.
     pub fn expect_token(&self, token: &str) {
-        self.cluster.command(|it| it.token = Some(token.to_owned()));
+        self.cluster
+            .update(|script| script.token = Some(token.to_owned()));
     }
 
     /// Lets this many of the next requests fail.
     pub fn fail(&self, times: usize, fault: Fault) {
         self.cluster
-            .command(|it| it.faults.extend(vec![fault; times]));
+            .update(|script| script.faults.extend(vec![fault; times]));
     }
 
     /// Ends all failures.
     pub fn fail_no_more(&self) {
-        self.cluster.command(|it| it.faults.clear());
+        self.cluster.update(|script| script.faults.clear());
     }
 
     /// Ends all watches.
     pub fn cut(&self, cut: Cut) {
-        self.cluster.command(|it| {
-            it.cuts += 1;
-            it.cut = cut;
+        self.cluster.update(|script| {
+            script.cuts += 1;
+            script.cut = cut;
         });
     }
 
     /// Interrupts all watches and drops the watch history, as a restart does. A watch from an older version gets the
     /// error 410.
     pub fn forget(&self) {
-        self.cluster.command(|it| {
-            it.store.set("nodes", "forgotten", None);
-            it.store.forget();
-            it.cuts += 1;
-            it.cut = Cut::InTheMiddle;
+        self.cluster.update(|script| {
+            script.store.set("nodes", "forgotten", None);
+            script.store.forget();
+            script.cuts += 1;
+            script.cut = Cut::InTheMiddle;
         });
     }
 
     /// Keeps the current state in the cache. Listings that accept any version get it from now on.
     pub fn age(&self) {
-        self.cluster.command(|it| it.cache = Some(it.store.clone()));
+        self.cluster
+            .update(|script| script.cache = Some(script.store.clone()));
     }
 
     /// Restores this state from a backup, after which versions are lower than before. Ends all watches without an
     /// error, as a server does whose store is replaced.
     pub fn restore(&self, backup: Backup) {
-        self.cluster.command(|it| {
-            it.store = backup.0;
-            it.cuts += 1;
-            it.cut = Cut::AtAnEnd;
+        self.cluster.update(|script| {
+            script.store = backup.0;
+            script.cuts += 1;
+            script.cut = Cut::AtAnEnd;
         });
     }
 
@@ -362,12 +367,12 @@ impl KubeApi {
 
     /// Lets listings wait, or answers them.
     pub fn hold_lists(&self, is_holding: bool) {
-        self.cluster.command(|it| it.is_holding = is_holding);
+        self.cluster.update(|script| script.is_holding = is_holding);
     }
 
     /// Sends a bookmark to all watches.
     pub fn bookmark(&self) {
-        self.cluster.command(|it| it.bookmarks += 1);
+        self.cluster.update(|script| script.bookmarks += 1);
     }
 
     /// Paths and queries of all requests so far, with the header `Authorization` if they have one.
@@ -390,7 +395,7 @@ fn converse(stream: TcpStream, identity: Option<&Identity>, cluster: &Cluster) {
 
 impl Drop for KubeApi {
     fn drop(&mut self) {
-        self.cluster.command(|it| it.is_closed = true);
+        self.cluster.update(|script| script.is_closed = true);
         // A connection wakes the accepting thread.
         let _ = self.host.connect(self.at);
     }

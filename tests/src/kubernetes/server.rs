@@ -19,16 +19,16 @@ const LOOK: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 2048;
 
 /// Path, query and `Authorization` header of a request.
-struct Asked {
+struct Request {
     path: String,
     query: Vec<(String, String)>,
     authorization: String,
 }
 
-impl Asked {
+impl Request {
     fn value(&self, name: &str) -> Option<&str> {
-        let found = self.query.iter().find(|(it, _)| it == name);
-        found.map(|(_, value)| value.as_str())
+        let pair = self.query.iter().find(|(key, _)| key == name);
+        pair.map(|(_, value)| value.as_str())
     }
 
     fn is_watch(&self) -> bool {
@@ -46,7 +46,7 @@ impl Asked {
         };
         let text = |name| self.value(name).unwrap_or_default().to_owned();
         Some(Selector {
-            plural: super::PLURALS.into_iter().find(|it| *it == plural)?,
+            plural: super::PLURALS.into_iter().find(|name| *name == plural)?,
             namespace,
             fields: text("fieldSelector"),
             labels: text("labelSelector"),
@@ -57,9 +57,9 @@ impl Asked {
 /// Serves the requests of a connection until either side closes it.
 pub(super) fn converse(stream: impl Read + Write, cluster: &Cluster) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    while let Some(asked) = read(&mut stream)? {
+    while let Some(request) = read(&mut stream)? {
         let out = stream.get_mut();
-        let refusal = refusal(&mut cluster.script(), &asked);
+        let refusal = refusal(&mut cluster.script(), &request);
         match refusal {
             Some(Fault::HangUp) => return Ok(()),
             Some(Fault::Answer(name)) => {
@@ -68,9 +68,9 @@ pub(super) fn converse(stream: impl Read + Write, cluster: &Cluster) -> io::Resu
             }
             None => {}
         }
-        let selector = asked.selector().expect("other paths are refused");
-        if asked.is_watch() {
-            return watch(out, cluster, &asked, &selector);
+        let selector = request.selector().expect("other paths are refused");
+        if request.is_watch() {
+            return watch(out, cluster, &request, &selector);
         }
         let mut script = cluster.script();
         while script.is_holding && !script.is_closed {
@@ -78,12 +78,12 @@ pub(super) fn converse(stream: impl Read + Write, cluster: &Cluster) -> io::Resu
             script = waited.unwrap_or_else(PoisonError::into_inner);
         }
         // A listing from the watch cache (`resourceVersion=0`) ignores `limit`, and 0 is none.
-        let is_cached = asked.value("resourceVersion") == Some("0");
-        let limit = asked.value("limit").and_then(|it| it.parse().ok());
-        let limit = limit.filter(|it| *it > 0 && !is_cached);
+        let is_cached = request.value("resourceVersion") == Some("0");
+        let limit = request.value("limit").and_then(|limit| limit.parse().ok());
+        let limit = limit.filter(|limit| *limit > 0 && !is_cached);
         let cache = script.cache.as_ref().filter(|_| is_cached);
         let store = cache.unwrap_or(&script.store);
-        let page = store.list(&selector, limit, asked.value("continue"));
+        let page = store.list(&selector, limit, request.value("continue"));
         drop(script);
         match page {
             Ok(page) => {
@@ -100,27 +100,27 @@ pub(super) fn converse(stream: impl Read + Write, cluster: &Cluster) -> io::Resu
 }
 
 /// The error for a request that gets no objects.
-fn refusal(script: &mut Script, asked: &Asked) -> Option<Fault> {
-    let Asked {
+fn refusal(script: &mut Script, request: &Request) -> Option<Fault> {
+    let Request {
         path,
         query,
         authorization,
-    } = asked;
+    } = request;
     script
         .requests
         .push(format!("{path} {query:?} {authorization}"));
     if let Some(fault) = script.faults.pop_front() {
         return Some(fault);
     }
-    let token = script.token.as_ref().map(|it| format!("Bearer {it}"));
-    let verb = if asked.is_watch() { "watch" } else { "list" };
-    let is_allowed = |it: &Selector| {
+    let token = script.token.as_ref().map(|token| format!("Bearer {token}"));
+    let verb = if request.is_watch() { "watch" } else { "list" };
+    let is_allowed = |selector: &Selector| {
         let rules = script.rules.as_ref();
-        rules.is_none_or(|rules| rules.allow(verb, it.plural, it.namespace.as_deref()))
+        rules.is_none_or(|rules| rules.allow(verb, selector.plural, selector.namespace.as_deref()))
     };
-    let name = match asked.selector() {
+    let name = match request.selector() {
         _ if token.is_some() && authorization.is_empty() => "403-anonymous",
-        _ if token.is_some_and(|it| it != *authorization) => "401-expired",
+        _ if token.is_some_and(|token| token != *authorization) => "401-expired",
         None => "404-resource",
         Some(selector) if !is_allowed(&selector) => "403-right",
         Some(_) => return None,
@@ -128,15 +128,15 @@ fn refusal(script: &mut Script, asked: &Asked) -> Option<Fault> {
     Some(Fault::Answer(name))
 }
 
-fn read(stream: &mut impl BufRead) -> io::Result<Option<Asked>> {
+fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     let mut line = String::new();
     if stream.read_line(&mut line)? == 0 {
         return Ok(None);
     }
     let target = line.split(' ').nth(1).unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let pairs = query.split('&').filter_map(|it| it.split_once('='));
-    let mut asked = Asked {
+    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let mut request = Request {
         path: path.to_owned(),
         query: pairs
             .map(|(name, value)| (name.to_owned(), decoded(value)))
@@ -148,12 +148,12 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Asked>> {
         stream.read_line(&mut line)?;
         let line = line.trim_end();
         if line.is_empty() {
-            return Ok(Some(asked));
+            return Ok(Some(request));
         }
         if let Some((name, value)) = line.split_once(": ")
             && name.eq_ignore_ascii_case("authorization")
         {
-            value.clone_into(&mut asked.authorization);
+            value.clone_into(&mut request.authorization);
         }
     }
 }
@@ -169,7 +169,7 @@ fn decoded(text: &str) -> String {
         };
         let hex = str::from_utf8(&hex)
             .ok()
-            .and_then(|it| u8::from_str_radix(it, 16).ok());
+            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
         bytes.push(hex.unwrap_or(byte));
     }
     String::from_utf8_lossy(&bytes).into_owned()
@@ -183,10 +183,14 @@ const HEAD: &[u8] =
 fn watch(
     out: &mut impl Write,
     cluster: &Cluster,
-    asked: &Asked,
+    request: &Request,
     selector: &Selector,
 ) -> io::Result<()> {
-    let number = |name| asked.value(name).and_then(|it| it.parse::<u64>().ok());
+    let number = |name| {
+        request
+            .value(name)
+            .and_then(|digits| digits.parse::<u64>().ok())
+    };
     let seconds = number("timeoutSeconds").unwrap_or(300);
     let ends_at = Instant::now() + Duration::from_secs(seconds);
     let mut script = cluster.script();
@@ -199,14 +203,14 @@ fn watch(
     out.write_all(HEAD)?;
     out.flush()?;
     loop {
-        let told = script.store.since(selector, version);
+        let changes = script.store.since(selector, version);
         let is_cut = (script.cuts != cuts).then_some(script.cut);
         let is_marked = std::mem::replace(&mut bookmarks, script.bookmarks) != script.bookmarks;
         drop(script);
-        let (events, now) = match told {
+        let (events, now) = match changes {
             // Changes since the last event follow the cut, so that a client that resumes receives them.
             _ if is_cut.is_some() => (Vec::new(), version),
-            Ok(told) => told,
+            Ok(changes) => changes,
             Err(_) => return end(out),
         };
         version = now;
@@ -239,7 +243,7 @@ fn watch(
     }
 }
 
-/// Sends a recorded answer.
+/// Sends a recorded response.
 fn play(out: &mut impl Write, name: &str) -> io::Result<()> {
     out.write_all(&recordings::answer(name))?;
     out.flush()

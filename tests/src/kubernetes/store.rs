@@ -42,10 +42,10 @@ impl Selector {
         let namespace = self.namespace.as_deref();
         let field = |path: &str| {
             path.split('.')
-                .try_fold(object, |it, name| it.get(name))
+                .try_fold(object, |parent, name| parent.get(name))
                 .and_then(Value::as_str)
         };
-        namespace.is_none_or(|it| meta["namespace"] == it)
+        namespace.is_none_or(|namespace| meta["namespace"] == namespace)
             && holds(&self.fields, field)
             && holds(&self.labels, |name| meta["labels"].get(name)?.as_str())
     }
@@ -53,7 +53,7 @@ impl Selector {
 
 /// Whether all terms `a=b`, `a!=b` and `a` match.
 fn holds<'a>(terms: &str, value: impl Fn(&str) -> Option<&'a str>) -> bool {
-    terms.split(',').filter(|it| !it.is_empty()).all(|term| {
+    terms.split_terminator(',').all(|term| {
         if let Some((name, unwanted)) = term.split_once("!=") {
             value(name) != Some(unwanted)
         } else if let Some((name, wanted)) = term.split_once('=') {
@@ -99,7 +99,10 @@ impl Store {
         });
         if self.changes.len() > CHANGES_MAX {
             self.changes.pop_front();
-            self.oldest = self.changes.front().map_or(version, |it| it.version - 1);
+            self.oldest = self
+                .changes
+                .front()
+                .map_or(version, |change| change.version - 1);
         }
     }
 
@@ -120,7 +123,7 @@ impl Store {
         limit: Option<usize>,
         token: Option<&str>,
     ) -> Result<Value, Expired> {
-        let (version, after) = match token.and_then(|it| it.split_once(':')) {
+        let (version, after) = match token.and_then(|token| token.split_once(':')) {
             Some((version, key)) => (version.parse().map_err(|_| Expired)?, Some(key)),
             None => (self.version, None),
         };
@@ -129,7 +132,7 @@ impl Store {
         }
         let objects = self.objects.iter();
         let objects = objects.filter(|((plural, key), object)| {
-            let is_next = after.is_none_or(|it| it < key.as_str());
+            let is_next = after.is_none_or(|after| after < key.as_str());
             *plural == selector.plural && is_next && selector.takes(object)
         });
         let limit = limit.unwrap_or(usize::MAX);
@@ -158,11 +161,14 @@ impl Store {
         if version < self.oldest {
             return Err(Expired);
         }
-        let start = self.changes.partition_point(|it| it.version <= version);
+        let start = self
+            .changes
+            .partition_point(|change| change.version <= version);
         let changes = self.changes.range(start..);
-        let events = changes.filter(|it| it.plural == selector.plural);
+        let events = changes.filter(|change| change.plural == selector.plural);
         let events = events.filter_map(|change| {
-            let taken = |it: &Option<Value>| it.clone().filter(|it| selector.takes(it));
+            let taken =
+                |state: &Option<Value>| state.clone().filter(|object| selector.takes(object));
             let (kind, mut object) = match (taken(&change.before), taken(&change.after)) {
                 (None, Some(after)) => ("ADDED", after),
                 (Some(_), Some(after)) => ("MODIFIED", after),
@@ -208,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_tells_what_enters_changes_and_leaves_its_selection() {
+    fn watch_reports_additions_changes_and_deletions() {
         let mut store = Store::new();
         let start = store.version;
         store.set("pods", "a/p", Some(pod("")));
@@ -221,7 +227,7 @@ mod tests {
             .unwrap();
         let kinds: Vec<_> = events
             .iter()
-            .map(|it| it["type"].as_str().unwrap())
+            .map(|event| event["type"].as_str().unwrap())
             .collect();
         assert_eq!(kinds, ["ADDED", "MODIFIED", "DELETED"]);
         assert!(

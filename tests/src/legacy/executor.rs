@@ -8,7 +8,7 @@ use super::catalog::{Document, TOMBSTONE, UNHEALTHY};
 use crate::{API_PORT, Host, Request, Response};
 
 /// Tolerated failures in a row, as in its default `EXECUTOR_SIDECAR_MAX_FAILS`.
-const FORGIVEN: usize = 3;
+const FAILURES_MAX: usize = 3;
 /// Length of a container ID in Go Sidecar.
 const ID_LENGTH: usize = 12;
 /// Headers of Go's HTTP client, which sends an empty `Content-Type` without a body.
@@ -22,13 +22,13 @@ const HEADERS: &[(&str, &str)] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Judgement {
     /// No response, or an unreadable one. It does not count as a failure of the task.
-    Unasked,
+    Unreachable,
     /// The host or the container is not listed yet.
     NotFound,
     /// Alive, unknown or draining.
-    Fine,
+    Healthy,
     /// Unhealthy or gone, with the number of failures in a row.
-    Forgiven(usize),
+    Tolerated(usize),
     /// One failure too many: the executor kills the task.
     Kill,
 }
@@ -57,11 +57,11 @@ impl LegacyExecutor {
             headers: &HEADERS[..2],
             ..Request::get("/state.json")
         };
-        let Ok(answer) = self.ask(&get) else {
-            return Judgement::Unasked;
+        let Ok(response) = self.send(&get) else {
+            return Judgement::Unreachable;
         };
-        let Ok(mut document) = Document::decode(answer.body.as_bytes()) else {
-            return Judgement::Unasked;
+        let Ok(mut document) = Document::decode(response.body.as_bytes()) else {
+            return Judgement::Unreachable;
         };
         let server = document.servers.remove(&self.host.name);
         let Some(task) = server.and_then(|mut server| server.services.remove(&self.id)) else {
@@ -69,11 +69,11 @@ impl LegacyExecutor {
         };
         if ![UNHEALTHY, TOMBSTONE].contains(&task.status) {
             self.failures = 0;
-            return Judgement::Fine;
+            return Judgement::Healthy;
         }
-        if self.failures < FORGIVEN {
+        if self.failures < FAILURES_MAX {
             self.failures += 1;
-            return Judgement::Forgiven(self.failures);
+            return Judgement::Tolerated(self.failures);
         }
         self.failures = 0;
         Judgement::Kill
@@ -89,13 +89,13 @@ impl LegacyExecutor {
             headers: HEADERS,
             ..Request::post(&path)
         };
-        match self.ask(&post) {
+        match self.send(&post) {
             Ok(Response { status: 202, .. }) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     }
 
-    fn ask(&self, request: &Request<'_>) -> std::io::Result<Response> {
+    fn send(&self, request: &Request<'_>) -> std::io::Result<Response> {
         self.host
             .request((Ipv4Addr::LOCALHOST, API_PORT).into(), request)
     }
