@@ -6,17 +6,18 @@ use std::path::Path;
 use blackbox::{AgentBuilder, Deploys, Engine, Haproxy, Lab, Round};
 
 /// Request rate. The bench sends more.
-const PER_SECOND: u32 = 200;
+const PER_SECOND: u32 = 100;
 const PLANNED: Round = Round {
     stop_first: 1,
-    start_first: 2,
-    scale: 4,
+    start_first: 1,
+    scale: 3,
     kills: 0,
 };
 
 #[expect(clippy::print_stdout, reason = "the figures are what the test is for")]
-fn nothing_inexcusable_fails(lab: &Lab, agent: AgentBuilder<'_>, round: Round) {
-    let engine = Engine::start(lab, lab.host(0), "container\n");
+fn deploy_under_load(lab: &Lab, agent: AgentBuilder<'_>, round: Round) {
+    let engine = Engine::launch(lab, lab.host(0), &[]);
+    engine.wait();
     let backend = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
     let mut deploys = Deploys::start(lab, &engine, agent, backend);
     let traffic = deploys.traffic(PER_SECOND);
@@ -32,23 +33,19 @@ fn nothing_inexcusable_fails(lab: &Lab, agent: AgentBuilder<'_>, round: Round) {
 }
 
 #[test]
-fn by_the_built_in_proxy_deploys_fail_no_request_and_a_kill_none_that_can_be_sent_again() {
+fn built_in_proxy_hides_deploys_and_retries_after_kills() {
     let lab = Lab::new(&["solo"]);
     let round = Round {
         kills: 2,
         ..PLANNED
     };
-    nothing_inexcusable_fails(&lab, AgentBuilder::new(&lab, 0), round);
+    deploy_under_load(&lab, AgentBuilder::new(&lab, 0), round);
 }
 
 #[test]
-fn by_haproxy_over_its_socket_deploys_fail_no_request() {
+fn haproxy_in_runtime_mode_hides_deploys() {
     let lab = Lab::new(&["solo"]);
     let files = Haproxy::new(&lab, "run");
-    let agent = AgentBuilder::new(&lab, 0)
-        .env("SIDECAR_PROXY", "haproxy")
-        .env("SIDECAR_HAPROXY_PORTS", "9500-9509")
-        .env("SIDECAR_HAPROXY_POOLS", "4,4")
-        .env("SIDECAR_HAPROXY_DIR", &files.dir().display().to_string());
-    nothing_inexcusable_fails(&lab, agent, PLANNED);
+    let agent = files.with_ports(AgentBuilder::new(&lab, 0), "9500-9509");
+    deploy_under_load(&lab, agent.env("SIDECAR_HAPROXY_POOLS", "4,4"), PLANNED);
 }

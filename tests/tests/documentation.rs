@@ -21,7 +21,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "README.md",
         "cargo run --release -- demo",
-        "demo.rs::everything_it_tells_to_try_works_and_it_stops_without_a_trace",
+        "demo.rs::printed_commands_work_and_no_process_remains",
     ),
     ("README.md", "tests/run", "this is a part of it"),
     (
@@ -42,7 +42,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/install.md",
         "packaging/pack image",
-        "images.rs::images_and_compose_files_do_what_they_say",
+        "images.rs::compose_files_work_as_their_comments_describe",
     ),
     (
         "docs/install.md",
@@ -52,7 +52,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/start.md",
         "sidecar demo",
-        "demo.rs::everything_it_tells_to_try_works_and_it_stops_without_a_trace",
+        "demo.rs::printed_commands_work_and_no_process_remains",
     ),
     (
         "docs/kubernetes.md",
@@ -72,12 +72,12 @@ const ASIDE: &[(&str, &str, &str)] = &[
     (
         "docs/deploys.md",
         "ansible-playbook --inventory HOSTS ansible.yml --extra-vars image=nginx:1.28",
-        "schedulers.rs::the_playbook_starts_a_container_and_replaces_it",
+        "schedulers.rs::playbook_replaces_a_container_or_keeps_the_old_one",
     ),
     (
         "docs/deploys.md",
         "deploy.sh nginx:1.28",
-        "schedulers.rs::the_script_starts_three_containers_and_replaces_them",
+        "schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
     ),
     (
         "docs/metrics.md",

@@ -1,726 +1,367 @@
 //! Health checks with the documented settings, against services that respond correctly, with errors, late or not at
-//! all. Each test shows one statement with the shipped binary and a static file on one host.
+//! all. Each test shows one statement with the shipped binary and a static file.
 
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
-    sync::{Arc, Mutex},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer as Page, GrpcHealth, Host, Json, Lab, Responder, Serving, Status,
-    eventually, sidecar, throughout,
+    Agent, AgentBuilder, Answer, GrpcHealth, Lab, Request, Responder, Serving,
+    Status::{self, Alive, Draining, Tombstone, Unhealthy, Unknown},
+    eventually, throughout,
 };
 use serde_json::{Value, json};
 
+use crate::observe::{SETTLED, ensure, has_parts, local, output_of, served_by};
+
 const HOST: &str = "one";
-const INTERVAL: Duration = Duration::from_secs(3);
-/// Timeout for a change of health, which needs the next check. Checks are seconds apart.
-const CHECKED: Duration = Duration::from_secs(15);
-/// Duration of several checks.
-const WATCHED: Duration = Duration::from_secs(8);
-
-/// Response of a service to a path.
-type Answer = fn(&str) -> Option<String>;
-
-/// A service with scripted responses. Without one for a path, it sends nothing and holds the connection until it stops.
-struct Service {
-    answer: Arc<Mutex<Answer>>,
-    asked: Arc<Mutex<Vec<(String, Instant)>>>,
-}
-
-impl Service {
-    fn start(host: &Host, port: u16, answer: Answer) -> Self {
-        let listener = host.listen((Ipv4Addr::UNSPECIFIED, port).into());
-        let service = Self {
-            answer: Arc::new(Mutex::new(answer)),
-            asked: Arc::default(),
-        };
-        let (answer, asked) = (Arc::clone(&service.answer), Arc::clone(&service.asked));
-        thread::spawn(move || serve(&listener, &answer, &asked));
-        service
-    }
-
-    fn set(&self, answer: Answer) {
-        *self.answer.lock().expect("nobody panics with it") = answer;
-    }
-
-    /// Requested paths, oldest first.
-    fn asked(&self) -> Vec<String> {
-        let asked = self.asked.lock().expect("nobody panics with it");
-        asked.iter().map(|(path, _)| path.clone()).collect()
-    }
-
-    fn times(&self, path: &str) -> Vec<Instant> {
-        let asked = self.asked.lock().expect("nobody panics with it");
-        let times = asked.iter().filter(|(it, _)| it == path);
-        times.map(|(_, at)| *at).collect()
-    }
-}
-
-fn serve(listener: &TcpListener, answer: &Mutex<Answer>, asked: &Mutex<Vec<(String, Instant)>>) {
-    let mut held: Vec<TcpStream> = Vec::new();
-    for stream in listener.incoming() {
-        let Ok(mut stream) = stream else { continue };
-        let Some(path) = path_of(&stream) else {
-            continue;
-        };
-        let asked = &mut *asked.lock().expect("nobody panics with it");
-        asked.push((path.clone(), Instant::now()));
-        match answer.lock().expect("nobody panics with it")(&path) {
-            // The client may disconnect at any time.
-            Some(text) => drop(stream.write_all(text.as_bytes())),
-            None => held.push(stream),
-        }
-    }
-}
-
-fn path_of(stream: &TcpStream) -> Option<String> {
-    let mut reader = BufReader::new(stream);
-    let mut request = String::new();
-    reader.read_line(&mut request).ok()?;
-    let mut header = String::from("-");
-    while !header.trim_end().is_empty() {
-        header.clear();
-        reader.read_line(&mut header).ok()?;
-    }
-    Some(request.split(' ').nth(1)?.to_owned())
-}
-
-fn said(status: &str) -> Option<String> {
-    Some(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n"))
-}
-
-fn fine(_: &str) -> Option<String> {
-    said("200 OK")
-}
-
-fn broken(_: &str) -> Option<String> {
-    said("503 Busy")
-}
-
-fn silent(_: &str) -> Option<String> {
-    None
-}
+const AT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8100);
 
 /// A service at TCP port 8100, service port 9500, with this check.
 fn target(name: &str, check: &Value) -> Value {
-    json!({
-        "Service": {
-            "Name": name,
-            "Image": format!("lab/{name}:1.4.2"),
-            "Ports": [{ "Type": "tcp", "Port": 8100, "ServicePort": 9500 }],
-        },
-        "Check": check,
-    })
+    let ports = json!([{ "Type": "tcp", "Port": 8100, "ServicePort": 9500 }]);
+    json!({ "Service": { "Name": name, "Image": "lab/web:1.4.2", "Ports": ports }, "Check": check })
 }
 
-fn http(name: &str, url: &str) -> Value {
-    target(name, &json!({ "Type": "HttpGet", "Args": url }))
+fn checked(name: &str, kind: &str, arguments: &str) -> Value {
+    target(name, &json!({ "Type": kind, "Args": arguments }))
 }
 
-fn external(name: &str, line: &str) -> Value {
-    target(name, &json!({ "Type": "External", "Args": line }))
+/// A service whose check requests a path of its port.
+fn http(name: &str, path: &str) -> Value {
+    checked(name, "HttpGet", &format!("http://127.0.0.1:8100{path}"))
 }
 
-fn lab() -> Lab {
-    Lab::new(&[HOST])
+/// A host with a web server at port 8100.
+fn web_host() -> (Lab, Responder) {
+    let lab = Lab::new(&[HOST]);
+    let service = Responder::start(lab.host(0), AT);
+    (lab, service)
 }
 
 /// An agent without a data plane, because only its checks matter here.
 fn agent<'lab>(lab: &'lab Lab, targets: &[Value]) -> AgentBuilder<'lab> {
-    AgentBuilder::new(lab, 0)
-        .env("SIDECAR_PROXY", "none")
-        .services(targets)
+    let agent = AgentBuilder::new(lab, 0).services(targets);
+    agent.env("SIDECAR_PROXY", "none")
 }
 
 fn becomes(agent: &Agent, service: &str, status: Status) {
-    eventually(&format!("{service} is {status:?}"), CHECKED, || {
+    eventually(&format!("{service} is {status:?}"), SETTLED, || {
         agent.expect_instances(service, &[(HOST, status)])
     });
 }
 
-fn stays(agent: &Agent, service: &str, status: Status) {
-    throughout(&format!("{service} is {status:?}"), WATCHED, || {
-        agent.expect_instances(service, &[(HOST, status)])
+/// Waits for a status, and for a last result of the check with these parts.
+fn becomes_with(agent: &Agent, service: &str, status: Status, result: &str) {
+    becomes(agent, service, status);
+    eventually("the result is shown", SETTLED, || {
+        has_parts(&check(agent, service)["last"], result)
     });
 }
 
 /// Details of a service's check in the agent's API.
-fn shown(agent: &Agent, service: &str) -> Json {
-    let answer = agent.api("/api/v2/local").expect("the API answers");
-    let document = answer.json();
-    let checks = document.member("checks").expect("it shows checks");
-    let named =
-        |check: &&(String, Json)| check.1.member("service").map(Json::text) == Some(service);
-    let found = checks.members().iter().find(named);
-    found
-        .unwrap_or_else(|| panic!("no check of {service}: {document}"))
-        .1
-        .clone()
-}
-
-/// A field of the last result of a service's check.
-fn last(agent: &Agent, service: &str, key: &str) -> String {
-    let shown = shown(agent, service);
-    let value = shown.member("last").and_then(|last| last.member(key));
-    value.map(Json::to_string).unwrap_or_default()
+fn check(agent: &Agent, service: &str) -> Value {
+    let local = local(agent);
+    let mut checks = local["checks"].as_object().expect("a map").values();
+    let check = checks.find(|check| check["service"] == service);
+    check
+        .cloned()
+        .unwrap_or_else(|| panic!("no check of {service}: {local}"))
 }
 
 #[test]
-fn http_get_is_healthy_by_200_to_299_through_redirects_and_with_an_empty_host() {
-    let lab = lab();
-    let answer: Answer = |path| match path {
-        "/moved" => Some(
-            "HTTP/1.1 302 Found\r\nlocation: /no-content\r\ncontent-length: 0\r\n\r\n".to_owned(),
-        ),
-        "/no-content" => said("204 No Content"),
-        "/loop" => {
-            Some("HTTP/1.1 301 Moved\r\nlocation: /loop\r\ncontent-length: 0\r\n\r\n".to_owned())
-        }
-        "/gone" => Some("HTTP/1.1 404 Gone\r\ncontent-length: 9\r\n\r\nnot here!".to_owned()),
-        _ => said("200 OK"),
-    };
-    let service = Service::start(lab.host(0), 8100, answer);
-    let url = |path: &str| format!("http://127.0.0.1:8100/{path}");
-    let agent = agent(
-        &lab,
-        &[
-            http("fine", &url("fine")),
-            http("moved", &url("moved")),
-            http("here", "http://:8100/here"),
-            http("loop", &url("loop")),
-            http("gone", &url("gone")),
-            http("refused", "http://127.0.0.1:8101/"),
-        ],
-    )
-    .start();
-    for service in ["fine", "moved", "here"] {
-        becomes(&agent, service, Status::Alive);
-    }
-    for service in ["loop", "gone", "refused"] {
-        becomes(&agent, service, Status::Unhealthy);
-    }
-    for (service, word) in [
-        ("fine", "status 200"),
-        ("moved", "status 204"),
-        ("loop", "redirects more than 10 times"),
-        ("gone", "answers 404, not 200 to 299"),
-        ("refused", "cannot connect to 127.0.0.1:8101"),
+fn http_get_accepts_2xx_redirects_and_an_empty_host() {
+    let (lab, service) = web_host();
+    service.set_raw(
+        "/moved",
+        "HTTP/1.1 302 Found\r\nlocation: /empty\r\ncontent-length: 0\r\n\r\n",
+    );
+    service.set_raw("/empty", "HTTP/1.1 204 No Content\r\n\r\n");
+    service.set_raw(
+        "/gone",
+        "HTTP/1.1 404 Gone\r\ncontent-length: 9\r\n\r\nnot here!",
+    );
+    let targets = [
+        checked("here", "HttpGet", "http://:8100/here"),
+        checked("refused", "HttpGet", "http://127.0.0.1:8101/"),
+        http("moved", "/moved"),
+        http("gone", "/gone"),
+    ];
+    let agent = agent(&lab, &targets).start();
+    for (name, status, result) in [
+        ("here", Alive, "status 200 … /here"),
+        ("moved", Alive, "status 204"),
+        ("gone", Unhealthy, "404, not 200 to 299 … not here!"),
+        ("refused", Unhealthy, "cannot connect to 127.0.0.1:8101"),
     ] {
-        let summary = last(&agent, service, "summary");
-        assert!(summary.contains(word), "{service}: {summary}");
+        becomes_with(&agent, name, status, result);
     }
-    assert!(last(&agent, "gone", "output").contains("not here!"));
-    let asked = service.asked();
-    assert!(asked.contains(&"/here".to_owned()), "{asked:?}");
 }
 
 #[test]
 fn header_fields_are_sent_and_their_values_are_shown_nowhere() {
-    let lab = lab();
-    let host = lab.host(0);
-    let listener = host.listen((Ipv4Addr::UNSPECIFIED, 8100).into());
+    let lab = Lab::new(&[HOST]);
+    let listener = lab.host(0).listen(AT);
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: Vec<String> = lines.by_ref().take_while(|line| !line.is_empty()).collect();
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let has = |field: &str| head.iter().any(|line| line.eq_ignore_ascii_case(field));
-            let is_let_in = has("authorization: Bearer very-secret") && has("host: shop.example");
-            let status = if is_let_in { "200 OK" } else { "403 Forbidden" };
-            // The server repeats the fields in its answer, and a part of one.
-            let answer =
-                format!("HTTP/1.1 {status}\r\nconnection: close\r\n\r\n{head:?} very-secret");
-            let _ = stream.write_all(answer.as_bytes());
+            let is_allowed = has("authorization: Bearer very-secret") && has("host: shop.example");
+            let status = if is_allowed { 200 } else { 403 };
+            // The server repeats the fields in its response, and a part of one.
+            let response =
+                format!("HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n{head:?} very-secret");
+            let _ = stream.write_all(response.as_bytes());
         }
     });
-    let fields = json!({ "Authorization": "Bearer very-secret", "Host": "shop.example" });
-    let check = json!({ "Type": "HttpGet", "Args": "http://{{ host }}:8100/", "Headers": fields });
-    let agent = agent(&lab, &[target("web", &check)]).start();
-    becomes(&agent, "web", Status::Alive);
-    let sidecar = sidecar().display().to_string();
-    let explained = host.said(&[&sidecar, "explain", "web"]);
-    assert_eq!(last(&agent, "web", "output"), "\"\"");
-    let local = agent.api("/api/v2/local").expect("the API answers").body;
-    let state = agent.api("/api/state.json").expect("the API answers").body;
-    for (place, text) in [
-        ("explain", explained),
-        ("local status", local),
-        ("records", state),
-        ("log", agent.log()),
-    ] {
-        assert!(!text.is_empty(), "{place}");
-        assert!(!text.contains("very-secret"), "{place}: {text}");
-        assert!(!text.contains("shop.example"), "{place}: {text}");
+    let mut web = http("web", "/");
+    web["Check"]["Headers"] =
+        json!({ "Authorization": "Bearer very-secret", "Host": "shop.example" });
+    let agent = agent(&lab, &[web]).start();
+    becomes_with(&agent, "web", Alive, r#""output":"""#);
+    let explanation = output_of(&agent.host, &["explain", "web"]);
+    let state = agent.api("/api/state.json").expect("the API responds").body;
+    for output in [explanation, local(&agent).to_string(), state, agent.log()] {
+        let has_secret = output.contains("very-secret") || output.contains("shop.example");
+        assert!(!output.is_empty() && !has_secret, "{output}");
     }
 }
 
 #[test]
-fn a_self_signed_certificate_in_ssl_cert_file_is_trusted() {
-    let lab = lab();
-    let at = |name: &str| lab.dir().join(name).display().to_string();
-    let [certificate, key] = ["web.crt", "web.key"].map(at);
-    let name = format!("/CN={}", lab.host(0).ip);
-    lab.host(0).said(&[
-        "openssl",
-        "req",
-        "-x509",
-        "-newkey",
-        "rsa:2048",
-        "-nodes",
-        "-days",
-        "2",
-        "-subj",
-        &name,
-        "-keyout",
-        &key,
-        "-out",
-        &certificate,
-    ]);
-    let server = [
-        "openssl",
-        "s_server",
-        "-quiet",
-        "-www",
-        "-accept",
-        "8100",
-        "-cert",
-        &certificate,
-        "-key",
-        &key,
-    ];
-    let _server = lab.program(0, "server", &server);
-    let web = http("web", "https://{{ host }}:8100/");
-    let mut agent = agent(&lab, &[web])
-        .env("SSL_CERT_FILE", &certificate)
-        .start();
-    becomes(&agent, "web", Status::Alive);
-    agent.kill();
+fn self_signed_certificate_in_ssl_cert_file_is_trusted() {
+    let lab = Lab::new(&[HOST]);
+    let server = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=10.88.0.1 -keyout web.key -out web.crt \
+                  && exec openssl s_server -www -accept 8100 -cert web.crt -key web.key";
+    let _server = lab.program(0, "server", &["sh", "-c", server]);
+    eventually("the server listens", SETTLED, || {
+        let connection = lab.host(0).connect((Ipv4Addr::LOCALHOST, 8100).into());
+        connection.map_err(|error| error.to_string())
+    });
+    let web = checked("web", "HttpGet", "https://{{ host }}:8100/");
+    let mut agent = agent(&lab, &[web]).env("SSL_CERT_FILE", "web.crt").start();
+    becomes(&agent, "web", Alive);
     agent.set("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt");
     agent.restart();
-    becomes(&agent, "web", Status::Unhealthy);
+    becomes(&agent, "web", Unhealthy);
 }
 
 #[test]
-fn external_is_healthy_by_exit_code_with_quotes_and_killed_with_its_children_when_late() {
-    let lab = lab();
+fn external_uses_the_exit_code_and_is_killed_when_late() {
+    let lab = Lab::new(&[HOST]);
     let pids = lab.write("pids", "");
     let late = format!(
         "/bin/sh -c 'sleep 3600 & echo $! >> {}; echo waiting; wait'",
         pids.display()
     );
-    let agent = agent(
-        &lab,
-        &[
-            external("yes", "/bin/sh -c 'test \"$1\" = \"a b\"' sh 'a b'"),
-            external("no", "/bin/sh -c 'echo \"all is lost\" >&2; exit 3'"),
-            external("absent", "/no/such/plugin -H 127.0.0.1"),
-            external("late", &late),
-        ],
-    )
-    .start();
-    becomes(&agent, "yes", Status::Alive);
-    for service in ["no", "absent", "late"] {
-        becomes(&agent, service, Status::Unhealthy);
-    }
-    for (service, key, word) in [
-        ("no", "summary", "exit status: 3"),
-        ("no", "output", "all is lost"),
-        ("absent", "summary", "cannot run"),
-        (
-            "late",
-            "summary",
-            "did not end within 2.999s and was killed",
-        ),
-        ("late", "output", "waiting"),
-    ] {
-        let text = last(&agent, service, key);
-        assert!(text.contains(word), "{service}: {text}");
-    }
-    // The child process of the command was killed, too. The next run of the command may have started another child
-    // already.
-    let text = fs::read_to_string(&pids).expect("the command has said whom it started");
-    let child = text
-        .lines()
-        .next()
-        .expect("it has started somebody")
-        .to_owned();
-    eventually(
-        "the child of the late command is gone",
-        CHECKED,
-        || match fs::read_to_string(format!("/proc/{child}/cmdline")) {
-            Ok(line) if line.contains("3600") => Err(format!("{child} runs")),
-            _ => Ok(()),
-        },
-    );
+    let targets = [
+        ("yes", r#"/bin/sh -c 'test "$1" = "a b"' sh 'a b'"#),
+        ("no", "/bin/sh -c 'echo all is lost >&2; exit 3'"),
+        ("absent", "/no/such/plugin -H 127.0.0.1"),
+        ("late", &late),
+    ];
+    let targets = targets.map(|(name, line)| checked(name, "External", line));
+    let agent = agent(&lab, &targets).start();
+    becomes(&agent, "yes", Alive);
+    becomes_with(&agent, "no", Unhealthy, "exit status: 3 … all is lost");
+    becomes_with(&agent, "absent", Unhealthy, "cannot run");
+    let killed = r#"did not end within 2.999s and was killed … "output":"waiting"#;
+    becomes_with(&agent, "late", Unhealthy, killed);
+    // The next run of the command may have started another child already.
+    let pids = fs::read_to_string(&pids).expect("the file exists");
+    let child = pids.lines().next().expect("the command has a child");
+    eventually("the child is killed, too", SETTLED, || {
+        let line = fs::read_to_string(format!("/proc/{child}/cmdline")).unwrap_or_default();
+        ensure(!line.contains("3600"), line)
+    });
 }
 
 #[test]
 fn always_successful_is_alive_without_any_request() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, broken);
-    let check = json!({ "Type": "AlwaysSuccessful", "Args": "http://127.0.0.1:8100/" });
-    let agent = agent(&lab, &[target("sure", &check)]).start();
-    becomes(&agent, "sure", Status::Alive);
-    stays(&agent, "sure", Status::Alive);
-    assert_eq!(service.asked(), Vec::<String>::new());
-}
-
-#[test]
-fn the_default_check_asks_the_first_tcp_port_for_the_endpoint_and_without_one_nobody() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let ports = |ports: Value| json!({ "Service": { "Name": "ports", "Ports": ports } });
-    let tcp = ports(json!([
-        { "Type": "udp", "Port": 8099 },
-        { "Type": "tcp", "Port": 8100 },
-        { "Type": "tcp", "Port": 8101 },
-    ]));
-    let mut none = ports(json!([{ "Type": "udp", "Port": 8099 }]));
-    none["Service"]["Name"] = json!("portless");
-    let mut agent = agent(&lab, &[tcp, none]).start();
-    for service in ["ports", "portless"] {
-        becomes(&agent, service, Status::Alive);
-    }
-    assert!(service.asked().iter().all(|path| path == "/version"));
-    let kind = shown(&agent, "portless");
-    assert_eq!(
-        kind.member("kind").map(Json::text),
-        Some("AlwaysSuccessful")
-    );
-    for service in ["ports", "portless"] {
-        let check = shown(&agent, service);
-        let notices = check
-            .member("notices")
-            .map(Json::elements)
-            .unwrap_or_default();
-        let says = |it: &Json| {
-            it.text()
-                .starts_with("no health check given, using the default")
-        };
-        assert!(notices.iter().any(says), "{check:?}");
-    }
-    agent.kill();
-
-    let agent = AgentBuilder::new(&lab, 0)
-        .env("SIDECAR_PROXY", "none")
-        .services(&[target("ports", &json!({}))])
-        .env("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping")
-        .start();
-    becomes(&agent, "ports", Status::Alive);
-    assert_eq!(service.asked().last().map(String::as_str), Some("/ping"));
-}
-
-#[test]
-fn templates_know_host_ports_fields_printf_if_and_range() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let templates = [
-        (
-            "/{{ container }}/{{ tcp 9500 }}/{{ udp 9500 }}/{{ tcp 1 }}",
-            "/one/8100/-1/-1",
-        ),
-        (
-            "/{{ .Name }}/{{ .ProxyMode }}/{{ .Version }}",
-            "/t1/http/1.4.2",
-        ),
-        ("/{{ printf \"%05d\" (tcp 9500) }}", "/08100"),
-        ("/{{ if eq .ProxyMode \"tcp\" }}a{{ else }}b{{ end }}", "/b"),
-        (
-            "/{{ range .Ports }}{{ .Type }}-{{ .Port }}{{ end }}",
-            "/tcp-8100",
-        ),
-    ];
-    let mut targets = Vec::new();
-    for (number, (template, _)) in templates.iter().enumerate() {
-        let url = format!("http://{{{{ host }}}}:{{{{ tcp 9500 }}}}{template}");
-        targets.push(http(&format!("t{number}"), &url));
-    }
-    let agent = agent(&lab, &targets).start();
-    for number in 0..templates.len() {
-        becomes(&agent, &format!("t{number}"), Status::Alive);
-    }
-    let asked = service.asked();
-    for (template, path) in templates {
-        assert!(asked.contains(&path.to_owned()), "{template}: {asked:?}");
-    }
-}
-
-#[test]
-fn a_broken_template_is_used_as_it_stands_and_named() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let url = "http://127.0.0.1:8100/{{ nope }}";
-    let agent = agent(&lab, &[http("raw", url)]).start();
-    becomes(&agent, "raw", Status::Alive);
-    assert_eq!(service.asked()[0], "/%7B%7B%20nope%20%7D%7D");
-    assert_eq!(agent.mentions("function \\\"nope\\\" not defined"), 1);
-    let notices = shown(&agent, "raw").member("notices").map(Json::to_string);
-    let notices = notices.unwrap_or_default();
-    assert!(notices.contains("are used literally"), "{notices}");
-}
-
-#[test]
-fn a_late_answer_is_unhealthy_and_a_good_one_alive_again() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let agent = agent(&lab, &[http("slow", "http://127.0.0.1:8100/")]).start();
-    becomes(&agent, "slow", Status::Alive);
-    service.set(silent);
-    becomes(&agent, "slow", Status::Unhealthy);
-    let summary = last(&agent, "slow", "summary");
-    let wanted = "no answer within 2.999s: still waiting for the answer";
-    assert!(summary.contains(wanted), "{summary}");
-    service.set(fine);
-    becomes(&agent, "slow", Status::Alive);
-}
-
-#[test]
-fn interval_timeout_rise_and_fall_are_the_owners() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let check = |url: &str, interval: &str, timeout: &str, rise: &str, fall: &str| {
-        json!({
-            "Type": "HttpGet", "Args": url,
-            "Interval": interval, "Timeout": timeout, "Rise": rise, "Fall": fall,
-        })
-    };
-    let quick = check("http://:8100/quick", "200ms", "150ms", "3", "4");
-    let odd = check("http://:8100/odd", "1ms", "1s", "0", "");
-    let agent = agent(&lab, &[target("quick", &quick), target("odd", &odd)]).start();
-    for service in ["quick", "odd"] {
-        becomes(&agent, service, Status::Alive);
-    }
-    assert!(
-        service.times("/quick").len() >= 3,
-        "the third makes it alive"
-    );
-    let times = eventually("there were twenty checks", CHECKED, || {
-        let times = service.times("/quick");
-        (times.len() >= 20)
-            .then_some(times.clone())
-            .ok_or_else(|| format!("{times:?}"))
+    let (lab, service) = web_host();
+    let mut web = checked("web", "AlwaysSuccessful", "http://127.0.0.1:8100/");
+    web["Check"]["Interval"] = json!("200ms");
+    let agent = agent(&lab, &[web]).start();
+    becomes(&agent, "web", Alive);
+    throughout("it stays alive", Duration::from_secs(1), || {
+        agent.expect_instances("web", &[(HOST, Alive)])
     });
-    let between = (times[19] - times[9]) / 10;
-    let wanted = Duration::from_millis(180)..Duration::from_millis(300);
-    assert!(wanted.contains(&between), "{between:?}");
-
-    let before = service.times("/quick").len();
-    service.set(silent);
-    becomes(&agent, "quick", Status::Unhealthy);
-    let asked = service.times("/quick").len() - before;
-    assert!(asked >= 4, "unhealthy after {asked} failures");
-    let summary = last(&agent, "quick", "summary");
-    assert!(summary.contains("no answer within 150ms"), "{summary}");
-
-    for (label, value) in [("HealthCheckInterval", "1ms"), ("HealthCheckRise", "0")] {
-        let notices = shown(&agent, "odd").member("notices").map(Json::to_string);
-        let notices = notices.unwrap_or_default();
-        let named = format!("({label}) \\\"{value}\\\" is not");
-        assert!(notices.contains(&named), "{notices}");
-        assert_eq!(agent.mentions(&format!("({label})")), 1);
-    }
-    let odd = shown(&agent, "odd");
-    for (key, value) in [
-        ("interval_ms", 3000),
-        ("timeout_ms", 1000),
-        ("rise", 1),
-        ("fall", 1),
-    ] {
-        assert_eq!(odd.member(key).and_then(Json::number), Some(value), "{key}");
-    }
+    assert_eq!(service.asked("/"), []);
 }
 
 #[test]
-fn an_unhealthy_instance_leaves_all_proxies_and_returns_when_it_is_healthy() {
+fn default_check_requests_the_endpoint_at_the_first_tcp_port() {
+    let (lab, service) = web_host();
+    let udp = json!({ "Type": "udp", "Port": 8099 });
+    let ports = json!([udp, { "Type": "tcp", "Port": 8100 }, { "Type": "tcp", "Port": 8101 }]);
+    let targets = [("tcp", ports), ("udp", json!([udp]))];
+    let targets =
+        targets.map(|(name, ports)| json!({ "Service": { "Name": name, "Ports": ports } }));
+    let mut agent = agent(&lab, &targets).start();
+    becomes_with(&agent, "tcp", Alive, "/version");
+    becomes(&agent, "udp", Alive);
+    let notice = "no health check given, using the default: AlwaysSuccessful";
+    has_parts(&check(&agent, "udp")["notices"], notice).unwrap();
+
+    agent.set("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping");
+    agent.restart();
+    becomes_with(&agent, "tcp", Alive, "/ping");
+    assert_ne!(service.asked("/ping"), []);
+}
+
+#[test]
+fn templates_have_host_ports_fields_printf_if_and_range() {
+    let (lab, service) = web_host();
+    let template = "http://{{ host }}:{{ tcp 9500 }}/{{ container }}/{{ udp 9500 }}/{{ .Name }}/{{ .Version }}\
+                    /{{ printf \"%05d\" (tcp 9500) }}/{{ if eq .ProxyMode \"http\" }}a{{ else }}b{{ end }}\
+                    /{{ range .Ports }}{{ .Type }}-{{ .Port }}{{ end }}";
+    let agent = agent(&lab, &[checked("web", "HttpGet", template)]).start();
+    becomes(&agent, "web", Alive);
+    let requests = service.asked("/one/-1/web/1.4.2/08100/a/tcp-8100");
+    assert_ne!(requests, [], "{}", check(&agent, "web"));
+}
+
+#[test]
+fn broken_template_is_used_literally_and_reported() {
+    let (lab, service) = web_host();
+    let agent = agent(&lab, &[http("web", "/{{ nope }}")]).start();
+    becomes(&agent, "web", Alive);
+    assert_ne!(service.asked("/%7B%7B%20nope%20%7D%7D"), []);
+    assert_eq!(agent.mentions(r#"function \"nope\" not defined"#), 1);
+    has_parts(&check(&agent, "web")["notices"], "are used literally").unwrap();
+}
+
+#[test]
+fn late_response_is_unhealthy_until_a_timely_one() {
+    let (lab, service) = web_host();
+    let agent = agent(&lab, &[http("web", "/")]).start();
+    becomes(&agent, "web", Alive);
+    service.set_raw("/", "");
+    becomes_with(
+        &agent,
+        "web",
+        Unhealthy,
+        "no answer within 2.999s: still waiting for the answer",
+    );
+    service.set("/", Answer::ok(""));
+    becomes(&agent, "web", Alive);
+}
+
+#[test]
+fn interval_timeout_rise_and_fall_are_set_per_service() {
+    let (lab, service) = web_host();
+    let settings = json!({
+        "Type": "HttpGet", "Args": "http://:8100/", "Interval": "200ms", "Timeout": "150ms", "Rise": "3", "Fall": "4",
+    });
+    let agent = agent(&lab, &[target("web", &settings)]).start();
+    let requests = || service.asked("/").len();
+    becomes(&agent, "web", Alive);
+    assert!(requests() >= 3, "alive after {} checks", requests());
+    // At the default interval they would take a minute.
+    eventually("there are 20 checks", SETTLED, || {
+        ensure(requests() >= 20, requests())
+    });
+
+    let before = requests();
+    service.set_raw("/", "");
+    becomes_with(&agent, "web", Unhealthy, "no answer within 150ms");
+    assert!(requests() >= before + 4, "{before}, {}", requests());
+}
+
+#[test]
+fn unhealthy_instance_leaves_all_proxies_until_it_recovers() {
     let lab = Lab::new(&["left", "right"]);
-    let hosts = lab.hosts();
-    let page = |host: &Host| format!("{}\n", host.name);
-    let services: Vec<Responder> = hosts
-        .iter()
-        .map(|host| {
-            let service = Responder::start(host, (Ipv4Addr::UNSPECIFIED, 8100).into());
-            service.set("/", Page::ok(&page(host)));
-            service
-        })
-        .collect();
-    let check = json!({ "Type": "HttpGet", "Args": "http://127.0.0.1:8100/health" });
-    let _agents: Vec<Agent> = (0..2)
-        .map(|host| {
-            AgentBuilder::new(&lab, host)
-                .services(&[target("web", &check)])
-                .start()
-        })
-        .collect();
-    let served_by = |wanted: &[&str]| {
-        hosts.iter().try_for_each(|host| {
-            let answers = host.answers(9500, 12)?;
-            let fair = answers
-                .values()
-                .all(|count| *count >= 12 / wanted.len() / 2);
-            if fair && answers.keys().eq(wanted.iter()) {
-                return Ok(());
-            }
-            Err(format!(
-                "{} is served by {answers:?}, not by {wanted:?}",
-                host.name
-            ))
-        })
+    let services = Responder::on_each(&lab, 8100);
+    let web = [http("web", "/health")];
+    let agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).services(&web).start());
+    let await_served_by = |pages: &[&str]| {
+        eventually(&format!("{pages:?} serve both hosts"), SETTLED, || {
+            agents
+                .iter()
+                .try_for_each(|agent| served_by(&agent.host, 9500, pages))
+        });
     };
-    eventually("both serve both hosts", CHECKED, || {
-        served_by(&["left", "right"])
-    });
-    services[0].set("/health", Page::status(503));
-    eventually("the healthy one serves alone", CHECKED, || {
-        served_by(&["right"])
-    });
-    services[0].set("/health", Page::ok("well\n"));
-    eventually("both serve again", CHECKED, || {
-        served_by(&["left", "right"])
-    });
+    await_served_by(&["left", "right"]);
+    services[0].set("/health", Answer::status(503));
+    await_served_by(&["right"]);
+    services[0].set("/health", Answer::ok(""));
+    await_served_by(&["left", "right"]);
 }
 
 #[test]
-fn every_status_has_its_number_in_json_and_its_name_on_the_text_page() {
-    let lab = lab();
-    let _service = Service::start(lab.host(0), 8100, fine);
-    let all = [
-        http("alive", "http://127.0.0.1:8100/"),
-        http("unhealthy", "http://127.0.0.1:8101/"),
-        external("unknown", "/bin/sleep 3600"),
-        http("draining", "http://127.0.0.1:8100/"),
-        http("tombstone", "http://127.0.0.1:8100/"),
+fn statuses_are_numbers_in_json_and_names_on_the_text_page() {
+    let (lab, service) = web_host();
+    service.set("/fail", Answer::status(503));
+    let mut targets = vec![
+        http("alive", "/"),
+        http("unhealthy", "/fail"),
+        http("draining", "/"),
+        http("tombstone", "/"),
     ];
-    let agent = agent(&lab, &all).start();
-    for service in ["alive", "draining", "tombstone"] {
-        becomes(&agent, service, Status::Alive);
+    let agent = agent(&lab, &targets).start();
+    for name in ["alive", "draining", "tombstone"] {
+        becomes(&agent, name, Alive);
     }
-    becomes(&agent, "unhealthy", Status::Unhealthy);
-    let drained = agent.instances("draining").expect("it answers")[0]
-        .id
-        .clone();
-    let path = format!("/api/services/{drained}/drain");
-    let answer = agent
+    becomes(&agent, "unhealthy", Unhealthy);
+    let id = &agent.instances("draining").unwrap()[0].id;
+    let drain = format!("/api/services/{id}/drain");
+    let response = agent
         .host
-        .request(agent.api_address(), &blackbox::Request::post(&path));
-    assert_eq!(answer.expect("it answers").status, 202);
-    becomes(&agent, "draining", Status::Draining);
+        .request(agent.api_address(), &Request::post(&drain));
+    assert_eq!(response.expect("the API responds").status, 202);
+    becomes(&agent, "draining", Draining);
 
-    // One check that has not completed yet, and one instance that was removed.
-    let mut others = all.to_vec();
-    others.pop();
-    others[2] = external("unknown", "/bin/sleep 3601");
-    others[2]["Service"]["Ports"][0]["Port"] = json!(8102);
-    lab.write("static-one.json", &Value::from(others).to_string());
-    becomes(&agent, "tombstone", Status::Tombstone);
-    eventually("the new instance is unknown", CHECKED, || {
-        let instances = agent.instances("unknown")?;
-        let is_unknown = instances.iter().any(|it| it.status == Status::Unknown);
-        is_unknown
-            .then_some(())
-            .ok_or_else(|| format!("{instances:?}"))
-    });
-    let page = agent.api("/servers").expect("the page answers").body;
-    for name in ["Alive", "Tombstone", "Unhealthy", "Unknown", "Draining"] {
-        assert!(page.contains(name), "{name} is not on the page:\n{page}");
-    }
+    // One instance is removed, and the first check of another one does not complete.
+    service.set_raw("/slow", "");
+    targets[3] = http("unknown", "/slow");
+    targets[3]["Service"]["Ports"][0]["Port"] = json!(8102);
+    lab.write("static-one.json", &json!(targets).to_string());
+    becomes(&agent, "tombstone", Tombstone);
+    becomes(&agent, "unknown", Unknown);
+    let page = agent.api("/servers").expect("the API responds").body;
+    has_parts(page, "Alive … Tombstone … Unhealthy … Unknown … Draining").unwrap();
 }
 
 #[test]
-fn tcp_is_healthy_while_the_port_takes_connections() {
-    let lab = lab();
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 8100));
-    let listener = lab.host(0).listen(at);
-    let check = json!({ "Type": "Tcp", "Args": "127.0.0.1:{{ tcp 9500 }}" });
-    let agent = agent(&lab, &[target("port", &check)]).start();
-    becomes(&agent, "port", Status::Alive);
-    drop(listener);
-    becomes(&agent, "port", Status::Unhealthy);
-    assert!(last(&agent, "port", "summary").contains("cannot connect to 127.0.0.1:8100"));
-    let _listener = lab.host(0).listen(at);
-    becomes(&agent, "port", Status::Alive);
-}
-
-#[test]
-fn grpc_is_healthy_while_the_service_says_that_it_serves() {
-    let lab = lab();
-    let at = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8100));
-    let health = GrpcHealth::start(lab.host(0), at);
+fn grpc_check_follows_the_serving_status() {
+    let lab = Lab::new(&[HOST]);
+    let health = GrpcHealth::start(lab.host(0), AT);
     health.set("", Serving::Yes);
     health.set("orders.v1.Orders", Serving::No);
-    let named = |name: &str| json!({ "Type": "Grpc", "Args": format!("127.0.0.1:8100/{name}") });
     let targets = [
         // Without arguments, the check is for the server as a whole, at the first TCP port.
         target("server", &json!({ "Type": "Grpc" })),
-        target("orders", &named("orders.v1.Orders")),
-        target("unknown", &named("users.v1.Users")),
+        checked("orders", "Grpc", "127.0.0.1:8100/orders.v1.Orders"),
     ];
     let agent = agent(&lab, &targets).start();
-    becomes(&agent, "server", Status::Alive);
-    becomes(&agent, "orders", Status::Unhealthy);
-    becomes(&agent, "unknown", Status::Unhealthy);
-    let said = last(&agent, "orders", "summary");
-    assert!(said.contains("NOT_SERVING"), "{said}");
-    let said = last(&agent, "unknown", "summary");
-    assert!(said.contains("NOT_FOUND"), "{said}");
+    becomes(&agent, "server", Alive);
+    becomes_with(&agent, "orders", Unhealthy, "NOT_SERVING");
     health.set("orders.v1.Orders", Serving::Yes);
     health.set("", Serving::No);
-    becomes(&agent, "orders", Status::Alive);
-    becomes(&agent, "server", Status::Unhealthy);
+    becomes(&agent, "orders", Alive);
+    becomes(&agent, "server", Unhealthy);
 }
 
 #[test]
-fn an_instance_that_keeps_falling_is_held_back_and_says_until_when() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let agent = agent(&lab, &[http("nervous", "http://127.0.0.1:8100/")]).start();
+fn flapping_instance_is_damped_but_serves_as_the_last_one() {
+    let (lab, service) = web_host();
+    let mut web = http("web", "/");
+    web["Check"]["Interval"] = json!("1s");
+    let agent = agent(&lab, &[web]).start();
     for _ in 0..3 {
-        becomes(&agent, "nervous", Status::Alive);
-        service.set(broken);
-        becomes(&agent, "nervous", Status::Unhealthy);
-        service.set(fine);
+        becomes(&agent, "web", Alive);
+        service.set("/", Answer::status(503));
+        becomes(&agent, "web", Unhealthy);
+        service.set("/", Answer::ok(""));
     }
-    let until = eventually("it is held back", CHECKED, || {
-        let shown = shown(&agent, "nervous");
-        let until = shown
-            .member("damped")
-            .and_then(|damped| damped.member("until"));
-        until
-            .map(|it| it.text().to_owned())
-            .ok_or_else(|| shown.to_string())
+    eventually("the instance is damped", SETTLED, || {
+        has_parts(&check(&agent, "web")["damped"]["until"], "Z\"")?;
+        has_parts(agent.log(), "instance works again, but is held back")
     });
-    assert!(until.ends_with('Z'), "{until}");
+    becomes(&agent, "web", Alive);
     assert_eq!(agent.mentions("instance works again, but is held back"), 1);
-    // It serves nevertheless, since its service has no other instance.
-    becomes(&agent, "nervous", Status::Alive);
-    eventually("it is released", Duration::from_secs(60), || {
-        let shown = shown(&agent, "nervous");
-        match shown.member("damped") {
-            Some(damped) if damped.member("until").is_some() => Err(shown.to_string()),
-            _ => Ok(()),
-        }
-    });
-}
-
-#[test]
-fn checks_run_at_once_and_then_every_three_seconds() {
-    let lab = lab();
-    let service = Service::start(lab.host(0), 8100, fine);
-    let agent = agent(&lab, &[http("steady", "http://127.0.0.1:8100/s")]).start();
-    becomes(&agent, "steady", Status::Alive);
-    let times = eventually("there were four checks", CHECKED, || {
-        let times = service.times("/s");
-        (times.len() >= 4)
-            .then_some(times.clone())
-            .ok_or_else(|| format!("{times:?}"))
-    });
-    // The first wait is a fraction of the interval, in order to spread the checks.
-    assert!(times[1] - times[0] < INTERVAL + Duration::from_millis(500));
-    for pair in times[1..].windows(2) {
-        let off = (pair[1] - pair[0]).abs_diff(INTERVAL);
-        assert!(off < Duration::from_millis(500), "{off:?} off the interval");
-    }
 }

@@ -1,17 +1,16 @@
 //! The agent's log: two formats, four levels, and one line per relevant event.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Instant};
 
-use blackbox::{Agent, AgentBuilder, Lab, PROXY_IP, Responder, Route, Status, eventually};
+use blackbox::{Agent, AgentBuilder, Lab, PROXY_IP, Responder, Status, eventually, haproxy_target};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::haproxy_classic::Mount;
+use crate::{
+    haproxy_classic::Mount,
+    observe::{SETTLED, await_lines, ensure, has_lines, has_parts, responds},
+};
 
-const SETTLED: Duration = Duration::from_secs(20);
 /// Instances that start and end at the same time.
 const MANY: usize = 500;
 /// Maximum number of log lines about them per second: some changes individually, the others as a count.
@@ -27,86 +26,68 @@ fn service(number: usize) -> Value {
 }
 
 /// Waits until the agent lists this many alive instances.
-fn alive(agent: &Agent, count: usize) {
+fn await_alive(agent: &Agent, count: usize) {
     eventually("all are alive", SETTLED, || {
-        let name = "sidecar_catalog_instances{status=\"Alive\"}";
-        let found = agent.metrics(name)?;
-        let found = found.get(name).copied().unwrap_or_default();
-        (found == count as f64)
-            .then_some(())
-            .ok_or_else(|| format!("{found}"))
+        let series = "sidecar_catalog_instances{status=\"Alive\"}";
+        let alive = agent.metrics(series)?.remove(series).unwrap_or_default();
+        ensure(alive == count as f64, alive)
     });
 }
 
+fn json_lines(log: &str) -> Vec<Value> {
+    let parse = |line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    log.lines().map(parse).collect()
+}
+
 #[test]
-fn json_is_an_object_a_line_with_the_originals_keys() {
+fn json_format_has_one_object_per_line_with_go_keys() {
     let lab = Lab::new(&["node-a"]);
-    let mut agent = AgentBuilder::new(&lab, 0)
-        .env("SIDECAR_LOGGING_FORMAT", "json")
-        .services(&[service(1)])
-        .start();
-    alive(&agent, 1);
+    let agent = AgentBuilder::new(&lab, 0).services(&[service(1)]);
+    let agent = agent.env("SIDECAR_LOGGING_FORMAT", "json").start();
     // Services that exist at the start are summarised. Later ones are logged individually.
-    eventually("it is ready", SETTLED, || {
-        let is_ready = agent.mentions("\"ready\"") > 0;
-        is_ready.then_some(()).ok_or_else(|| agent.log())
-    });
+    await_lines(&agent, &["\"ready\""]);
     lab.write(
         "static-node-a.json",
         &json!([service(1), service(2)]).to_string(),
     );
-    eventually("a change is told", SETTLED, || {
-        let is_told = agent.mentions("service changed") > 0;
-        is_told.then_some(()).ok_or_else(|| agent.log())
-    });
-    let log = agent.log();
-    let lines: Vec<Value> = log
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
-        .collect();
-    assert!(lines.len() > 5, "{log}");
+    await_lines(&agent, &["service changed"]);
+    let lines = json_lines(&agent.log());
+    assert!(lines.len() > 5, "{lines:?}");
     for line in &lines {
-        for key in ["level", "msg", "time"] {
-            assert!(line[key].is_string(), "{line}");
-        }
+        assert!(
+            ["level", "msg", "time"]
+                .iter()
+                .all(|key| line[key].is_string()),
+            "{line}"
+        );
     }
-    let told = lines.iter().find(|line| line["msg"] == "service changed");
-    let told = told.expect("a change is told");
-    assert_eq!(told["service"], "svc-2", "{told}");
-    assert_eq!(told["host"], "node-a", "{told}");
-    agent.kill();
+    let change = lines.iter().find(|line| line["msg"] == "service changed");
+    let change = change.expect("a change is logged");
+    assert_eq!([&change["service"], &change["host"]], ["svc-2", "node-a"]);
 }
 
 #[test]
-fn text_has_time_level_and_message_and_levels_leave_out_what_is_below() {
-    for (level, shown, hidden) in [
-        ("debug", "level=info", None),
-        ("info", "level=info", Some("level=debug")),
-        ("warn", "level=warning", Some("level=info")),
-        ("error", "", Some("level=warning")),
+fn text_format_omits_lines_below_the_level() {
+    for (level, included, omitted) in [
+        ("debug", "level=info", "level=trace"),
+        ("info", "level=info", "level=debug"),
+        ("warn", "level=warning", "level=info"),
+        ("error", "", "level=warning"),
     ] {
         let lab = Lab::new(&["node-a"]);
-        // An unknown value causes a warning.
-        let mut agent = AgentBuilder::new(&lab, 0)
+        // An unknown variable causes a warning.
+        let agent = AgentBuilder::new(&lab, 0)
             .env("SIDECAR_LOGGING_LEVEL", level)
             .env("SIDECAR_NO_SUCH_SETTING", "1")
             .services(&[service(1)])
             .start();
-        alive(&agent, 1);
+        await_alive(&agent, 1);
         let log = agent.log();
-        assert!(log.contains(shown), "{level}: {log}");
-        if let Some(hidden) = hidden {
-            assert!(!log.contains(hidden), "{level}: {log}");
-        }
+        assert!(log.contains(included) && !log.contains(omitted), "{log}");
         for line in log.lines() {
-            let rest = line
-                .strip_prefix("time=\"")
-                .unwrap_or_else(|| panic!("{line}"));
-            assert!(rest.contains("\" level="), "{line}");
-            assert!(rest.contains(" msg=\""), "{line}");
+            assert!(line.starts_with("time=\""), "{line}");
+            has_parts(line, r#"" level= …  msg=""#).unwrap();
         }
-        agent.signal(Signal::TERM);
-        agent.ends(SETTLED);
     }
 }
 
@@ -115,71 +96,47 @@ fn many_changes_at_once_are_few_lines() {
     let lab = Lab::new(&["node-a", "node-b"]);
     let services: Vec<Value> = (0..MANY).map(service).collect();
     let begin = Instant::now();
-    let mut a = AgentBuilder::new(&lab, 0).services(&services).start();
-    let mut b = AgentBuilder::new(&lab, 1).start();
-    alive(&b, MANY);
+    let mut owner = AgentBuilder::new(&lab, 0).services(&services).start();
+    let peer = AgentBuilder::new(&lab, 1).start();
+    await_alive(&peer, MANY);
     lab.write("static-node-a.json", "[]");
-    a.signal(Signal::HUP);
-    alive(&b, 0);
-    eventually("the number of the others is told", SETTLED, || {
-        [&a, &b]
-            .iter()
-            .all(|agent| agent.mentions("more services changed") > 0)
-            .then_some(())
-            .ok_or_else(|| b.log())
-    });
-    let seconds = begin.elapsed().as_secs() as usize + 1;
-    let most = OTHER_LINES + LINES_PER_SECOND * seconds;
-    for agent in [&a, &b] {
-        let lines = agent.log().lines().count();
-        assert!(
-            lines < most,
-            "{lines} lines in {seconds} s: {}",
-            agent.log()
-        );
+    owner.signal(Signal::HUP);
+    await_alive(&peer, 0);
+    for agent in [&owner, &peer] {
+        await_lines(agent, &["more services changed"]);
+        let seconds = begin.elapsed().as_secs() as usize + 1;
+        let (log, limit) = (agent.log(), OTHER_LINES + LINES_PER_SECOND * seconds);
+        assert!(log.lines().count() < limit, "in {seconds} s: {log}");
     }
     // A single change is logged individually, once the rate limit of one second has passed.
     let mut newest = MANY;
-    eventually("one that comes alone is told", SETTLED, || {
+    eventually("a single change is logged", SETTLED, || {
         newest += 1;
         lab.write("static-node-a.json", &json!([service(newest)]).to_string());
-        a.signal(Signal::HUP);
-        let name = format!("svc-{newest}");
-        eventually("it is alive", SETTLED, || {
-            b.expect_instances(&name, &[("node-a", Status::Alive)])
+        owner.signal(Signal::HUP);
+        eventually("the service is alive", SETTLED, || {
+            peer.expect_instances(&format!("svc-{newest}"), &[("node-a", Status::Alive)])
         });
-        let is_told = |line: &str| {
-            let is_of = |number| line.contains(&format!("svc-{number} "));
-            line.contains("service changed")
-                && line.contains("to=Alive")
-                && (MANY + 1..=newest).any(is_of)
-        };
-        let log = b.log();
-        log.lines().any(is_told).then_some(()).ok_or(log)
+        let log = peer.log();
+        let mut lines =
+            (MANY + 1..=newest).map(|number| format!("service changed … svc-{number}  … to=Alive"));
+        ensure(lines.any(|line| has_lines(&log, &[&line]).is_ok()), &log)
     });
-    a.kill();
-    b.kill();
 }
 
 #[test]
-fn the_access_log_has_whole_lines_after_a_full_disk() {
+fn access_log_has_whole_lines_after_a_full_disk() {
     let lab = Lab::new(&["node-a"]);
-    let host = lab.host(0);
-    let _web = Responder::on_each(&lab, 8303);
+    let (host, _services) = (lab.host(0), Responder::on_each(&lab, 8303));
     let dir = lab.dir().join("disk");
     fs::create_dir(&dir).expect("a new directory");
     let disk = Mount::new(&dir.display().to_string());
     let file = dir.join("access.log");
-    let mut agent = AgentBuilder::new(&lab, 0)
+    let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_PROXY_ACCESS_LOG", &file.display().to_string())
-        .services(&[json!({
-            "Service": { "Name": "web", "Ports": [{ "Type": "tcp", "Port": 8303, "ServicePort": 9803 }] },
-            "Check": { "Type": "AlwaysSuccessful" },
-        })])
+        .services(&[haproxy_target("web", "http", 8303, 9803)])
         .start();
-    eventually("it is routed", SETTLED, || {
-        host.expect_route(9803, &Route::Answer("node-a".to_owned()))
-    });
+    eventually("web is routed", SETTLED, || responds(host, 9803, "node-a"));
     let request = |path: &str| host.get((PROXY_IP, 9803).into(), path).expect("a response");
     // The disk holds 128 KiB.
     let path = format!("/{}", "x".repeat(997));
@@ -187,18 +144,17 @@ fn the_access_log_has_whole_lines_after_a_full_disk() {
         for _ in 0..50 {
             request(&path);
         }
-        let is_told = agent.mentions("cannot write the access log") > 0;
-        is_told.then_some(()).ok_or_else(|| agent.log())
+        has_parts(agent.log(), "cannot write the access log")
     });
     disk.remount("size=4m");
     request("/last");
-    let text = eventually("the log goes on", SETTLED, || {
-        let text = fs::read_to_string(&file).map_err(|error| error.to_string())?;
-        let is_complete = text.contains("\"/last\"") && text.ends_with('\n');
-        is_complete.then_some(text).ok_or_else(|| agent.log())
+    let log = eventually("the log continues", SETTLED, || {
+        let log = fs::read_to_string(&file).map_err(|error| error.to_string())?;
+        ensure(
+            log.contains("\"/last\"") && log.ends_with('\n'),
+            agent.log(),
+        )
+        .map(|()| log)
     });
-    for line in text.lines() {
-        serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-    }
-    agent.kill();
+    assert!(json_lines(&log).iter().all(Value::is_object));
 }

@@ -7,14 +7,17 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{Read as _, Write as _},
+    sync::OnceLock,
     time::Duration,
 };
 
 use blackbox::{
-    AgentBuilder, Lab, PROXY_IP, Responder, Route, ServiceManager, Status, echo, eventually,
+    AgentBuilder, Lab, PROXY_IP, Responder, ServiceManager, Status, echo, eventually,
     haproxy_target, project, require, sidecar, stripped,
 };
 use serde_json::{Value, json};
+
+use crate::observe::{ensure, has_parts, responds};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
@@ -34,16 +37,24 @@ struct System<'lab> {
 
 impl<'lab> System<'lab> {
     fn start(lab: &'lab Lab) -> Self {
-        require("readelf");
-        let package = lab.host(0).said(&[
-            "env",
-            &format!("SIDECAR_BIN={}", stripped(lab, &sidecar())),
-            &format!("DIST={}", lab.dir().display()),
-            "COMPRESSION=none",
-            &project().join("packaging/pack").display().to_string(),
-            "deb",
-        ]);
-        fs::rename(package.trim_end(), lab.dir().join("current.deb")).expect("it prints the file");
+        /// Content of the package, which is the same for all tests.
+        static PACKED: OnceLock<Vec<u8>> = OnceLock::new();
+        let package = PACKED.get_or_init(|| {
+            require("readelf");
+            let program = format!("SIDECAR_BIN={}", stripped(lab, &sidecar()));
+            let directory = format!("DIST={}", lab.dir().display());
+            let pack = project().join("packaging/pack").display().to_string();
+            let command = [
+                "env",
+                &program,
+                &directory,
+                "COMPRESSION=none",
+                &pack,
+                "deb",
+            ];
+            fs::read(lab.host(0).said(&command).trim_end()).expect("it prints the file")
+        });
+        fs::write(lab.dir().join("current.deb"), package).expect("the directory is writable");
         let mut system = Self {
             lab,
             manager: ServiceManager::debian(lab, 0),
@@ -67,14 +78,14 @@ impl<'lab> System<'lab> {
 
     /// Runs apt without a terminal, so that a question of dpkg is a failure.
     #[track_caller]
-    fn apt(&self, words: &str) -> String {
-        let output = self.run(&format!("apt-get --yes {words} 2>&1"));
+    fn apt(&self, arguments: &str) -> String {
+        let output = self.run(&format!("apt-get --yes {arguments} 2>&1"));
         assert!(!output.contains("dpkg: warning"), "{output}");
         output
     }
 
-    fn write(&self, path: &str, text: &str) {
-        self.lab.write("transfer", text);
+    fn write(&self, path: &str, content: &str) {
+        self.lab.write("transfer", content);
         self.run(&format!("cat /mnt/transfer > {path}"));
     }
 
@@ -96,9 +107,8 @@ impl<'lab> System<'lab> {
     }
 
     fn await_route(&self, host: usize) {
-        let served = Route::Answer(self.lab.host(0).name.clone());
         eventually("the service is reached", SETTLED, || {
-            self.lab.host(host).expect_route(SERVICE_PORT, &served)
+            responds(self.lab.host(host), SERVICE_PORT, "packaged")
         });
     }
 
@@ -144,9 +154,8 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     assert_eq!(system.run("dpkg --verify sidecar"), "");
     let page = system.run("LC_ALL=C.UTF-8 man --warnings sidecar 2>&1");
     assert!(page.starts_with("SIDECAR(1)"), "{page}");
-    for part in ["sidecar drain [OPTIONS]", "--token-file", "SIDECAR_JOIN"] {
-        assert!(page.contains(part), "{part}: {page}");
-    }
+    let parts = "sidecar drain [OPTIONS] … --token-file … SIDECAR_JOIN";
+    has_parts(page, parts).unwrap();
     system.run(
         "cd /usr/share; ls bash-completion/completions/sidecar zsh/vendor-completions/_sidecar \
          fish/vendor_completions.d/sidecar.fish",
@@ -216,7 +225,7 @@ fn package_respects_the_choices_of_the_operator() {
 }
 
 #[test]
-fn example_unit_is_drained_when_it_stops_and_serves_when_it_has_started() {
+fn example_unit_serves_after_start_and_drains_on_stop() {
     let lab = Lab::new(&["packaged", "other"]);
     let system = System::start(&lab);
     system.apt(&format!("install {PACKAGE}"));
@@ -234,8 +243,7 @@ fn example_unit_is_drained_when_it_stops_and_serves_when_it_has_started() {
     for _ in 0..2 {
         system.run("systemctl start orders");
         eventually("it is served", SETTLED, || {
-            let served = Route::Answer("orders".to_owned());
-            other.host.expect_route(9510, &served)
+            responds(&other.host, 9510, "orders")
         });
         system.run("systemctl stop orders");
         let result = system.run("systemctl show --value --property Result orders");
@@ -244,6 +252,6 @@ fn example_unit_is_drained_when_it_stops_and_serves_when_it_has_started() {
     eventually("each stop began with a drain", SETTLED, || {
         let history = system.run("sidecar history orders --json");
         let drains = history.matches(r#""status":"Draining""#).count();
-        (drains >= 2).then_some(()).ok_or(history)
+        ensure(drains >= 2, history)
     });
 }

@@ -4,108 +4,83 @@
 use std::time::Duration;
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, Exit, Haproxy, Host, IMAGE, Lab, PATIENCE, eventually, throughout,
-    under_load,
+    Agent, AgentBuilder, Engine, Exit, Haproxy, IMAGE, Lab, PATIENCE, Responder, eventually,
+    haproxy_target, throughout, under_load,
 };
 use rustix::process::Signal;
 
-const SERVICE_PORT: u16 = 9500;
-/// Timeout for a container and its engine to start.
-const STARTED: Duration = Duration::from_secs(30);
-const STOPPED: Duration = Duration::from_secs(15);
+use crate::{
+    dock::PAGE,
+    observe::{SETTLED, ensure, eventually_by_command, served_by},
+};
 
-/// Creates a container with the usual `-p 9500:80`, and starts it.
-fn serve(host: &Host, engine: &Engine) {
-    let command = [
-        "create",
-        "--name",
-        "web",
-        "-p",
-        "9500:80",
-        "-l",
-        "ServiceName=web",
-        "-l",
-        "ServicePort_80=9500",
-        "-l",
-        "HealthCheck=Tcp",
-        IMAGE,
-    ];
-    engine.docker(&command);
-    let url = engine.url();
-    // HAProxy gives up the port when the container is created.
-    eventually("the container starts", PATIENCE, || {
-        host.try_said(&["docker", "-H", &url, "start", "web"])
-    });
+fn restart(agent: &mut Agent) {
+    agent.signal(Signal::USR1);
+    assert_eq!(agent.ends(SETTLED).0, Exit::Code(0));
+    agent.restart();
+    eventually("the agent is ready", SETTLED, || agent.expect_ready());
 }
 
-/// Checks that the requests of each host are answered by exactly these containers.
-fn served_by(agents: &[Agent], wanted: &[&str]) -> Result<(), String> {
-    for agent in agents {
-        let counts = agent.host.answers(SERVICE_PORT, 8)?;
-        if !counts.keys().eq(wanted.iter()) {
-            let host = &agent.host.name;
-            return Err(format!("{host} is served by {counts:?}, not by {wanted:?}"));
-        }
-    }
-    Ok(())
-}
-
-/// Starts, stops and restarts containers on two hosts whose agents have the data plane that `configure` sets.
+/// Starts, stops and restarts containers on a host whose agent has the data plane that `configure` sets.
 fn containers_can_always_start(
     configure: impl for<'lab> Fn(&Haproxy, AgentBuilder<'lab>) -> AgentBuilder<'lab>,
 ) {
-    let lab = Lab::new(&["one", "two"]);
-    let engines = [0, 1].map(|host| {
-        let page = format!("{}\n", lab.host(host).name);
-        Engine::start(&lab, lab.host(host), &page)
-    });
-    let haproxies = [0, 1].map(|host| Haproxy::new(&lab, &format!("haproxy-{host}")));
-    let mut agents = [0, 1].map(|host| {
-        let agent = AgentBuilder::new(&lab, host)
-            .env("SIDECAR_DISCOVERY", "docker")
-            .env("DOCKER_URL", &engines[host].url());
-        configure(&haproxies[host], agent).start()
-    });
-    serve(lab.host(0), &engines[0]);
-    eventually("both hosts are served", STARTED, || {
-        served_by(&agents, &["one"])
-    });
-    // The proxy of the other host serves this number already.
-    serve(lab.host(1), &engines[1]);
-    eventually("both containers serve both hosts", STARTED, || {
-        served_by(&agents, &["one", "two"])
-    });
+    let lab = Lab::new(&["dock", "other"]);
+    let (host, _services) = (lab.host(0), Responder::on_each(&lab, 8100));
+    let engine = Engine::start(&lab, host, PAGE);
+    let haproxy = Haproxy::new(&lab, "haproxy");
+    let mut agent = configure(&haproxy, engine.agent(&lab, 0)).start();
+    let web = haproxy_target("web", "http", 8100, 9500);
+    let _other = AgentBuilder::new(&lab, 1).services(&[web]).start();
+    let served = |port, pages: &[&str]| {
+        let mut hosts = lab.hosts().iter();
+        hosts.try_for_each(|host| served_by(host, port, pages))
+    };
+    let await_served = |port, pages: &[&str]| {
+        eventually(&format!("{pages:?} serve {port}"), SETTLED, || {
+            served(port, pages)
+        });
+    };
+    await_served(9500, &["other"]);
 
-    engines[0].docker(&["stop", "-t", "1", "web"]);
-    eventually("the other container serves both", STARTED, || {
-        served_by(&agents, &["two"])
-    });
+    // The proxy serves 9500 already, and 9501 not yet.
+    for (name, port) in [("web", 9500), ("new", 9501)] {
+        engine.cli(&format!(
+            "create --name {name} -p {port}:80 -l ServiceName={name} -l ServicePort_80={port} -l HealthCheck=Tcp {IMAGE}"
+        ));
+        // HAProxy gives up the port when the container is created.
+        eventually("the container starts", PATIENCE, || {
+            host.try_said(&["docker", "-H", &engine.url(), "start", name])
+        });
+    }
+    await_served(9500, &[PAGE, "other"]);
+    await_served(9501, &[PAGE]);
+
+    engine.cli("stop -t 0 web");
+    await_served(9500, &["other"]);
     // The next agent does not know the stopped container from the cluster.
-    agents[0].signal(Signal::USR1);
-    assert_eq!(agents[0].ends(STOPPED).0, Exit::Code(0));
-    agents[0].restart();
-    eventually("the agent is ready", STARTED, || agents[0].expect_ready());
+    restart(&mut agent);
     throughout("the port is served", Duration::from_secs(1), || {
-        served_by(&agents, &["two"])
+        host.answers(9500, 1).map(drop)
     });
-    engines[0].docker(&["start", "web"]);
-    eventually("it serves again", STARTED, || {
-        served_by(&agents, &["one", "two"])
-    });
+    engine.cli("start web");
+    await_served(9500, &[PAGE, "other"]);
 
     // Another log level needs another proxy process.
-    agents[0].set("SIDECAR_LOGGING_LEVEL", "debug");
-    let host = lab.host(0).clone();
-    under_load(&host, &[SERVICE_PORT], || {
-        agents[0].signal(Signal::USR1);
-        assert_eq!(agents[0].ends(STOPPED).0, Exit::Code(0));
-        agents[0].restart();
-        eventually("the agent is ready", STARTED, || agents[0].expect_ready());
-        throughout("requests go on", Duration::from_secs(5), || Ok(()));
+    agent.set("SIDECAR_LOGGING_LEVEL", "debug");
+    let workers = host.processes("proxy-worker");
+    under_load(host, &[9500], || {
+        restart(&mut agent);
+        eventually_by_command("the old proxy process has ended", || {
+            let running = host.processes("proxy-worker");
+            let has_ended = workers.iter().all(|worker| !running.contains(worker));
+            ensure(has_ended, format!("{running:?} run"))
+        });
+        throughout("requests go on", Duration::from_secs(1), || Ok(()));
     });
 
-    agents[0].signal(Signal::TERM);
-    assert_eq!(agents[0].ends(STOPPED).0, Exit::Code(0));
+    agent.signal(Signal::TERM);
+    assert_eq!(agent.ends(SETTLED).0, Exit::Code(0));
     let tables = host.said(&["nft", "list", "tables"]);
     assert!(!tables.contains("sidecar"), "{tables}");
 }

@@ -7,13 +7,16 @@ mod host;
 mod keys;
 mod sources;
 
-use std::{process::Output, sync::Arc, time::Duration};
+use std::{process::Output, sync::Arc, thread};
 
-use blackbox::{Agent, Host, Lab, eventually, sidecar, throughout};
+use blackbox::{Agent, AgentBuilder, Host, Lab, eventually, sidecar};
 use rustix::process::Signal;
 use serde_json::Value;
 
-const SETTLED: Duration = Duration::from_secs(45);
+use crate::{
+    dock::Dock,
+    observe::{COMMAND_POLL, SETTLED, ensure, eventually_by_command},
+};
 
 /// An operator's shell on a host, as root.
 struct Shell {
@@ -33,7 +36,15 @@ impl Shell {
         }
     }
 
-    /// Sets a variable, such as `DOCKER_HOST`.
+    /// A shell on the host of the engine.
+    fn beside(dock: &Dock) -> Self {
+        let url = dock.engine.url();
+        Self::new(&dock.lab, 0)
+            .with("DOCKER_HOST", &url)
+            .with("DOCKER_URL", &url)
+    }
+
+    /// Sets a variable.
     fn with(mut self, name: &str, value: &str) -> Self {
         self.variables.push(format!("{name}={value}"));
         self
@@ -53,6 +64,14 @@ impl Shell {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Types a line until it succeeds.
+    fn retries(&self, line: &str) {
+        eventually_by_command(line, || {
+            let output = self.run(line);
+            ensure(output.status.success(), format!("{output:?}"))
+        });
+    }
+
     /// Returns the warnings and failures of `sidecar doctor` or `sidecar explain NAME`.
     fn problems(&self, command: &str) -> Result<Vec<Value>, String> {
         let output = self.run(&format!("sidecar {command} --json"));
@@ -62,45 +81,44 @@ impl Shell {
         let lists = parts.map(|part| &part["steps"]);
         let lists = lists.chain([&document["findings"]]);
         let steps = lists.filter_map(Value::as_array).flatten();
-        Ok(steps
-            .filter(|step| step["state"] != "ok")
-            .cloned()
-            .collect())
+        let problems = steps.filter(|step| step["state"] != "ok");
+        Ok(problems.cloned().collect())
     }
 
-    /// Waits until the command reports a problem with this text and a command as its remedy, and returns that.
-    fn remedy(&self, command: &str, text: &str) -> String {
-        eventually(&format!("{command} reports {text:?}"), SETTLED, || {
+    /// Waits until the command reports a problem with this fragment and a command as its remedy, and returns that.
+    fn remedy(&self, command: &str, fragment: &str) -> String {
+        eventually_by_command(&format!("{command} reports {fragment:?}"), || {
             let problems = self.problems(command)?;
-            let mut matching = problems.iter().filter(|problem| mentions(problem, text));
+            let mut matching = problems
+                .iter()
+                .filter(|problem| mentions(problem, fragment));
             let remedy = matching.find_map(|problem| problem["command"].as_str());
-            remedy
-                .map(str::to_owned)
-                .ok_or_else(|| format!("{problems:#?}"))
+            remedy.map(str::to_owned).ok_or(format!("{problems:#?}"))
         })
     }
 
-    /// Waits until the command no longer reports a problem with this text, and it does not return at once.
-    fn expect_gone(&self, command: &str, text: &str) {
+    /// Waits until the command no longer reports a problem with this fragment, and it does not return at once.
+    fn expect_gone(&self, command: &str, fragment: &str) {
         let is_gone = || {
             let mut problems = self.problems(command)?.into_iter();
-            let problem = problems.find(|problem| mentions(problem, text));
+            let problem = problems.find(|problem| mentions(problem, fragment));
             problem.map_or(Ok(()), |problem| Err(problem.to_string()))
         };
-        eventually(&format!("{text:?} is gone"), SETTLED, is_gone);
-        throughout(&format!("{text:?} stays away"), SETTLED / 45, is_gone);
+        eventually_by_command(&format!("{fragment:?} is gone"), is_gone);
+        thread::sleep(2 * COMMAND_POLL);
+        is_gone().expect("the problem does not return");
     }
 
-    /// Types the remedy for the problem with this text, and expects that the problem is gone.
-    fn corrects(&self, command: &str, text: &str) {
-        self.types(&self.remedy(command, text));
-        self.expect_gone(command, text);
+    /// Types the remedy for the problem with this fragment, and expects that the problem is gone.
+    fn corrects(&self, command: &str, fragment: &str) {
+        self.types(&self.remedy(command, fragment));
+        self.expect_gone(command, fragment);
     }
 
     /// Restarts the agent with the settings that `doctor` prints as the remedy, and expects that the problem is gone.
-    fn corrects_setting(&self, agent: &mut Agent, text: &str) {
-        self.restart_with(agent, &self.remedy("doctor", text));
-        self.expect_gone("doctor", text);
+    fn corrects_setting(&self, agent: &mut Agent, fragment: &str) {
+        self.restart_with(agent, &self.remedy("doctor", fragment));
+        self.expect_gone("doctor", fragment);
     }
 
     /// Restarts an agent with settings in the syntax of a shell: `NAME=value NAME='other value'`.
@@ -116,10 +134,16 @@ impl Shell {
     }
 }
 
-fn mentions(problem: &Value, text: &str) -> bool {
-    let fields = [&problem["what"], &problem["cause"]].map(Value::as_str);
-    fields
-        .into_iter()
-        .flatten()
-        .any(|field| field.contains(text))
+fn mentions(problem: &Value, fragment: &str) -> bool {
+    let fields = ["what", "cause"].map(|key| problem[key].as_str().unwrap_or_default());
+    fields.iter().any(|field| field.contains(fragment))
+}
+
+/// An agent on the first host that runs as root without these capabilities, such as `-net_admin,-chown`.
+fn without_capabilities<'lab>(lab: &'lab Lab, capabilities: &str) -> AgentBuilder<'lab> {
+    let script = format!(
+        "#!/bin/sh\nexec setpriv --inh-caps={capabilities} --bounding-set={capabilities} '{}' \"$@\"\n",
+        sidecar().display()
+    );
+    AgentBuilder::new(lab, 0).program(&lab.script("unprivileged", &script))
 }

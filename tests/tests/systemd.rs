@@ -8,6 +8,8 @@ use blackbox::{
 };
 use serde_json::json;
 
+use crate::observe::{ensure, has_parts};
+
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
 const SETTLED: Duration = Duration::from_secs(15);
@@ -15,7 +17,7 @@ const SETTLED: Duration = Duration::from_secs(15);
 const SETTINGS: &str = "WatchdogSec=2s\nTimeoutStopSec=2s";
 
 #[test]
-fn it_starts_restarts_revives_and_stops_the_agent() {
+fn unit_starts_restarts_revives_and_stops_the_agent() {
     let lab = Lab::new(&["managed", "other"]);
     let _services = Responder::on_each(&lab, PORT);
     let service = json!({
@@ -30,21 +32,19 @@ fn it_starts_restarts_revives_and_stops_the_agent() {
         .services(&[service])
         .env("SIDECAR_NODE_NAME", "managed");
     let manager = ServiceManager::start(&lab, 0, agent, SETTINGS);
-    let systemctl = |words: &[&str]| {
-        let said = manager.systemctl(words);
-        said.unwrap_or_else(|words| panic!("systemctl: {words}"))
-    };
+    let systemctl = |arguments: &[&str]| manager.systemctl(arguments).expect("systemctl succeeds");
     let property = |name: &str| systemctl(&["show", "--value", "--property", name, "sidecar"]);
     let served = Route::Answer("managed".to_owned());
 
     // `systemctl start` returns when the agent routes.
     systemctl(&["start", "sidecar"]);
     assert_eq!(lab.host(0).route(SERVICE_PORT), served);
-    eventually("it says what it does", SETTLED, || {
+    eventually("systemd has the status", SETTLED, || {
         let status = property("StatusText");
-        (status == "ready: joined the cluster, listed and checked all services")
-            .then_some(())
-            .ok_or(status)
+        ensure(
+            status == "ready: joined the cluster, listed and checked all services",
+            status,
+        )
     });
     eventually("the other host reaches it", SETTLED, || {
         lab.host(1).expect_route(SERVICE_PORT, &served)
@@ -72,24 +72,24 @@ fn it_starts_restarts_revives_and_stops_the_agent() {
         // Read the PID first: once the old process is gone, only the new one can be active.
         let now = property("MainPID");
         let state = property("ActiveState");
-        (state == "active" && now != before)
-            .then_some(())
-            .ok_or_else(|| format!("{state}, {now}"))
+        ensure(state == "active" && now != before, state)
     });
     assert_eq!(lab.host(0).route(SERVICE_PORT), served);
 
     systemctl(&["stop", "sidecar"]);
-    eventually("the goodbye is heard", Duration::from_secs(2), || {
-        other.expect_instances("web", &[("managed", Status::Tombstone)])
-    });
+    eventually(
+        "the other host withdraws it",
+        Duration::from_secs(2),
+        || other.expect_instances("web", &[("managed", Status::Tombstone)]),
+    );
     assert_eq!(lab.host(0).route(SERVICE_PORT), Route::Closed);
 }
 
 #[test]
-fn with_its_additions_the_unit_may_use_the_kernel() {
+fn kernel_drop_in_enables_the_kernel_data_plane() {
     let lab = Lab::new(&["managed"]);
     let additions = fs::read_to_string(project().join("packaging/kernel.conf"));
-    let additions = additions.expect("it is there");
+    let additions = additions.expect("the file exists");
     let (_, settings) = additions.split_once("[Service]\n").expect("a section");
     // The control groups of this systemd are below that of the lab.
     let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_CGROUP", "/sys/fs/cgroup");
@@ -97,8 +97,7 @@ fn with_its_additions_the_unit_may_use_the_kernel() {
     let started = manager.systemctl(&["start", "sidecar"]);
     started.expect("it starts");
     let at = (lab.host(0).ip, API_PORT).into();
-    let local = lab.host(0).get(at, "/api/v2/local").expect("an answer");
-    let is_attached = local.body.contains("\"mechanism\": \"sockets\"");
-    assert!(is_attached, "{}", local.body);
+    let local = lab.host(0).get(at, "/api/v2/local").expect("a response");
+    has_parts(local.body, r#""mechanism": "sockets""#).unwrap();
     manager.systemctl(&["stop", "sidecar"]).expect("it stops");
 }

@@ -45,21 +45,20 @@ fn shell(directory: &Path, script: &str) -> Result<String, String> {
         .env("COMPRESSION", "none")
         .output()
         .expect("sh can be started");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     match output.status.success() {
-        true => Ok(text),
-        false => Err(text),
+        true => Ok(log),
+        false => Err(log),
     }
 }
 
 #[test]
-fn release_has_all_files_for_each_architecture_that_can_be_built() {
+fn release_has_all_files_of_each_available_architecture() {
     for program in ["cc", "git", "readelf", "dpkg"] {
         require(program);
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let run =
-        |script: &str| shell(directory.path(), script).unwrap_or_else(|text| panic!("{text}"));
+    let run = |script: &str| shell(directory.path(), script).unwrap_or_else(|log| panic!("{log}"));
     let release = |variables: &str| {
         let script = format!("PATH=$STAND_INS {variables} sources/packaging/release");
         shell(directory.path(), &script)
@@ -97,7 +96,11 @@ fn release_has_all_files_for_each_architecture_that_can_be_built() {
             .join(format!("sources/dist/{target}.cdx.json"));
         let bill: Value = serde_json::from_slice(&fs::read(bill).expect("a file")).expect("JSON");
         let components = bill["components"].as_array().expect("a list");
-        let find = |name: &str| components.iter().find(|found| found["name"] == name);
+        let find = |name: &str| {
+            components
+                .iter()
+                .find(|component| component["name"] == name)
+        };
         let tokio = find("tokio").expect("a library of the program");
         assert_eq!(tokio["licenses"][0]["expression"], "MIT");
         assert_eq!(tokio["hashes"][0]["alg"], "SHA-256");

@@ -12,15 +12,13 @@ fn upgrade_from(commit: &str) {
     let lab = Lab::new(&["packaged", "other"]);
     let _services = Responder::on_each(&lab, PORT);
     let system = System::start(&lab);
-    let origin = lab.host(0).said(&[
-        &project()
-            .join("tests/earlier-package")
-            .display()
-            .to_string(),
-        commit,
-        &stripped(&lab, &before()),
-        &lab.dir().join("earlier.deb").display().to_string(),
-    ]);
+    let script = project()
+        .join("tests/earlier-package")
+        .display()
+        .to_string();
+    let file = lab.dir().join("earlier.deb").display().to_string();
+    let program = stripped(&lab, &before());
+    let origin = lab.host(0).said(&[&script, commit, &program, &file]);
     println!("{} around {}", origin.trim_end(), before().display());
 
     system.apt(&format!("install {EARLIER_PACKAGE}"));
@@ -50,12 +48,12 @@ fn upgrade_from(commit: &str) {
 }
 
 #[test]
-fn upgrade_from_the_commit_before_fails_no_request_and_keeps_the_settings() {
+fn upgrade_from_previous_commit_keeps_traffic_and_settings() {
     let commit = std::env::var("SIDECAR_COMMIT_BEFORE");
     upgrade_from(commit.as_deref().unwrap_or("HEAD^"));
 }
 
 #[test]
-fn upgrade_from_the_first_release_fails_no_request_and_keeps_the_settings() {
+fn upgrade_from_first_release_keeps_traffic_and_settings() {
     upgrade_from("first");
 }

@@ -4,6 +4,12 @@ use blackbox::{Agent, AgentBuilder, Lab, eventually};
 
 use super::{SETTLED, Shell};
 
+fn await_cluster(agent: &Agent) {
+    eventually("the hosts meet", SETTLED, || {
+        agent.expect_members(&["one", "two"])
+    });
+}
+
 /// Returns the value of a join line that a host makes before its agent starts.
 fn new_line(lab: &Lab, host: usize) -> String {
     let state = lab.dir().join(format!("state-{}", lab.host(host).name));
@@ -25,17 +31,15 @@ fn start_with_line(lab: &Lab, host: usize, line: &str) -> Agent {
 }
 
 /// Types the remedy of the second host on the first one, and restarts the second agent with the printed line.
-fn joins_by_printed_line(lab: &Lab, agent: &mut Agent, text: &str) {
+fn joins_by_printed_line(lab: &Lab, agent: &mut Agent, problem: &str) {
     let (there, here) = (Shell::new(lab, 0), Shell::new(lab, 1));
-    let command = here.remedy("doctor", text);
+    let command = here.remedy("doctor", problem);
     assert_eq!(here.run("sidecar doctor").status.code(), Some(1));
     assert_eq!(agent.mentions("SIDECAR_SEEDS"), 0, "{}", agent.log());
     here.restart_with(agent, there.types(&command).trim());
-    eventually("the hosts meet", SETTLED, || {
-        agent.expect_members(&["one", "two"])
-    });
+    await_cluster(agent);
     for shell in [there, here] {
-        shell.expect_gone("doctor", text);
+        shell.expect_gone("doctor", problem);
         shell.types("sidecar doctor");
     }
 }
@@ -52,9 +56,7 @@ fn old_join_line_that_names_this_host() {
     let lab = Lab::new(&["one", "two"]);
     let first = new_line(&lab, 0);
     let agents = [0, 1].map(|host| start_with_line(&lab, host, &first));
-    eventually("the hosts meet", SETTLED, || {
-        agents[0].expect_members(&["one", "two"])
-    });
+    await_cluster(&agents[0]);
     let old = value(&Shell::new(&lab, 0).types("sidecar join-token"));
     drop(agents);
     // The cluster is made anew.
@@ -74,9 +76,7 @@ fn seed_with_the_port_of_the_api() {
     let builder = AgentBuilder::new(&lab, 1).env("SIDECAR_SEEDS", "10.88.0.1:7777");
     let mut two = builder.start();
     Shell::new(&lab, 1).corrects_setting(&mut two, "cannot join seed");
-    eventually("the hosts meet", SETTLED, || {
-        two.expect_members(&["one", "two"])
-    });
+    await_cluster(&two);
 }
 
 #[test]
@@ -87,9 +87,5 @@ fn advertised_address_of_no_interface() {
     let mut two = builder.start();
     let shell = Shell::new(&lab, 1);
     shell.corrects_setting(&mut two, "other hosts cannot connect");
-    eventually("the address is tested", SETTLED, || {
-        let report = String::from_utf8_lossy(&shell.run("sidecar doctor").stdout).into_owned();
-        let is_reached = report.contains("other hosts reach this one at 10.88.0.2");
-        is_reached.then_some(()).ok_or(report)
-    });
+    shell.retries("sidecar doctor | grep 'other hosts reach this one at 10.88.0.2'");
 }

@@ -3,26 +3,23 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use blackbox::{
-    API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Haproxy, Lab, PROXY_IP, Responder, eventually,
-    sidecar,
+    API_PORT, AgentBuilder, GOSSIP_PORT, Haproxy, Lab, PROXY_IP, Responder, eventually,
+    haproxy_target,
 };
-use serde_json::{Value, json};
 
-use super::{SETTLED, Shell};
+use super::{SETTLED, Shell, without_capabilities};
+use crate::observe::{document, has_parts, local};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 10_080;
 
 fn with_service(lab: &Lab) -> AgentBuilder<'_> {
-    AgentBuilder::new(lab, 0).services(&[json!({
-        "Service": { "Name": "web", "Ports": [{ "Type": "tcp", "Port": PORT, "ServicePort": SERVICE_PORT }] },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })])
+    AgentBuilder::new(lab, 0).services(&[haproxy_target("web", "http", PORT, SERVICE_PORT)])
 }
 
 fn expect_served(lab: &Lab) {
     let _responders = Responder::on_each(lab, PORT);
-    eventually("the service answers", SETTLED, || {
+    eventually("the service responds", SETTLED, || {
         lab.host(0).answers(SERVICE_PORT, 1)
     });
 }
@@ -31,54 +28,39 @@ fn anywhere(port: u16) -> SocketAddr {
     (Ipv4Addr::UNSPECIFIED, port).into()
 }
 
-fn document(agent: &Agent, path: &str) -> Value {
-    serde_json::from_str(&agent.api(path).expect("it answers").body).expect("it is JSON")
-}
-
 #[test]
 fn removed_bind_address_has_one_text_everywhere() {
     let lab = Lab::new(&["solo"]);
     let (agent, shell) = (with_service(&lab).start(), Shell::new(&lab, 0));
     expect_served(&lab);
     shell.types(&format!("ip address del {PROXY_IP}/32 dev lo"));
-    let what = format!("no interface has the bind address {PROXY_IP}");
-    let command = shell.remedy("doctor", &what);
+    let message = format!("no interface has the bind address {PROXY_IP}");
+    let command = shell.remedy("doctor", &message);
 
-    let problem = &document(&agent, "/api/v2/local")["problems"][0];
-    assert_eq!([&problem["what"], &problem["command"]], [&what, &command]);
-    let trouble = document(&agent, "/api/v2/overview")["trouble"].to_string();
-    assert!(
-        trouble.contains(&what) && trouble.contains(&command),
-        "{trouble}"
+    let problem = &local(&agent)["problems"][0];
+    assert_eq!(
+        [&problem["what"], &problem["command"]],
+        [&message, &command]
     );
-    assert_eq!([agent.mentions(&what), agent.mentions(&command)], [1, 1]);
-    let samples = || agent.metrics("sidecar_problems").expect("it answers");
-    let labels: Vec<String> = samples().into_keys().collect();
-    assert!(
-        labels
-            .concat()
-            .contains(r#"part="bind-ip",severity="failed""#),
-        "{labels:?}"
-    );
+    let overview = document(&agent, "/api/v2/overview");
+    has_parts(&overview["trouble"], &format!("{message} … {command}")).unwrap();
+    assert_eq!([agent.mentions(&message), agent.mentions(&command)], [1, 1]);
+    let samples = || agent.metrics("sidecar_problems").expect("the API responds");
+    let series: String = samples().into_keys().collect();
+    has_parts(series, r#"part="bind-ip",severity="failed""#).unwrap();
 
-    shell.corrects("doctor", &what);
+    shell.corrects("doctor", &message);
     assert!(samples().is_empty());
-    assert_eq!(agent.mentions(&format!("resolved: {what}")), 1);
+    assert_eq!(agent.mentions(&format!("resolved: {message}")), 1);
     expect_served(&lab);
 }
 
 #[test]
 fn agent_without_the_privilege_to_add_the_bind_address() {
     let lab = Lab::new(&["solo"]);
-    let script = format!(
-        "#!/bin/sh\nexec setpriv --bounding-set -all --inh-caps -all '{}' \"$@\"\n",
-        sidecar().display()
-    );
-    let program = lab.script("unprivileged", &script);
-    let (mut agent, shell) = (
-        with_service(&lab).program(&program).start(),
-        Shell::new(&lab, 0),
-    );
+    let web = haproxy_target("web", "http", PORT, SERVICE_PORT);
+    let mut agent = without_capabilities(&lab, "-all").services(&[web]).start();
+    let shell = Shell::new(&lab, 0);
     shell.types(&shell.remedy("doctor", "it cannot be added"));
     shell.restart_with(&mut agent, "SIDECAR_CLUSTER_NAME=lab");
     shell.expect_gone("doctor", "bind address");
@@ -89,15 +71,10 @@ fn agent_without_the_privilege_to_add_the_bind_address() {
 fn service_port_of_another_program() {
     let lab = Lab::new(&["solo"]);
     let address = anywhere(SERVICE_PORT).to_string();
-    let _other = lab.program(
-        0,
-        "other",
-        &[env!("CARGO_BIN_EXE_lab-backend"), &address, "other"],
-    );
+    let backend = env!("CARGO_BIN_EXE_lab-backend");
+    let _other = lab.program(0, "other", &[backend, &address, "other"]);
     eventually("the other program listens", SETTLED, || {
-        let connection = lab
-            .host(0)
-            .connect((Ipv4Addr::LOCALHOST, SERVICE_PORT).into());
+        let connection = lab.host(0).connect((lab.host(0).ip, SERVICE_PORT).into());
         connection.map_err(|error| error.to_string())
     });
     let _agent = with_service(&lab).start();
@@ -111,22 +88,14 @@ fn gossip_and_api_ports_of_other_programs() {
     let _others = [GOSSIP_PORT, API_PORT].map(|port| lab.host(0).listen(anywhere(port)));
     let shell = Shell::new(&lab, 0).with("SIDECAR_ADDR", "127.0.0.1:1");
     let mut builder = with_service(&lab);
-    for text in ["gossip port", "API port"] {
-        let setting = shell.remedy("doctor", text);
+    for problem in ["gossip port", "API port"] {
+        let setting = shell.remedy("doctor", problem);
         let (name, value) = setting.split_once('=').expect("a setting");
         builder = builder.env(name, value);
     }
     let _agent = builder.launch();
     expect_served(&lab);
-    let shell = Shell::new(&lab, 0);
-    eventually("doctor finds the agent, and no failure", SETTLED, || {
-        let output = shell.run("sidecar doctor");
-        output
-            .status
-            .success()
-            .then_some(())
-            .ok_or_else(|| format!("{output:?}"))
-    });
+    Shell::new(&lab, 0).retries("sidecar doctor");
 }
 
 #[test]
@@ -139,7 +108,7 @@ fn dns_and_xds_ports_of_other_programs() {
     let shell = Shell::new(&lab, 0);
     shell.corrects_setting(&mut agent, "DNS port");
     shell.corrects_setting(&mut agent, "xDS port");
-    let local = document(&agent, "/api/v2/local");
+    let local = local(&agent);
     assert!(local["dns"]["listening"].is_string() && local["envoy"]["listening"].is_string());
 }
 

@@ -2,33 +2,21 @@
 
 use std::path::Path;
 
-use super::*;
-use blackbox::AgentBuilder;
+use blackbox::{AgentBuilder, Lab, eventually};
+
+use super::{SETTLED, Shell, without_capabilities};
 
 const UNWRITABLE: &str = "cannot write to SIDECAR_STATE_DIR";
 
 /// An agent to which the modes of files apply, as to a user other than root.
 fn unprivileged(lab: &Lab) -> AgentBuilder<'_> {
-    let without = "-dac_override,-dac_read_search";
-    let script = format!(
-        "#!/bin/sh\nexec setpriv --inh-caps={without} --bounding-set={without} '{}' \"$@\"\n",
-        sidecar().display()
-    );
-    AgentBuilder::new(lab, 0).program(&lab.script("unprivileged", &script))
+    without_capabilities(lab, "-dac_override,-dac_read_search")
 }
 
 fn expect_file(path: &Path) {
     eventually("the file is saved", SETTLED, || {
         path.metadata().map(drop).map_err(|error| error.to_string())
     });
-}
-
-/// Starts an agent with a key file. Returns it with the path of the file.
-fn with_key_file(lab: &Lab, shell: &Shell) -> (Agent, String) {
-    let file = lab.dir().join("keys").display().to_string();
-    shell.types(&format!("umask 077; sidecar keygen > {file}"));
-    let agent = unprivileged(lab).env("SIDECAR_GOSSIP_KEY_FILE", &file);
-    (agent.start(), file)
 }
 
 #[test]
@@ -81,19 +69,16 @@ fn state_directory_is_removed_while_the_agent_runs() {
 }
 
 #[test]
-fn key_file_gets_a_line_that_is_no_key() {
+fn key_file_becomes_invalid_or_unreadable() {
     let lab = Lab::new(&["a"]);
     let shell = Shell::new(&lab, 0);
-    let (_agent, file) = with_key_file(&lab, &shell);
+    let file = lab.dir().join("keys").display().to_string();
+    shell.types(&format!("umask 077; sidecar keygen > {file}"));
+    let _agent = unprivileged(&lab)
+        .env("SIDECAR_GOSSIP_KEY_FILE", &file)
+        .start();
     shell.types(&format!("echo 'rotated in May' >> {file}"));
     shell.corrects("doctor", "line 2 is not a key");
-}
-
-#[test]
-fn key_file_becomes_unreadable() {
-    let lab = Lab::new(&["a"]);
-    let shell = Shell::new(&lab, 0);
-    let (_agent, file) = with_key_file(&lab, &shell);
     shell.types(&format!("chmod 000 {file}"));
     shell.corrects("doctor", "cannot read gossip key file");
 }

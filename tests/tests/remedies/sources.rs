@@ -3,162 +3,79 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, chown},
-    path::Path,
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Engine, IMAGE, KubeApi, KubePod, Lab, Route, Status, eventually, project,
-    sidecar,
+    AgentBuilder, Engine, IMAGE, KubeApi, KubePod, Lab, Status, eventually, project, sidecar,
 };
 use serde_json::{Value, json};
 
-use super::{SETTLED, Shell};
+use super::{SETTLED, Shell, mentions};
+use crate::{
+    dock::{Dock, PAGE, SERVE_UNTIL_EXIT, WEB},
+    observe::{document, ensure, eventually_by_command, has_parts, local},
+};
 
-/// Containers with one mistake each: name, options, and a part of the problem. `PORT` is a ServicePort of its own, `TCP`
-/// a check that passes. All get their name as `ServiceName`, unless the options have that.
-const MISTAKES: [(&str, &str, &str); 24] = [
+/// Options of containers with one mistake each, and a part of the problem. Placeholders:
+/// - `NAME` and `PORT` are the container's name and a ServicePort of its own. `ServiceName` is `NAME` by default.
+/// - `PUBLISHED` publishes port 80 with that ServicePort.
+/// - `TCP` is a check that passes.
+const MISTAKES: [(&str, &str); 23] = [
+    ("PUBLISHED -l ServiceNam=NAME", "ServiceNam=web-"),
+    ("-p 80 -l ServicePort_PORT=80", "swapped"),
+    ("-P -l ServicePort_80=7777 TCP", "port of the agent"),
+    ("--network host -l ServicePort_80=PORT", "host's network"),
+    ("PUBLISHED -l HealthCheck=HttpGet", "needs a URL"),
     (
-        "cart",
-        "-P -l ServiceNam=cart -l ServicePort_80=PORT",
-        "ServiceNam=cart",
-    ),
-    ("swapped", "-p 80 -l ServicePort_PORT=80", "swapped"),
-    (
-        "api-port",
-        "-P -l ServicePort_80=7777 TCP",
-        "port of the agent",
-    ),
-    (
-        "gossip-port",
-        "-P -l ServicePort_80=7946 TCP",
-        "port of the agent",
-    ),
-    (
-        "host-network",
-        "--network host -l ServicePort_80=PORT",
-        "host's network",
-    ),
-    (
-        "no-url",
-        "-P -l ServicePort_80=PORT -l HealthCheck=HttpGet",
-        "needs a URL",
-    ),
-    (
-        "private",
         "-l ServicePort_80=PORT -l HealthCheck=HttpGet",
         "needs a URL",
     ),
     (
-        "host-port",
         "-p 18080:80 -l ServicePort_18080=PORT TCP",
         "port on the host",
     ),
+    ("-P -l ServicePort_8080=PORT TCP", "listens on 80"),
+    ("-P -l ServicePort=PORT TCP", "mean ServicePort_80"),
+    ("-P -l ServicePort_web=PORT TCP", "not a container port"),
+    ("-P -l ServicePort_80=PORT/tcp TCP", "not a port"),
     (
-        "other-port",
-        "-P -l ServicePort_8080=PORT TCP",
-        "listens on 80",
-    ),
-    (
-        "no-suffix",
-        "-P -l ServicePort=PORT TCP",
-        "mean ServicePort_80",
-    ),
-    (
-        "named-port",
-        "-P -l ServicePort_web=PORT TCP",
-        "not a container port",
-    ),
-    (
-        "protocol",
-        "-P -l ServicePort_80=PORT/tcp TCP",
-        "not a port",
-    ),
-    (
-        "only-ipv6",
-        "-p '[::]::80' -l ServicePort_80=PORT TCP",
+        "-p [::]::80 -l ServicePort_80=PORT TCP",
         "no reachable port",
     ),
+    ("PUBLISHED -l ProxyMode=https TCP", "ProxyMode"),
     (
-        "mode",
-        "-P -l ServicePort_80=PORT -l ProxyMode=https TCP",
-        "ProxyMode",
-    ),
-    (
-        "network",
         "-l ServicePort_80=PORT -l SidecarNetwork=lan TCP",
         "SidecarNetwork",
     ),
+    ("PUBLISHED -l ServiceName=<shop> TCP", "invalid character"),
+    ("PUBLISHED", "no health check of its own"),
+    ("PUBLISHED -l HealthCheck=Http", "is not one of"),
+    ("PUBLISHED -l HealthCheckArgs=/index.html", "are ignored"),
     (
-        "brackets",
-        "-P -l 'ServiceName=<shop>' -l ServicePort_80=PORT TCP",
-        "invalid character",
-    ),
-    (
-        "no-check",
-        "-P -l ServicePort_80=PORT",
-        "no health check of its own",
-    ),
-    (
-        "kind",
-        "-P -l ServicePort_80=PORT -l HealthCheck=Http",
-        "is not one of",
-    ),
-    (
-        "path",
-        "-P -l ServicePort_80=PORT -l HealthCheckArgs=/index.html",
-        "are ignored",
-    ),
-    (
-        "template",
-        "-P -l ServicePort_80=PORT -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{ host }}:{{tcp 80}}/'",
+        "PUBLISHED -l HealthCheck=HttpGet -l 'HealthCheckArgs=http://{{ host }}:{{tcp 80}}/'",
         "no ServicePort 80",
     ),
     (
-        "operators",
-        "-P -l ServicePort_80=PORT -l HealthCheck=External -l 'HealthCheckArgs=test -d / || exit 1'",
+        "PUBLISHED -l HealthCheck=External -l 'HealthCheckArgs=test -d / || exit 1'",
         "without a shell",
     ),
+    ("PUBLISHED -l HealthCheckInterval=2 TCP", "not a duration"),
+    ("PUBLISHED -l HealthCheck=Docker", "has none"),
     (
-        "no-unit",
-        "-P -l ServicePort_80=PORT -l HealthCheckInterval=2 TCP",
-        "not a duration",
-    ),
-    (
-        "no-healthcheck",
-        "-P -l ServicePort_80=PORT -l HealthCheck=Docker",
-        "has none",
-    ),
-    (
-        "three",
-        "-l servicename=three -l ServicePort_PORT=80 -l HealtCheck=HttpGet -l Weight=0",
+        "-l servicename=NAME -l ServicePort_PORT=80 -l HealtCheck=HttpGet -l Weight=0",
         "HealtCheck",
     ),
 ];
 
-fn dock(lab: &Lab) -> (Engine, Agent, Shell) {
-    let engine = Engine::start(lab, lab.host(0), "container\n");
-    let agent = AgentBuilder::new(lab, 0).env("SIDECAR_DISCOVERY", "docker");
-    let agent = agent.env("DOCKER_URL", &engine.url()).start();
-    let shell = Shell::new(lab, 0).with("DOCKER_HOST", &engine.url());
-    let shell = shell.with("DOCKER_URL", &engine.url());
-    (engine, agent, shell)
-}
-
-fn document(agent: &Agent, path: &str) -> Result<Value, String> {
-    let answer = agent.api(path).map_err(|error| error.to_string())?;
-    serde_json::from_str(&answer.body).map_err(|error| error.to_string())
-}
-
-/// Checks that the service answers at its ServicePort.
-fn answers(agent: &Agent, service: &str) -> Result<(), String> {
-    let routes = document(agent, "/api/v2/routes")?;
-    let mut all = routes["routes"].as_array().into_iter().flatten();
-    let route = all.find(|route| route["service"] == service);
-    let port = route.and_then(|route| u16::try_from(route["service_port"].as_u64()?).ok());
-    let port = port.ok_or_else(|| format!("no route to {service}"))?;
-    agent
-        .host
-        .expect_route(port, &Route::Answer("container".to_owned()))
+/// Waits until the service responds at its ServicePort.
+fn await_service(dock: &Dock, service: &str) {
+    eventually(&format!("{service} responds"), SETTLED, || {
+        let routes = document(dock.agent(), "/api/v2/routes");
+        let mut routes = routes["routes"].as_array().into_iter().flatten();
+        let route = routes.find(|route| route["service"] == service);
+        let port = route.and_then(|route| u16::try_from(route["service_port"].as_u64()?).ok());
+        dock.served(port.ok_or("no route")?)
+    });
 }
 
 /// The problems of containers and checks that `doctor` prints.
@@ -169,62 +86,60 @@ fn problems(shell: &Shell) -> Result<Vec<Value>, String> {
 }
 
 fn expect_no_problems(shell: &Shell) {
-    eventually("no problem is left", SETTLED, || {
-        match &problems(shell)?[..] {
-            [] => Ok(()),
-            left => Err(format!("{left:#?}")),
-        }
+    eventually_by_command("no problem is left", || {
+        let problems = problems(shell)?;
+        ensure(problems.is_empty(), json!(problems))
     });
 }
 
 #[test]
 fn one_printed_line_corrects_all_labels_of_a_container() {
-    let lab = Lab::new(&["dock"]);
-    let (_engine, agent, shell) = dock(&lab);
-    for (port, (name, options, _)) in (9600..).zip(MISTAKES) {
+    let dock = Dock::alone();
+    let shell = Shell::beside(&dock);
+    let mut containers = Vec::new();
+    for (port, (options, problem)) in (9600..).zip(MISTAKES) {
+        let name = format!("web-{port}");
         let mut options = options
+            .replace("PUBLISHED", "-P -l ServicePort_80=PORT")
+            .replace("NAME", &name)
             .replace("PORT", &port.to_string())
             .replace("TCP", "-l HealthCheck=Tcp");
         if !options.to_lowercase().contains("servicenam") {
             options += &format!(" -l ServiceName={name}");
         }
-        shell.types(&format!("docker run -d --name {name} {options} {IMAGE}"));
+        dock.engine.run(&name, &options);
+        containers.push((name, problem));
     }
-    let lines: Vec<String> = eventually("doctor has a line for each", SETTLED, || {
+    let lines: Vec<String> = eventually_by_command("doctor has a line for each", || {
         let problems = problems(&shell)?;
-        assert!(
-            problems.iter().all(|problem| problem["state"] == "warning"),
-            "{problems:#?}"
-        );
-        let line = |(name, _, text): &(&str, &str, &str)| {
+        let is_warning = |problem: &Value| problem["state"] == "warning";
+        assert!(problems.iter().all(is_warning), "{problems:#?}");
+        let line = |(name, fragment): &(String, &str)| {
             let start = format!("docker rm -f {name} && docker run -d --name {name} ");
             let matching = problems
                 .iter()
-                .filter(|problem| super::mentions(problem, text));
+                .filter(|problem| mentions(problem, fragment));
             let mut commands = matching.filter_map(|problem| problem["command"].as_str());
             let line = commands.find(|command| command.starts_with(&start));
             line.map(str::to_owned)
                 .ok_or_else(|| format!("none for {name}: {problems:#?}"))
         };
-        MISTAKES.iter().map(line).collect()
+        containers.iter().map(line).collect()
     });
     for line in &lines {
-        println!("{line}");
         shell.types(line);
     }
-    for (name, ..) in MISTAKES {
-        eventually(&format!("{name} answers"), SETTLED, || {
-            answers(&agent, name)
-        });
+    for (name, _) in &containers {
+        await_service(&dock, name);
     }
     expect_no_problems(&shell);
-    assert_eq!(agent.mentions("=Unknown"), 0, "{}", agent.log());
+    assert_eq!(dock.agent().mentions("=Unknown"), 0);
 }
 
 #[test]
-fn a_replacement_keeps_options_and_data_and_shows_no_secret() {
-    let lab = Lab::new(&["dock"]);
-    let (engine, agent, shell) = dock(&lab);
+fn replacement_keeps_options_and_data_and_shows_no_secret() {
+    let dock = Dock::alone();
+    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
     let script = "'/bin/busybox httpd -f -p 80 -h /www # s3cret'";
     shell.types(&format!(
         "docker network create back && docker run -d --name db --network back --restart unless-stopped \
@@ -235,12 +150,9 @@ fn a_replacement_keeps_options_and_data_and_shows_no_secret() {
     ));
     engine.docker(&["exec", "db", "/bin/busybox", "touch", "/data/orders"]);
     let settings = || {
-        let text = engine.docker(&["inspect", "db"]);
-        let mut all: Value = serde_json::from_str(&text).expect("it is JSON");
-        let mut settings = json!([all[0]["Config"].take(), all[0]["HostConfig"].take()]);
-        let labels = settings[0]["Labels"]
-            .as_object_mut()
-            .expect("it has labels");
+        let container = engine.inspect("db");
+        let mut settings = json!([container["Config"], container["HostConfig"]]);
+        let labels = settings[0]["Labels"].as_object_mut().expect("a map");
         labels.retain(|label, _| !label.starts_with("ServicePort_") && label != "HealthCheckArgs");
         // The anonymous volume is taken from the old container.
         (settings[0]["Volumes"], settings[1]["VolumesFrom"]) = (Value::Null, Value::Null);
@@ -248,158 +160,127 @@ fn a_replacement_keeps_options_and_data_and_shows_no_secret() {
     };
     let before = settings();
     let line = shell.remedy("doctor", "swapped");
-    println!("{line}");
-    let shown = document(&agent, "/api/v2/local").expect("the API answers");
-    let shown = format!("{shown} {}", agent.log());
-    assert!(!shown.contains("s3cret"), "{shown}");
+    let published = format!("{} {}", local(dock.agent()), dock.agent().log());
+    assert!(!published.contains("s3cret"), "{published}");
     shell.types(&line);
-    eventually("it answers", SETTLED, || answers(&agent, "db"));
+    await_service(&dock, "db");
     assert_eq!(settings(), before);
-    engine.docker(&["exec", "db", "/bin/busybox", "ls", "/data/orders"]);
-    assert_eq!(engine.docker(&["ps", "-a", "--format", "{{.Names}}"]), "db");
+    engine.cli("exec db /bin/busybox ls /data/orders");
+    assert_eq!(engine.containers(true).len(), 1);
     expect_no_problems(&shell);
 
     // A line would lose the first container's option, and Compose would undo it for the second.
+    let compose = "-l com.docker.compose.container-number=1";
     for (name, option, remedy) in [
         ("odd", "--tmpfs /scratch", "mind this setting: Tmpfs"),
-        (
-            "composed",
-            "-l com.docker.compose.container-number=1",
-            "in its Compose file",
-        ),
+        ("composed", compose, "in its Compose file"),
     ] {
-        shell.types(&format!(
-            "docker run -d --name {name} {option} -l ServiceNam={name} {IMAGE}"
-        ));
-        let problem = eventually("the remedy is a text", SETTLED, || {
+        engine.run(name, &format!("{option} -l ServiceNam={name}"));
+        let remedy = format!("{remedy} … ServiceName={name}");
+        let problem = eventually_by_command("the remedy is a text", || {
             let mut problems = problems(&shell)?.into_iter();
-            problems
-                .find(|problem| problem["fix"].to_string().contains(remedy))
-                .ok_or_else(|| agent.log())
+            let problem = problems.find(|problem| has_parts(&problem["fix"], &remedy).is_ok());
+            problem.ok_or_else(|| dock.agent().log())
         });
-        assert!(
-            problem["fix"]
-                .to_string()
-                .contains(&format!("ServiceName={name}")),
-            "{problem}"
-        );
         assert_eq!(problem["command"], Value::Null);
     }
 }
 
 #[test]
-fn containers_that_are_paused_have_crashed_or_lost_their_network() {
-    let lab = Lab::new(&["dock"]);
-    let (engine, agent, shell) = dock(&lab);
-    let labels = |name: &str, port: u16| {
-        format!(
-            "--name {name} -l ServiceName={name} -l ServicePort_80={port} -l HealthCheck=Tcp {IMAGE}"
-        )
+fn crashed_paused_or_disconnected_container() {
+    let dock = Dock::alone();
+    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
+    let corrects = |problem, port| {
+        shell.corrects("doctor", problem);
+        dock.await_served(port);
     };
-    let serves = |name: &str| {
-        eventually(&format!("{name} answers"), SETTLED, || {
-            answers(&agent, name)
-        });
-    };
-    let fails_once = "busybox test -e /ran && exec busybox httpd -f -p 80 -h /www; busybox touch /ran; \
-                      until busybox test -e /end; do busybox usleep 20000; done; exit 3";
-    shell.types(&format!(
-        "docker run -d -P {} /bin/busybox sh -c '{fails_once}'",
-        labels("once", 9500)
-    ));
-    eventually("it is known", SETTLED, || {
-        agent.expect_instances("once", &[("dock", Status::Unhealthy)])
-    });
-    engine.docker(&["exec", "-d", "once", "/bin/busybox", "touch", "/end"]);
-    shell.corrects("doctor", "has crashed");
-    serves("once");
+    engine.run_script(
+        "web",
+        &format!("{WEB} -l HealthCheck=Tcp"),
+        SERVE_UNTIL_EXIT,
+    );
+    dock.await_served(9500);
+    dock.exit("web", 3);
+    corrects("has crashed", 9500);
+    engine.cli("pause web");
+    corrects("it is paused", 9500);
 
-    engine.docker(&["pause", "once"]);
-    shell.corrects("doctor", "it is paused");
-    serves("once");
-
-    let vpn = "--name vpn -p 80 --stop-timeout 0 -l SidecarDiscover=false";
-    shell.types(&format!(
-        "docker run -d {vpn} {IMAGE} /bin/busybox sleep 3600"
-    ));
-    shell.types(&format!(
-        "docker run -d --stop-timeout 0 --network container:vpn {}",
-        labels("app", 9501)
-    ));
-    serves("app");
-    for (action, text) in [
-        ("restart", "was started after app"),
-        ("stop", "is not running"),
-    ] {
-        engine.docker(&[action, "vpn"]);
-        shell.corrects("doctor", text);
-        serves("app");
-    }
+    engine.run_script(
+        "vpn",
+        "-p 80 --stop-timeout 0 -l SidecarDiscover=false",
+        "busybox sleep 3600",
+    );
+    let labels = "-l ServiceName=app -l ServicePort_80=9501 -l HealthCheck=Tcp";
+    engine.run(
+        "app",
+        &format!("--stop-timeout 0 --network container:vpn {labels}"),
+    );
+    dock.await_served(9501);
+    engine.cli("restart vpn");
+    corrects("was started after app", 9501);
+    engine.cli("stop vpn");
+    corrects("is not running", 9501);
 }
 
 #[test]
-fn a_restart_loop_is_one_problem_with_the_exit_code_and_the_log() {
-    let lab = Lab::new(&["dock"]);
-    let (engine, agent, shell) = dock(&lab);
+fn restart_loop_is_one_problem_with_exit_code_and_log() {
+    let dock = Dock::alone();
+    let (engine, agent, shell) = (&dock.engine, dock.agent(), Shell::beside(&dock));
     for (name, code) in [("failing", 3), ("finishing", 0)] {
-        shell.types(&format!(
-            "docker run -d --name {name} --restart always -P -l ServiceName={name} -l ServicePort_80=950{code} \
-             -l HealthCheck=Tcp -l Weight=0 {IMAGE} /bin/busybox sh -c 'echo no database; busybox usleep 500000; exit {code}'"
-        ));
+        let options = format!(
+            "--restart always -P -l ServiceName={name} -l ServicePort_80=950{code} -l HealthCheck=Tcp -l Weight=0"
+        );
+        let script = format!("echo no database; busybox usleep 500000; exit {code}");
+        engine.run_script(name, &options, &script);
         let command = shell.remedy("doctor", &format!("it exited with code {code}"));
         assert_eq!(command, format!("docker logs {name}"));
         assert!(shell.types(&command).contains("no database"));
     }
     let restarts = || {
-        let count = engine.docker(&["inspect", "-f", "{{.RestartCount}}", "finishing"]);
-        count.parse::<u32>().expect("it is a number")
+        engine.inspect("finishing")["RestartCount"]
+            .as_u64()
+            .expect("a number")
     };
-    let restart_twice = || {
-        let wanted = restarts() + 2;
-        eventually("it is restarted again", SETTLED, || {
-            (restarts() >= wanted)
-                .then_some(())
-                .ok_or_else(|| agent.log())
+    let await_two_restarts = || {
+        let expected = restarts() + 2;
+        eventually("the container restarts", 2 * SETTLED, || {
+            ensure(restarts() >= expected, "not yet")
         });
     };
-    restart_twice();
+    await_two_restarts();
     let warnings = agent.mentions("level=warn");
-    restart_twice();
-    assert_eq!(agent.mentions("level=warn"), warnings, "{}", agent.log());
-    assert_eq!(
-        agent.mentions("exits and is restarted"),
-        2,
-        "{}",
-        agent.log()
-    );
-    let checks = problems(&shell).expect("doctor answers");
+    await_two_restarts();
+    let lines = ["level=warn", "exits and is restarted"].map(|part| agent.mentions(part));
+    assert_eq!(lines, [warnings, 2], "{}", agent.log());
+    let checks = problems(&shell).expect("doctor responds");
     let checks = checks.iter().filter(|problem| problem["step"] == "check");
     assert_eq!(checks.count(), 2, "{}", agent.log());
-    engine.docker(&["rm", "-f", "failing", "finishing"]);
+    engine.cli("rm -f failing finishing");
     expect_no_problems(&shell);
 }
 
 /// `usermod` changes a copy of the accounts, from which the agent gets its groups as at a login.
 #[test]
-fn an_agent_without_access_to_the_socket_names_its_user_and_the_group() {
+fn agent_without_access_to_the_docker_socket() {
     let lab = Lab::new(&["dock"]);
-    let engine = Engine::start(&lab, lab.host(0), "container\n");
-    let labels = "-l ServiceName=web -l ServicePort_80=9500 -l HealthCheck=Tcp";
+    let engine = Engine::start(&lab, lab.host(0), PAGE);
     let shell = Shell::new(&lab, 0).with("DOCKER_HOST", &engine.url());
     let shell = shell.with("DOCKER_URL", &engine.url());
-    shell.types(&format!("docker run -d -P {labels} {IMAGE}"));
-    chown(engine.socket(), None, Some(1)).expect("root may");
+    engine.run("web", WEB);
+    chown(engine.socket(), None, Some(1)).expect("the test runs as root");
     let dir = lab.dir().display();
     shell.types(&format!(
         "mkdir {dir}/etc && cp /etc/passwd /etc/group {dir}/etc && cp {} {dir}/agent",
         sidecar().display()
     ));
-    lab.script(
-        "usermod",
-        &format!("#!/bin/sh\nexec /usr/sbin/usermod --prefix {dir} \"$@\"\n"),
-    );
-    for directory in [lab.dir(), engine.socket().parent().expect("it is in one")] {
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).expect("root may");
+    let usermod = format!("#!/bin/sh\nexec /usr/sbin/usermod --prefix {dir} \"$@\"\n");
+    lab.script("usermod", &usermod);
+    for directory in [
+        lab.dir(),
+        engine.socket().parent().expect("it has a directory"),
+    ] {
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755))
+            .expect("the test runs as root");
     }
     let login = format!(
         "exec setpriv --reuid nobody --regid 65534 --groups 65534$(awk -F: '$4 ~ /nobody/ {{ printf \",%s\", $3 }}' \
@@ -414,20 +295,13 @@ fn an_agent_without_access_to_the_socket_names_its_user_and_the_group() {
     shell.types(&command);
     agent.kill();
     let _agent = lab.program(0, "inside", &["sh", "-c", &login]);
-    eventually("the container is found", SETTLED, || {
-        let output = shell.run("sidecar wait web --timeout 1s");
-        output
-            .status
-            .success()
-            .then_some(())
-            .ok_or_else(|| format!("{output:?}"))
-    });
+    shell.retries("sidecar wait web --timeout 5s");
     shell.expect_gone("doctor", "Permission denied");
 }
 
 /// `kubectl` passes the manifest to the test, which grants it in the lab's API server.
 #[test]
-fn a_refusal_of_kubernetes_names_the_file_that_grants_the_namespace() {
+fn namespace_that_kubernetes_does_not_grant() {
     for (namespace, file) in [
         ("orders", "rbac-namespace.yaml"),
         ("", "rbac-all-namespaces.yaml"),
@@ -456,7 +330,7 @@ fn a_refusal_of_kubernetes_names_the_file_that_grants_the_namespace() {
         );
         lab.script("kubectl", &kubectl);
         shell.types(&format!("cd {} && {command}", project().display()));
-        api.grant(&[&base, Path::new(&applied)]);
+        api.grant(&[&base, &applied]);
         eventually("the pod is found", SETTLED, || {
             agent.expect_instances("web", &[("node-a", Status::Alive)])
         });

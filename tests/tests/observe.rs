@@ -1,0 +1,113 @@
+//! Conditions on the API, the log and the routes of agents, for [`eventually`].
+
+use std::{fmt::Display, time::Duration};
+
+use blackbox::{Agent, AgentBuilder, Host, Route, eventually, sidecar};
+use serde_json::Value;
+
+/// Timeout for a container to start, a check to run or an agent to reconnect, on a busy machine.
+pub(crate) const SETTLED: Duration = Duration::from_secs(30);
+
+/// Checks a condition. The error is the observed state.
+pub(crate) fn ensure(condition: bool, observed: impl Display) -> Result<(), String> {
+    condition.then_some(()).ok_or_else(|| observed.to_string())
+}
+
+/// Adds environment variables to an agent.
+pub(crate) fn with_variables<'lab>(
+    agent: AgentBuilder<'lab>,
+    variables: &[(&str, &str)],
+) -> AgentBuilder<'lab> {
+    let variables = variables.iter();
+    variables.fold(agent, |agent, (name, value)| agent.env(name, value))
+}
+
+/// A JSON document of the API.
+#[track_caller]
+pub(crate) fn document(agent: &Agent, path: &str) -> Value {
+    let response = agent.api(path).expect("the API responds");
+    serde_json::from_str(&response.body).expect("the API returns JSON")
+}
+
+/// The status of an agent's sources, checks and problems.
+#[track_caller]
+pub(crate) fn local(agent: &Agent) -> Value {
+    document(agent, "/api/v2/local")
+}
+
+/// The first record of a service in Go Sidecar's format; null if there is none.
+pub(crate) fn record(agent: &Agent, service: &str) -> Value {
+    document(agent, "/api/services.json")["Services"][service][0].clone()
+}
+
+/// Waits until a source has this state in the API and in the metrics, and returns its status.
+pub(crate) fn await_source(agent: &Agent, source: &str, state: &str) -> Value {
+    eventually(&format!("{source} is {state}"), SETTLED, || {
+        let status = local(agent)["sources"][source].take();
+        ensure(status["state"] == state, &status)?;
+        let series = format!("sidecar_source_up{{source=\"{source}\"}}");
+        let up = agent.metrics(&series)?.remove(&series);
+        ensure(
+            up == Some(f64::from(state == "following")),
+            format!("up is {up:?}"),
+        )?;
+        Ok(status)
+    })
+}
+
+/// Checks that a text has all parts of a pattern, which are separated by ` … `.
+pub(crate) fn has_parts(text: impl Display, pattern: &str) -> Result<(), String> {
+    let text = text.to_string();
+    let has_all = pattern.split(" … ").all(|part| text.contains(part));
+    ensure(has_all, format_args!("{pattern:?} is not in:\n{text}"))
+}
+
+/// Checks that each pattern of [`has_parts`] matches one line of a log.
+pub(crate) fn has_lines(log: &str, patterns: &[&str]) -> Result<(), String> {
+    patterns.iter().try_for_each(|pattern| {
+        let matches = log.lines().any(|line| has_parts(line, pattern).is_ok());
+        ensure(matches, format_args!("no line has {pattern:?}:\n{log}"))
+    })
+}
+
+/// Waits until the log of an agent has these lines; see [`has_lines`].
+pub(crate) fn await_lines(agent: &Agent, patterns: &[&str]) {
+    eventually("the log has the lines", SETTLED, || {
+        has_lines(&agent.log(), patterns)
+    });
+}
+
+/// Checks that requests to a service port are spread over exactly the instances with these pages, in alphabetical order.
+pub(crate) fn served_by(host: &Host, port: u16, pages: &[&str]) -> Result<(), String> {
+    let counts = host.answers(port, 6 * pages.len())?;
+    let is_spread = counts.keys().eq(pages) && counts.values().all(|count| *count >= 3);
+    ensure(
+        is_spread,
+        format!("{} is served by {counts:?}, not by {pages:?}", host.name),
+    )
+}
+
+/// Checks the response to one request at a service port.
+pub(crate) fn responds(host: &Host, port: u16, page: &str) -> Result<(), String> {
+    host.expect_route(port, &Route::Answer(page.to_owned()))
+}
+
+/// Standard output of a `sidecar` command on a host, with any exit code.
+pub(crate) fn output_of(host: &Host, arguments: &[&str]) -> String {
+    let program = sidecar().display().to_string();
+    let output = host.run(&[&[program.as_str()], arguments].concat());
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Polls a condition that starts programs, at a lower rate than [`eventually`] does: they need much processor time.
+pub(crate) fn eventually_by_command<T>(
+    description: &str,
+    mut condition: impl FnMut() -> Result<T, String>,
+) -> T {
+    eventually(description, 2 * SETTLED, || {
+        condition().inspect_err(|_| std::thread::sleep(COMMAND_POLL))
+    })
+}
+
+/// Polling interval of conditions that start programs.
+pub(crate) const COMMAND_POLL: Duration = Duration::from_millis(500);
