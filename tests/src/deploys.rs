@@ -166,7 +166,9 @@ impl<'lab> Deploys<'lab> {
                 .iter()
                 .find(|instance| id.starts_with(&instance.id));
             let is_alive = new.is_some_and(|instance| instance.status == Status::Alive);
-            is_alive.then_some(()).ok_or(format!("{instances:?}"))
+            is_alive
+                .then_some(())
+                .ok_or_else(|| format!("{instances:?}"))
         });
         self.event(format!("{name} is healthy"));
     }

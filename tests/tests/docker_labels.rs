@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::{
     dock::{Dock, HTTP_CHECK, WEB},
-    observe::{SETTLED, document, ensure, has_parts, local, record},
+    observe::{SETTLED, assert_parts, document, ensure, has_parts, local, record},
 };
 
 /// Waits for the record of a service, and returns its ports as `IP:PORT/TYPE <- ServicePort`, sorted.
@@ -15,7 +15,7 @@ fn ports(dock: &Dock, service: &str) -> Vec<String> {
         record["Ports"]
             .as_array()
             .cloned()
-            .ok_or(record.to_string())
+            .ok_or_else(|| record.to_string())
     });
     let describe = |port: &Value| {
         let [ip, number, kind, service_port] =
@@ -112,7 +112,7 @@ fn tcp_check_fails_without_a_listener_behind_the_port_proxy() {
         .run_script("idle", &options("idle", 18081), "busybox sleep 3600");
     dock.await_listed("served", &[Status::Alive]);
     dock.await_listed("idle", &[Status::Unhealthy]);
-    has_parts(&local(dock.agent())["checks"], "no process listens at").unwrap();
+    assert_parts(&local(dock.agent())["checks"], "no process listens at");
 }
 
 #[test]

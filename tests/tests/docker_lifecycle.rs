@@ -38,7 +38,7 @@ fn stopping_container_is_drained_unless_it_is_the_last_one() {
         });
         eventually("all hosts drain the container", AT_ONCE, is_drained);
         throughout("it stays drained", WATCHED, || {
-            dock.served(9500).and(is_drained())
+            dock.served(9500).and_then(|()| is_drained())
         });
         dock.exit("web", 0);
     });
@@ -155,7 +155,8 @@ fn docker_healthcheck_is_usable() {
             &local(dock.agent())["checks"],
             r#""kind":"Docker" … No such file"#,
         )?;
-        dock.lists("web", &[Unhealthy]).and(dock.closed(9500))
+        dock.lists("web", &[Unhealthy])?;
+        dock.closed(9500)
     });
     dock.set_healthy("web", true);
     dock.await_served(9500);

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::{
     dock::{Dock, PAGE, WEB},
-    observe::{SETTLED, await_source, has_parts},
+    observe::{SETTLED, assert_parts, await_source},
 };
 
 /// Interval of the requests that check for unchanged routes. It avoids reuse of a client port: the container keeps its
@@ -41,14 +41,14 @@ fn restarted_or_frozen_engine_withdraws_no_service() {
     let source = await_state("unreachable");
     assert_eq!(source["instances"], 1, "{source}");
     assert!(source["held_until"].is_string(), "{source}");
-    has_parts(&source["trouble"], "connect").unwrap();
+    assert_parts(&source["trouble"], "connect");
     dock.engine.start_again();
     await_state("following");
     dock.served(9500).unwrap();
 
     // The agent pings after 5 s of silence and waits for 5 s.
     dock.engine.signal(Signal::STOP);
-    has_parts(&await_state("unreachable")["trouble"], "no answer").unwrap();
+    assert_parts(&await_state("unreachable")["trouble"], "no answer");
     keeps_serving(&dock);
     dock.engine.signal(Signal::CONT);
     await_state("following");

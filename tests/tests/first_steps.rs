@@ -26,7 +26,7 @@ use crate::{
 fn assert_fatal(lab: &Lab, arguments: &str, variables: &[(&str, &str)], line: &str) {
     let (exit, output) = run(lab, arguments, variables);
     assert_eq!(exit, Exit::Code(1), "{output}");
-    has_lines(&output, &[line]).unwrap();
+    assert_eq!(has_lines(&output, &[line]), Ok(()));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{SETTLED, ensure, has_parts, local, output_of, served_by};
+use crate::observe::{SETTLED, assert_parts, ensure, has_parts, local, output_of, served_by};
 
 const HOST: &str = "one";
 const AT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8100);
@@ -205,7 +205,7 @@ fn default_check_requests_the_endpoint_at_the_first_tcp_port() {
     becomes_with(&agent, "tcp", Alive, "/version");
     becomes(&agent, "udp", Alive);
     let notice = "no health check given, using the default: AlwaysSuccessful";
-    has_parts(&check(&agent, "udp")["notices"], notice).unwrap();
+    assert_parts(&check(&agent, "udp")["notices"], notice);
 
     agent.set("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping");
     agent.restart();
@@ -232,7 +232,7 @@ fn broken_template_is_used_literally_and_reported() {
     becomes(&agent, "web", Alive);
     assert_ne!(service.asked("/%7B%7B%20nope%20%7D%7D"), []);
     assert_eq!(agent.mentions(r#"function \"nope\" not defined"#), 1);
-    has_parts(&check(&agent, "web")["notices"], "are used literally").unwrap();
+    assert_parts(&check(&agent, "web")["notices"], "are used literally");
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn statuses_are_numbers_in_json_and_names_on_the_text_page() {
     becomes(&agent, "tombstone", Tombstone);
     becomes(&agent, "unknown", Unknown);
     let page = agent.api("/servers").expect("the API responds").body;
-    has_parts(page, "Alive … Tombstone … Unhealthy … Unknown … Draining").unwrap();
+    assert_parts(page, "Alive … Tombstone … Unhealthy … Unknown … Draining");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use blackbox::{
 
 use crate::{
     demo::await_samples,
-    observe::{SETTLED, ensure, has_parts},
+    observe::{SETTLED, assert_parts, ensure, has_parts},
 };
 
 const SERVICE_PORT: u16 = 9500;
@@ -115,7 +115,7 @@ fn agent_has_minimal_privileges(site: &Site<'_>) {
     let agent = site.host.processes("/usr/local/bin/sidecar")[0];
     let status = fs::read_to_string(format!("/proc/{agent}/status")).expect("it runs");
     // NET_ADMIN and NET_BIND_SERVICE, by their bits in linux/capability.h.
-    has_parts(status, &format!("CapEff:\t{:016x}", 1 << 12 | 1 << 10)).unwrap();
+    assert_parts(status, &format!("CapEff:\t{:016x}", 1 << 12 | 1 << 10));
 }
 
 fn kernel_balances(site: &Site<'_>) {
@@ -127,7 +127,7 @@ fn kernel_balances(site: &Site<'_>) {
         });
         // For hosts with AppArmor, and for Linux 5.10.
         let settings = site.engine.inspect("sidecar");
-        has_parts(settings, "apparmor=unconfined … memlock").unwrap();
+        assert_parts(settings, "apparmor=unconfined … memlock");
     });
 }
 
@@ -152,9 +152,9 @@ fn engine_is_read_only(site: &Site<'_>) {
             let line = format!("docker --host unix://{volume}/docker.sock {command}");
             site.host.try_said(&["sh", "-c", &line])
         };
-        docker("ps").unwrap();
+        docker("ps").expect("reading is allowed");
         for command in ["stop docker_hello_1", "images", "exec docker_hello_1 id"] {
-            has_parts(docker(command).expect_err(command), "403").unwrap();
+            assert_parts(docker(command).expect_err(command), "403");
         }
     });
 }
@@ -166,7 +166,8 @@ fn playground_is_a_cluster(site: &Site<'_>) {
     await_samples(site.host, service_ports, &["host1", "host2", "host3"]);
     assert!(site.browse("/ui/").contains("<html"));
     let fail = Request::post("/health?status=500");
-    site.host.request(localhost(8082), &fail).unwrap();
+    let response = site.host.request(localhost(8082), &fail);
+    response.expect("the sample responds");
     await_samples(site.host, service_ports, &["host1", "host3"]);
 }
 
@@ -214,7 +215,7 @@ fn two_commands_start_a_cluster_of_two_hosts() {
             "run {run}: balanced over both hosts after {total:?}, {commands:?} of it in the commands"
         );
         let config = sites[1].engine.cli("exec sidecar sidecar config");
-        has_parts(config, "SIDECAR_CLUSTER_NAME: shop").unwrap();
+        assert_parts(config, "SIDECAR_CLUSTER_NAME: shop");
         agent_has_minimal_privileges(&sites[0]);
     }
 }

@@ -11,7 +11,7 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::observe::{
-    SETTLED, await_source, has_parts, local, output_of, record, responds, served_by,
+    SETTLED, assert_parts, await_source, local, output_of, record, responds, served_by,
 };
 
 /// Port of the Service in the cluster, and on the nodes.
@@ -210,7 +210,7 @@ fn rereads_a_refused_token_and_uses_tls_at_port_443() {
 
     let agent = follower(&lab, 0, &api).start();
     let source = await_state(&agent, "unreachable");
-    has_parts(&source["trouble"], "no service account token").unwrap();
+    assert_parts(&source["trouble"], "no service account token");
     write_token(&lab, "lab-token-1\n");
     await_state(&agent, "following");
     await_pods(&agent, &[Alive]);
@@ -334,12 +334,12 @@ fn doctor_previews_pods_without_an_agent() {
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let preview = "lists 1 pods to announce … default/web-1: it is not reachable from outside";
-    has_parts(doctor("node-a", "default"), preview).unwrap();
-    has_parts(doctor("laptop", "default"), "the cluster has no node").unwrap();
+    assert_parts(doctor("node-a", "default"), preview);
+    assert_parts(doctor("laptop", "default"), "the cluster has no node");
     let refusal = "it answers 403: pods is forbidden … rbac-namespace.yaml";
-    has_parts(doctor("node-a", "shop"), refusal).unwrap();
+    assert_parts(doctor("node-a", "shop"), refusal);
     api.grant(&[&manifests("rbac.yaml"), &manifests("rbac-namespace.yaml")]);
-    has_parts(doctor("node-a", "shop"), "pods to announce").unwrap();
+    assert_parts(doctor("node-a", "shop"), "pods to announce");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn explains_unreachable_pods() {
         "service port 9102 leads to 192.0.2.11:30521",
         "kubectl describe pod -n default web-1",
     ] {
-        has_parts(&explanation, part).unwrap();
+        assert_parts(&explanation, part);
     }
     assert!(!explanation.contains("docker"), "{explanation}");
 }

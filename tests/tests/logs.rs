@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     haproxy_classic::Mount,
-    observe::{SETTLED, await_lines, ensure, has_lines, has_parts, responds},
+    observe::{SETTLED, assert_parts, await_lines, ensure, has_lines, has_parts, responds},
 };
 
 /// Instances that start and end at the same time.
@@ -86,7 +86,7 @@ fn text_format_omits_lines_below_the_level() {
         assert!(log.contains(included) && !log.contains(omitted), "{log}");
         for line in log.lines() {
             assert!(line.starts_with("time=\""), "{line}");
-            has_parts(line, r#"" level= …  msg=""#).unwrap();
+            assert_parts(line, r#"" level= …  msg=""#);
         }
     }
 }

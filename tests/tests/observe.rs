@@ -62,6 +62,14 @@ pub(crate) fn has_parts(text: impl Display, pattern: &str) -> Result<(), String>
     ensure(has_all, format_args!("{pattern:?} is not in:\n{text}"))
 }
 
+/// Asserts [`has_parts`].
+#[track_caller]
+pub(crate) fn assert_parts(text: impl Display, pattern: &str) {
+    if let Err(missing) = has_parts(text, pattern) {
+        panic!("{missing}");
+    }
+}
+
 /// Checks that each pattern of [`has_parts`] matches one line of a log.
 pub(crate) fn has_lines(log: &str, patterns: &[&str]) -> Result<(), String> {
     patterns.iter().try_for_each(|pattern| {

@@ -17,7 +17,7 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{ensure, has_parts, responds};
+use crate::observe::{assert_parts, ensure, responds};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
@@ -155,7 +155,7 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     let page = system.run("LC_ALL=C.UTF-8 man --warnings sidecar 2>&1");
     assert!(page.starts_with("SIDECAR(1)"), "{page}");
     let parts = "sidecar drain [OPTIONS] … --token-file … SIDECAR_JOIN";
-    has_parts(page, parts).unwrap();
+    assert_parts(page, parts);
     system.run(
         "cd /usr/share; ls bash-completion/completions/sidecar zsh/vendor-completions/_sidecar \
          fish/vendor_completions.d/sidecar.fish",

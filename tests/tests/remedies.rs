@@ -93,7 +93,9 @@ impl Shell {
                 .iter()
                 .filter(|problem| mentions(problem, fragment));
             let remedy = matching.find_map(|problem| problem["command"].as_str());
-            remedy.map(str::to_owned).ok_or(format!("{problems:#?}"))
+            remedy
+                .map(str::to_owned)
+                .ok_or_else(|| format!("{problems:#?}"))
         })
     }
 

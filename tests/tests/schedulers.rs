@@ -9,7 +9,7 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{ensure, has_parts, responds};
+use crate::observe::{assert_parts, ensure, responds};
 
 const SERVICE: &str = "awesome-svc";
 const SERVICE_PORT: u16 = 9530;
@@ -134,7 +134,7 @@ fn script_replaces_containers_or_keeps_the_old_ones() {
     let script = format!("set -- $1 2\n{}", example("deploy.sh"));
     site.deploy_twice(2, &script);
     site.break_image();
-    has_parts(site.deploy_fails(&script), "the old containers stay").unwrap();
+    assert_parts(site.deploy_fails(&script), "the old containers stay");
     site.await_instances(2);
 }
 
@@ -169,7 +169,7 @@ fn pipelines_replace_a_container_or_keep_the_old_one() {
     let site = Site::start();
     let scripts = ["github-actions.yml", "gitlab-ci.yml"].map(|name| {
         let steps = pipeline_steps(&example(name));
-        has_parts(&steps, "sidecar wait … --wait").unwrap();
+        assert_parts(&steps, "sidecar wait … --wait");
         // Both services stop at the first command that fails.
         format!("set -eu\nIMAGE={IMAGE}\n{steps}")
     });
@@ -202,7 +202,7 @@ fn playbook_replaces_a_container_or_keeps_the_old_one() {
         "ansible.yml",
         &playbook.replace("timeout=60s", "timeout=1s"),
     );
-    has_parts(site.deploy_fails(script), "the old containers stay: ").unwrap();
+    assert_parts(site.deploy_fails(script), "the old containers stay: ");
     site.await_instances(1);
 }
 
@@ -220,7 +220,7 @@ fn compose_replaces_containers_or_keeps_the_old_ones() {
     let _other = other.env("SIDECAR_BIND_PORT", GOSSIP_PORT).start();
     site.await_instances(4);
     site.break_image();
-    has_parts(site.deploy_fails(&script), "the old containers stay").unwrap();
+    assert_parts(site.deploy_fails(&script), "the old containers stay");
 }
 
 #[test]

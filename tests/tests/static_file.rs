@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     config_errors::run,
     dock::{PAGE, WEB},
-    observe::{SETTLED, await_source, document, ensure, has_parts, record},
+    observe::{SETTLED, assert_parts, await_source, document, ensure, record},
 };
 
 /// Timeout for an edit. It is seen within a second; the machine may be busy.
@@ -79,7 +79,7 @@ fn syntax_error_is_logged_once_and_withdraws_no_service() {
     eventually("web is alive", SEEN, || web_is_alive(&agent));
     lab.write(FILE, "[\n  {\"Service\": {\"Name\": \"web\"}},\n]");
     let source = await_source(&agent, "static", "invalid");
-    has_parts(source, r#"line 3, column 1 … "instances":1"#).unwrap();
+    assert_parts(source, r#"line 3, column 1 … "instances":1"#);
     throughout("web stays", Duration::from_secs(3), || web_is_alive(&agent));
     assert_eq!(agent.mentions("line 3, column 1"), 1);
     lab.write(FILE, &json!([web(), database()]).to_string());
@@ -139,13 +139,12 @@ fn static_check_previews_a_file_and_fails_for_an_invalid_one() {
         assert_eq!(exit, Exit::Code(code), "{output}");
         output
     };
-    has_parts(
+    assert_parts(
         check("good.json", 0),
         "10432  orders-db  tcp   10.20.0.50:5432",
-    )
-    .unwrap();
+    );
     let preview: Value = serde_json::from_str(&check("good.json --json", 0)).expect("only JSON");
     assert_eq!(preview["routing"]["routes"][0]["service_port"], 10432);
-    has_parts(check("bad.json", 1), "line 2, column 24").unwrap();
+    assert_parts(check("bad.json", 1), "line 2, column 24");
     check("absent.json", 1);
 }

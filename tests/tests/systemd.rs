@@ -8,7 +8,7 @@ use blackbox::{
 };
 use serde_json::json;
 
-use crate::observe::{ensure, has_parts};
+use crate::observe::{assert_parts, ensure};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
@@ -98,6 +98,6 @@ fn kernel_drop_in_enables_the_kernel_data_plane() {
     started.expect("it starts");
     let at = (lab.host(0).ip, API_PORT).into();
     let local = lab.host(0).get(at, "/api/v2/local").expect("a response");
-    has_parts(local.body, r#""mechanism": "sockets""#).unwrap();
+    assert_parts(local.body, r#""mechanism": "sockets""#);
     manager.systemctl(&["stop", "sidecar"]).expect("it stops");
 }

@@ -3,7 +3,7 @@
 use super::Shell;
 use crate::{
     dock::{Dock, WEB},
-    observe::has_parts,
+    observe::assert_parts,
 };
 
 const EXPLAIN: &str = "explain web";
@@ -29,7 +29,7 @@ fn drained_stopped_paused_or_misnamed_instance() {
     }
     for (name, problem) in [("webb", "similar names"), ("frontend-1", "runs as web")] {
         let remedy = shell.remedy(&format!("explain {name}"), problem);
-        has_parts(shell.types(&remedy), ": routed on dock").unwrap();
+        assert_parts(shell.types(&remedy), ": routed on dock");
     }
 }
 
@@ -46,7 +46,7 @@ fn unpublished_port_without_a_gossip_key() {
     assert_eq!(own, other);
     for shell in &shells {
         let output = shell.run("sidecar wait web --timeout 1s");
-        has_parts(format!("{output:?}"), cause).unwrap();
+        assert_parts(format!("{output:?}"), cause);
     }
 
     let line = shells[0].types(&own);
@@ -58,11 +58,10 @@ fn unpublished_port_without_a_gossip_key() {
     for shell in &shells {
         shell.expect_gone(EXPLAIN, cause);
     }
-    has_parts(
+    assert_parts(
         shells[1].types("sidecar explain web"),
         "through a tunnel to",
-    )
-    .unwrap();
+    );
     shells[1].types("sidecar wait web && sidecar services web | grep private");
     shells[0].types("sidecar drain web --wait");
 }

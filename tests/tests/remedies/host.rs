@@ -8,7 +8,7 @@ use blackbox::{
 };
 
 use super::{SETTLED, Shell, without_capabilities};
-use crate::observe::{document, has_parts, local};
+use crate::observe::{assert_parts, document, local};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 10_080;
@@ -43,11 +43,11 @@ fn removed_bind_address_has_one_text_everywhere() {
         [&message, &command]
     );
     let overview = document(&agent, "/api/v2/overview");
-    has_parts(&overview["trouble"], &format!("{message} … {command}")).unwrap();
+    assert_parts(&overview["trouble"], &format!("{message} … {command}"));
     assert_eq!([agent.mentions(&message), agent.mentions(&command)], [1, 1]);
     let samples = || agent.metrics("sidecar_problems").expect("the API responds");
     let series: String = samples().into_keys().collect();
-    has_parts(series, r#"part="bind-ip",severity="failed""#).unwrap();
+    assert_parts(series, r#"part="bind-ip",severity="failed""#);
 
     shell.corrects("doctor", &message);
     assert!(samples().is_empty());
