@@ -5,6 +5,10 @@
 //! whole clusters of it on a virtual network.
 #![warn(missing_docs)]
 
+// Lets the unit tests share source files with the integration tests.
+#[cfg(test)]
+extern crate self as memberlist;
+
 #[cfg(feature = "driver")]
 pub mod driver;
 pub mod node;

@@ -17,6 +17,7 @@ use memberlist::node::{
     Config, Event, Lost, Member, Node, Profile, STREAM_USER_BYTES_MAX, StreamRequest, TcpOutcome,
     Transmit,
 };
+use memberlist::sim::go_sidecar::check_datagram;
 use memberlist::wire::{Message, NodeState, StreamDecoder, StreamMessage, decode_packet};
 
 use self::operation::{Answer, Operation};
@@ -261,7 +262,7 @@ impl Bench {
         let config = self.node.config();
         assert!(transmit.bytes.len() <= config.udp_buffer_size + BUDGET_EXCESS);
         assert_ne!(transmit.to.port(), 0);
-        if let Err(problem) = fork::check_datagram(&transmit.bytes, CLUSTER) {
+        if let Err(problem) = check_datagram(&transmit.bytes, CLUSTER) {
             panic!("the fork would not take {:?}: {problem}", transmit.bytes);
         }
         let decoded = decode_packet(&transmit.bytes, &config.cluster_filter());

@@ -1,11 +1,12 @@
 //! Fuzz target for one datagram under several filters.
 
+use memberlist::sim::go_sidecar::check_datagram;
 use memberlist::wire::limits::{COMPOUND_PARTS_MAX, MESSAGES_PER_PACKET_MAX};
 use memberlist::wire::{
     ClusterFilter, Message, PacketBuilder, WireError, decode_packet, encode_message,
 };
 
-use super::{filters, fork, unwritable};
+use super::{filters, unwritable};
 
 /// Reads `input` as a datagram.
 pub fn run(input: &[u8]) {
@@ -45,7 +46,7 @@ fn reads_back(messages: &[&Message], filter: &ClusterFilter) {
     }
     for (compress, crc) in [(false, false), (true, false), (true, true)] {
         let datagram = builder.clone().finish(compress, crc);
-        if let Err(problem) = fork::check_datagram(&datagram, &filter.name) {
+        if let Err(problem) = check_datagram(&datagram, &filter.name) {
             panic!("the fork would not take {messages:?}: {problem}");
         }
         let again = decode_packet(&datagram, filter);

@@ -22,10 +22,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::HostId;
-use super::go_sidecar::{self, DecodedMessage};
+use super::go_sidecar;
 use super::stats::Tally;
 use crate::node::{Config, Counters, Event, Node, Profile, Transmit};
-use crate::wire::message::NodeState;
+use crate::wire::message::{Message, NodeState};
 
 /// Bytes by which a datagram may exceed its packing budget: a length and a checksum.
 const OVER_BUDGET: usize = 7;
@@ -101,7 +101,7 @@ struct NodeView {
     gossip_at: Option<Instant>,
     /// Consecutive gossip ticks with empty queues.
     idle_ticks: u32,
-    known: BTreeSet<SocketAddr>,
+    contacts: BTreeSet<SocketAddr>,
     /// Time of the last direct ping for a probe of this node, by name.
     pinged: BTreeMap<String, Duration>,
 }
@@ -170,8 +170,8 @@ impl Checker {
 
     /// Records that the scenario accuses or announces a name at an incarnation it has never had.
     pub(super) fn forged(&mut self, name: &str, incarnation: u32) {
-        let known = self.genuine.entry(name.to_owned()).or_default();
-        *known = (*known).max(incarnation);
+        let highest = self.genuine.entry(name.to_owned()).or_default();
+        *highest = (*highest).max(incarnation);
     }
 
     /// Returns a running host and a live member of its table that it has not pinged directly since `since`.
@@ -220,7 +220,7 @@ impl Checker {
         let view = &mut self.views[id];
         let eager = node.counters().eager_datagrams > view.counters.eager_datagrams;
         view.transmits += u64::from(!eager);
-        let messages = match go_sidecar::decode_datagram(&transmit.bytes, &config.cluster_name) {
+        let messages = match go_sidecar::decode_datagram(&transmit.bytes, config) {
             Ok(messages) => messages,
             Err(problem) => {
                 let detail = format!("{} emits a datagram: {problem}", view.name);
@@ -232,30 +232,28 @@ impl Checker {
             let detail = format!("{} emits {length} bytes", view.name);
             return self.fail("P20 Go-peer safety", now, detail);
         }
-        let known = view.known.contains(&transmit.to)
+        let is_contact = view.contacts.contains(&transmit.to)
             || step == (Step::Datagram { from: transmit.to })
             || node.rows().any(|row| row.addr == transmit.to)
             // Addresses announced under the name of the node itself.
             || node.is_disputed_addr(transmit.to);
-        if !known {
+        if !is_contact {
             let detail = format!("{} sends to a stranger, {}", view.name, transmit.to);
             return self.fail("P15 amplification", now, detail);
         }
         let relaying = node.relays_len() > view.relays;
         let relayed = node.relays_len() < view.relays && step != Step::Timeout;
-        let probing = messages.iter().any(DecodedMessage::is_probing);
+        let probing = messages.iter().any(is_probing);
         let mut accusation_missing = false;
         tally.fullest_compounds += u64::from(messages.len() == PARTS_MAX);
         for message in &messages {
             match message {
-                DecodedMessage::Ping { .. } if relaying => tally.pings_relayed += 1,
-                DecodedMessage::Ping { node: target, .. } => {
+                Message::Ping(_) if relaying => tally.pings_relayed += 1,
+                Message::Ping(ping) => {
+                    let target = &ping.node;
                     view.pinged.insert(target.clone(), now);
                     // A ping to a suspect must include the accusation: only the suspect can refute.
-                    let told = matches!(
-                        messages.get(1),
-                        Some(DecodedMessage::Suspect { node, .. }) if node == target
-                    );
+                    let has_accusation = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
                     // The member was suspect before this step and still is, not only since the ping.
                     let before = view.rows.get(target);
                     let doubted = step == Step::Timeout
@@ -266,15 +264,15 @@ impl Checker {
                                 && row.state == NodeState::Suspect
                                 && row.incarnation < u32::MAX
                         });
-                    accusation_missing |= doubted && !told;
+                    accusation_missing |= doubted && !has_accusation;
                 }
-                DecodedMessage::Ack { .. } => tally.acks_relayed += u64::from(relayed),
-                DecodedMessage::Nack { .. } => tally.nacks += 1,
+                Message::Ack(_) => tally.acks_relayed += u64::from(relayed),
+                Message::Nack(_) => tally.nacks += 1,
                 _ => {}
             }
         }
         if accusation_missing {
-            let detail = format!("{} pings a suspect and does not tell it", view.name);
+            let detail = format!("{} pings a suspect without the accusation", view.name);
             return self.fail("P4 refutation", now, detail);
         }
         // A damaged name may share the address of the real one.
@@ -288,7 +286,7 @@ impl Checker {
                     // A reminder is sent only to its suspect and is not gossip.
                     let reminder = matches!(
                         &messages[..],
-                        [DecodedMessage::Suspect { node, .. }] if node == row.name
+                        [Message::Suspect(suspect)] if suspect.node == row.name
                     );
                     (before.state == row.state && !reminder).then_some(row.state)
                 });
@@ -329,7 +327,7 @@ impl Checker {
         tally: &mut Tally,
     ) {
         if let Step::Datagram { from } = step {
-            self.views[id].known.insert(from);
+            self.views[id].contacts.insert(from);
         }
         let problem = self
             .check_bounds(id, node, step)
@@ -419,7 +417,10 @@ impl Checker {
             }
         }
         if let Some((name, _)) = timers.first_key_value() {
-            return Some(("P17 timers", format!("a timer for {name}, who is unknown")));
+            return Some((
+                "P17 timers",
+                format!("a timer for the unknown member {name}"),
+            ));
         }
         if let Some(timer) = node.inconsistent_timer() {
             return Some(("P17 timers", format!("a timer is amiss: {timer:?}")));
@@ -521,7 +522,7 @@ impl Checker {
                     && new.state == NodeState::Alive;
                 tally.suspicions_refuted += u64::from(refuted);
             }
-            self.views[id].known.insert(row.addr);
+            self.views[id].contacts.insert(row.addr);
             rows.insert(row.name.to_owned(), new);
         }
         for (name, seen) in old {
@@ -672,4 +673,10 @@ fn is_queued(node: &Node) -> bool {
 
 fn is_live(state: NodeState) -> bool {
     matches!(state, NodeState::Alive | NodeState::Suspect)
+}
+
+/// Whether the message belongs to a probe round or its relaying, not to gossip.
+pub(super) fn is_probing(message: &Message) -> bool {
+    use Message::{Ack, IndirectPing, Nack, Ping};
+    matches!(message, Ping(_) | IndirectPing(_) | Ack(_) | Nack(_))
 }

@@ -1,388 +1,295 @@
-//! Strict decoder for datagrams that follows the Go fork. The fork computes the size of a compound
-//! message's length table in eight bits, and all input that crashes or misleads it is an error
-//! here. The decoder is written from the wire format alone and shares no code with `wire`:
-//! datagrams that both accept are safe.
+//! Strict reader that represents the oldest Go peers: input that such a peer would misread, crash
+//! on, or store as a false table entry is an error here. The simulator, the fuzz targets and the
+//! conformance tests pass the output of this crate through it.
+//!
+//! The rules: no empty part, checksum or compression; at most 127 parts, because the fork computes
+//! the size of the length table in eight bits; six version bytes; sorted keys and strings of the
+//! old msgpack; no label; no node alive at incarnation 0; no accusation that its node could not
+//! refute. The checks are written from the wire format alone and share no code with `wire`, which
+//! is far more tolerant.
 
-use std::collections::BTreeMap;
+use Kind::{Address, Bool, Bytes, Name, Number, Text, Versions};
 
-/// A decoded message, with the fields that the checkers need.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum DecodedMessage {
-    Ping {
-        seq_no: u32,
-        node: String,
-    },
-    IndirectPing {
-        seq_no: u32,
-        nack: bool,
-    },
-    Ack {
-        seq_no: u32,
-    },
-    Nack {
-        seq_no: u32,
-    },
-    Suspect {
-        node: String,
-        incarnation: u32,
-        from: String,
-    },
-    Alive {
-        node: String,
-        incarnation: u32,
-    },
-    Dead {
-        node: String,
-        incarnation: u32,
-        from: String,
-    },
-    User {
-        bytes: usize,
-    },
+use crate::node::Config;
+use crate::wire::{Message, decode_packet};
+
+/// The error is the violated rule.
+pub type Result<T> = std::result::Result<T, String>;
+
+/// Type and range of a field.
+#[derive(Debug, Clone, Copy)]
+pub enum Kind {
+    /// UTF-8 of at most this many bytes.
+    Text(usize),
+    /// UTF-8 of 1 to 255 bytes.
+    Name,
+    /// A byte string of at most this many bytes, or nil.
+    Bytes(usize),
+    /// 4 or 16 bytes.
+    Address,
+    /// Six bytes, the first three in order.
+    Versions,
+    /// An unsigned number up to this value.
+    Number(u32),
+    /// True or false.
+    Bool,
 }
 
-impl DecodedMessage {
-    /// Whether the message belongs to a probe round or its relaying, not to gossip.
-    pub(super) fn is_probing(&self) -> bool {
-        matches!(
-            self,
-            Self::Ping { .. } | Self::IndirectPing { .. } | Self::Ack { .. } | Self::Nack { .. }
-        )
-    }
+/// Names and types of the fields of a structure, in order.
+pub type Fields = &'static [(&'static str, Kind)];
+
+const SEQ_NO: (&str, Kind) = ("SeqNo", Number(u32::MAX));
+const INCARNATION: (&str, Kind) = ("Incarnation", Number(u32::MAX));
+const CLUSTER_NAME: (&str, Kind) = ("ClusterName", Text(255));
+const INDIRECT_PING: Fields = &[
+    ("Nack", Bool),
+    ("Node", Name),
+    ("Port", Number(65_535)),
+    SEQ_NO,
+    ("Target", Address),
+];
+/// Optional fields, omitted when empty; older peers skip them.
+const SOURCE: Fields = &[
+    ("SourceAddr", Address),
+    ("SourceNode", Name),
+    ("SourcePort", Number(65_535)),
+];
+const ACCUSATION: Fields = &[
+    CLUSTER_NAME,
+    ("From", Text(255)),
+    INCARNATION,
+    ("Node", Name),
+];
+const ALIVE: Fields = &[
+    ("Addr", Address),
+    CLUSTER_NAME,
+    INCARNATION,
+    ("Meta", Bytes(512)),
+    ("Node", Name),
+    ("Port", Number(65_535)),
+    ("Vsn", Versions),
+];
+const COMPRESS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
+
+/// Checks a datagram of a simulated node, and returns its messages.
+pub(super) fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
+    let content = check_datagram(datagram, &config.cluster_name)?;
+    let packet = decode_packet(&content, &config.cluster_filter());
+    // Permitted by the format, but no node has a reason to send them.
+    let unexpected = packet.messages.iter().find(|message| match message {
+        Message::Ping(ping) => ping.node.is_empty() || ping.source.is_some(),
+        Message::IndirectPing(request) => request.port == 0 || request.source.is_some(),
+        Message::Alive(alive) => alive.port == 0,
+        Message::Suspect(accused) | Message::Dead(accused) => accused.incarnation == u32::MAX,
+        _ => false,
+    });
+    let errors = &packet.errors;
+    ensure(unexpected.is_none() && errors.is_empty(), || {
+        format!("{unexpected:?} {errors:?}")
+    })?;
+    Ok(packet.messages)
 }
 
-/// Decodes a whole datagram.
-pub(super) fn decode_datagram(
-    datagram: &[u8],
-    cluster: &str,
-) -> Result<Vec<DecodedMessage>, String> {
-    let mut message = datagram;
+/// Checks that a datagram may be sent to members of `cluster`. Returns it without checksum and
+/// compression.
+pub fn check_datagram(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
     if let [12, rest @ ..] = datagram {
-        let (sum, body) = rest.split_at_checked(4).ok_or("checksum cut off")?;
-        if body.is_empty() || crc32fast::hash(body).to_be_bytes() != sum {
-            return Err("checksum wrong or of nothing".to_owned());
+        datagram = rest;
+        if number(&mut datagram, 4)? != crc32fast::hash(datagram) {
+            return Err("wrong checksum".to_owned());
         }
-        message = body;
     }
-    let inflated;
-    if let [9, rest @ ..] = message {
-        inflated = inflate(rest)?;
-        message = &inflated;
-    }
-    let mut messages = Vec::new();
-    match message {
-        [7, count, rest @ ..] => {
-            // The fork multiplies in eight bits.
-            let table_bytes = usize::from(count.wrapping_mul(2));
-            if *count < 2 || table_bytes != 2 * usize::from(*count) {
-                return Err(format!("compound of {count} parts"));
-            }
-            let (table, mut parts) = rest.split_at_checked(table_bytes).ok_or("table cut off")?;
-            for length in table.chunks_exact(2) {
-                let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
-                let (part, after) = parts.split_at_checked(length).ok_or("part cut off")?;
-                messages.push(decode_message(part, cluster)?);
-                parts = after;
-            }
-            if !parts.is_empty() {
-                return Err(format!("{} bytes after the last part", parts.len()));
-            }
+    let content = decompress(datagram)?;
+    if let [7, count, rest @ ..] = &content[..] {
+        ensure((2..=127).contains(count), || {
+            format!("compound of {count} parts")
+        })?;
+        let mut parts = rest;
+        let mut lengths = take(&mut parts, 2 * u32::from(*count))?;
+        while !lengths.is_empty() {
+            check_message(take(&mut parts, number(&mut lengths, 2)?)?, cluster)?;
         }
-        bare => messages.push(decode_message(bare, cluster)?),
+        check_end(parts)?;
+    } else {
+        check_message(&content, cluster)?;
     }
-    Ok(messages)
+    Ok(content)
 }
 
-fn inflate(content: &[u8]) -> Result<Vec<u8>, String> {
-    let fields = Fields::read(content)?;
-    fields.has(&["Algo", "Buf"])?;
-    if fields.number("Algo")? != 0 {
-        return Err("unknown compression".to_owned());
-    }
-    let inflated = weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8)
-        .decode(fields.bytes("Buf")?)
-        .map_err(|error| format!("LZW: {error}"))?;
-    if inflated.is_empty() {
-        return Err("empty compressed message".to_owned());
-    }
-    Ok(inflated)
+/// Removes the compression of a message, if it has one.
+pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
+    let Some(mut rest) = message.strip_prefix(&[9]) else {
+        return Ok(message.to_vec());
+    };
+    let compressed = Structure::read(&mut rest, COMPRESS, "")?;
+    check_end(rest)?;
+    weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8)
+        .decode(compressed.raw("Buf").unwrap_or_default())
+        .map_err(|error| format!("LZW: {error}"))
 }
 
-fn decode_message(message: &[u8], cluster: &str) -> Result<DecodedMessage, String> {
-    let (kind, content) = message.split_first().ok_or("message without a byte")?;
-    if *kind == 8 {
-        let bytes = content.len();
-        return Ok(DecodedMessage::User { bytes });
-    }
-    let fields = Fields::read(content)?;
-    match kind {
-        0 => {
-            fields.has(&["Node", "SeqNo"])?;
-            Ok(DecodedMessage::Ping {
-                seq_no: fields.u32("SeqNo")?,
-                node: fields.name("Node")?,
-            })
+/// Checks one message of a datagram.
+pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
+    let (type_id, mut rest) = message.split_first().ok_or("empty message")?;
+    let fields: Fields = match type_id {
+        0 => &[("Node", Text(255)), SEQ_NO],
+        1 => INDIRECT_PING,
+        2 => &[("Payload", Bytes(512)), SEQ_NO],
+        3 | 5 => ACCUSATION,
+        4 => ALIVE,
+        8 => return Ok(()),
+        11 => &[SEQ_NO],
+        other => return Err(format!("message of type {other}")),
+    };
+    let structure = Structure::read(&mut rest, fields, cluster)?;
+    match (type_id, structure.number("Incarnation")) {
+        (4, Some(0)) => Err("alive at incarnation 0".to_owned()),
+        (3 | 5, Some(u32::MAX)) if structure.raw("From") != structure.raw("Node") => {
+            Err("irrefutable accusation".to_owned())
         }
-        1 => {
-            fields.has(&["Nack", "Node", "Port", "SeqNo", "Target"])?;
-            fields.name("Node")?;
-            fields.address("Target", "Port")?;
-            Ok(DecodedMessage::IndirectPing {
-                seq_no: fields.u32("SeqNo")?,
-                nack: fields.flag("Nack")?,
-            })
-        }
-        2 => {
-            fields.has(&["Payload", "SeqNo"])?;
-            fields.bytes("Payload")?;
-            Ok(DecodedMessage::Ack {
-                seq_no: fields.u32("SeqNo")?,
-            })
-        }
-        11 => {
-            fields.has(&["SeqNo"])?;
-            Ok(DecodedMessage::Nack {
-                seq_no: fields.u32("SeqNo")?,
-            })
-        }
-        3 | 5 => {
-            fields.has(&["ClusterName", "From", "Incarnation", "Node"])?;
-            fields.cluster(cluster)?;
-            // The fork's own leave message has no accuser.
-            let from = fields.text("From")?;
-            let node = fields.name("Node")?;
-            let incarnation = fields.u32("Incarnation")?;
-            if incarnation == u32::MAX {
-                return Err(format!("irrefutable accusation of {node}"));
-            }
-            Ok(match kind {
-                3 => DecodedMessage::Suspect {
-                    node,
-                    incarnation,
-                    from,
-                },
-                _ => DecodedMessage::Dead {
-                    node,
-                    incarnation,
-                    from,
-                },
-            })
-        }
-        4 => {
-            let keys = [
-                "Addr",
-                "ClusterName",
-                "Incarnation",
-                "Meta",
-                "Node",
-                "Port",
-                "Vsn",
-            ];
-            fields.has(&keys)?;
-            fields.cluster(cluster)?;
-            fields.address("Addr", "Port")?;
-            let incarnation = fields.u32("Incarnation")?;
-            if incarnation == 0 || fields.bytes("Vsn")?.len() != 6 {
-                return Err(
-                    "alive with incarnation 0 or a version that is not six bytes".to_owned(),
-                );
-            }
-            if fields.bytes("Meta")?.len() > 512 {
-                return Err("metadata too long".to_owned());
-            }
-            Ok(DecodedMessage::Alive {
-                node: fields.name("Node")?,
-                incarnation,
-            })
-        }
-        other => Err(format!("message type {other}")),
+        _ => check_end(rest),
     }
 }
 
-/// A value of the old msgpack specification, as the fork's library encodes and decodes it.
-#[derive(Debug)]
-enum Value<'a> {
-    Nil,
-    Flag(bool),
-    Number(u64),
-    Raw(&'a [u8]),
+/// Numbers and strings of a structure, by field.
+#[derive(Debug, Default)]
+pub struct Structure<'a> {
+    numbers: Vec<(&'static str, u32)>,
+    raws: Vec<(&'static str, &'a [u8])>,
 }
 
-struct Fields<'a>(BTreeMap<&'a str, Value<'a>>);
-
-impl<'a> Fields<'a> {
-    fn read(content: &'a [u8]) -> Result<Self, String> {
-        let mut rest = content;
-        let head = take(&mut rest, 1)?[0];
-        if head & 0xf0 != 0x80 {
-            return Err(format!("marker {head:02x}, expected a small map"));
+impl<'a> Structure<'a> {
+    /// Splits a map of exactly these fields off `rest`; those of a ping's source may be in between.
+    /// A cluster name must be `cluster`.
+    pub fn read(rest: &mut &'a [u8], fields: Fields, cluster: &str) -> Result<Self> {
+        let marker = number(rest, 1)?;
+        ensure(marker & 0xf0 == 0x80, || {
+            format!("map with marker {marker:02x}")
+        })?;
+        let (mut structure, mut expected, mut last) = (Self::default(), fields.iter(), "");
+        for _ in 0..marker & 0x0f {
+            let key = String::from_utf8_lossy(raw(rest)?);
+            let is_next = |(name, _): &&(&str, Kind)| *name == key && *name > last;
+            let optional = SOURCE.iter().find(is_next);
+            let field = optional.or_else(|| expected.next().filter(is_next));
+            let &(name, kind) = field.ok_or_else(|| format!("field {key} after {last}"))?;
+            let fits = structure.read_field(rest, name, kind)?;
+            ensure(fits, || format!("field {name} is not {kind:?}"))?;
+            last = name;
         }
-        let mut fields = BTreeMap::new();
-        let mut last = "";
-        for _ in 0..head & 0x0f {
-            let Value::Raw(key) = value(&mut rest)? else {
-                return Err("key that is no string".to_owned());
-            };
-            let key = std::str::from_utf8(key).map_err(|error| error.to_string())?;
-            if key <= last {
-                return Err(format!("key {key} after {last}"));
+        ensure(expected.len() == 0, || format!("missing {expected:?}"))?;
+        match structure.raw("ClusterName") {
+            Some(name) if name != cluster.as_bytes() => Err("another cluster".to_owned()),
+            _ => Ok(structure),
+        }
+    }
+
+    /// Returns the value of a numeric field.
+    pub fn number(&self, name: &str) -> Option<u32> {
+        Some(self.numbers.iter().find(|(key, _)| *key == name)?.1)
+    }
+
+    fn raw(&self, name: &str) -> Option<&'a [u8]> {
+        Some(self.raws.iter().find(|(key, _)| *key == name)?.1)
+    }
+
+    /// Returns whether the value is of this kind.
+    fn read_field(&mut self, rest: &mut &'a [u8], name: &'static str, kind: Kind) -> Result<bool> {
+        let value = match kind {
+            Bool => return Ok(matches!(number(rest, 1)?, 0xc2 | 0xc3)),
+            Bytes(_) if rest.first() == Some(&0xc0) => return take(rest, 1).map(|_| true),
+            Number(max) => {
+                let value = match number(rest, 1)? {
+                    value @ 0..=0x7f => value,
+                    marker @ 0xcc..=0xce => number(rest, 1 << (marker - 0xcc))?,
+                    _ => return Ok(false),
+                };
+                self.numbers.push((name, value));
+                return Ok(value <= max);
             }
-            last = key;
-            fields.insert(key, value(&mut rest)?);
-        }
-        if !rest.is_empty() {
-            return Err(format!("{} bytes after the message", rest.len()));
-        }
-        Ok(Self(fields))
-    }
-
-    fn has(&self, keys: &[&str]) -> Result<(), String> {
-        if self.0.keys().eq(keys.iter()) {
-            return Ok(());
-        }
-        Err(format!("fields {:?}, expected {keys:?}", self.0.keys()))
-    }
-
-    fn number(&self, key: &str) -> Result<u64, String> {
-        match self.0.get(key) {
-            Some(Value::Number(number)) => Ok(*number),
-            other => Err(format!("{key} is {other:?}, expected a number")),
-        }
-    }
-
-    fn u32(&self, key: &str) -> Result<u32, String> {
-        u32::try_from(self.number(key)?).map_err(|_| format!("{key} beyond 32 bits"))
-    }
-
-    fn flag(&self, key: &str) -> Result<bool, String> {
-        match self.0.get(key) {
-            Some(Value::Flag(flag)) => Ok(*flag),
-            other => Err(format!("{key} is {other:?}, expected a flag")),
-        }
-    }
-
-    fn bytes(&self, key: &str) -> Result<&'a [u8], String> {
-        match self.0.get(key) {
-            Some(Value::Raw(bytes)) => Ok(bytes),
-            Some(Value::Nil) => Ok(&[]),
-            other => Err(format!("{key} is {other:?}, expected bytes")),
-        }
-    }
-
-    fn text(&self, key: &str) -> Result<String, String> {
-        match self.0.get(key) {
-            Some(Value::Raw(bytes)) if bytes.len() <= 255 => {
-                String::from_utf8(bytes.to_vec()).map_err(|error| error.to_string())
-            }
-            other => Err(format!("{key} is {other:?}, expected a short text")),
-        }
-    }
-
-    fn name(&self, key: &str) -> Result<String, String> {
-        let text = self.text(key)?;
-        if text.is_empty() {
-            return Err(format!("{key} is empty"));
-        }
-        Ok(text)
-    }
-
-    fn address(&self, addr: &str, port: &str) -> Result<(), String> {
-        let bytes = self.bytes(addr)?.len();
-        if !matches!(bytes, 4 | 16) || !(1..=65_535).contains(&self.number(port)?) {
-            return Err(format!("address of {bytes} bytes or port out of range"));
-        }
-        Ok(())
-    }
-
-    fn cluster(&self, cluster: &str) -> Result<(), String> {
-        if self.bytes("ClusterName")? == cluster.as_bytes() {
-            return Ok(());
-        }
-        Err("another cluster's name".to_owned())
+            _ => raw(rest)?,
+        };
+        self.raws.push((name, value));
+        Ok(match (kind, value) {
+            (Text(max), _) => value.len() <= max && str::from_utf8(value).is_ok(),
+            (Name, [_, ..]) => value.len() <= 255 && str::from_utf8(value).is_ok(),
+            (Bytes(max), _) => value.len() <= max,
+            (Address, _) => matches!(value.len(), 4 | 16),
+            (Versions, [min @ 1..=255, max, current, _, _, _]) => (min..=max).contains(&current),
+            _ => false,
+        })
     }
 }
 
-fn take<'a>(rest: &mut &'a [u8], bytes: usize) -> Result<&'a [u8], String> {
-    let (head, tail) = rest.split_at_checked(bytes).ok_or("value cut off")?;
-    *rest = tail;
-    Ok(head)
+fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<()> {
+    if holds { Ok(()) } else { Err(rule()) }
 }
 
-fn number(rest: &mut &[u8], bytes: usize) -> Result<u64, String> {
-    let read = take(rest, bytes)?;
-    Ok(read.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+fn check_end(rest: &[u8]) -> Result<()> {
+    ensure(rest.is_empty(), || format!("{} bytes too many", rest.len()))
 }
 
-fn value<'a>(rest: &mut &'a [u8]) -> Result<Value<'a>, String> {
-    let marker = take(rest, 1)?[0];
-    let raw = |rest: &mut &'a [u8], bytes: u64| take(rest, bytes as usize).map(Value::Raw);
-    match marker {
-        0xc0 => Ok(Value::Nil),
-        0xc2 | 0xc3 => Ok(Value::Flag(marker == 0xc3)),
-        0x00..=0x7f => Ok(Value::Number(u64::from(marker))),
-        0xcc..=0xce => number(rest, 1 << (marker - 0xcc)).map(Value::Number),
-        0xa0..=0xbf => raw(rest, u64::from(marker & 0x1f)),
-        0xda | 0xdb => {
-            let bytes = number(rest, 2 << (marker - 0xda))?;
-            raw(rest, bytes)
-        }
-        other => Err(format!("marker {other:02x}, which the fork does not write")),
-    }
+fn take<'a>(rest: &mut &'a [u8], bytes: u32) -> Result<&'a [u8]> {
+    Ok(rest.split_off(..bytes as usize).ok_or("truncated")?)
+}
+
+fn number(rest: &mut &[u8], width: u32) -> Result<u32> {
+    let bytes = take(rest, width)?.iter();
+    Ok(bytes.fold(0, |sum, byte| sum << 8 | u32::from(*byte)))
+}
+
+/// Reads a string in one of the forms of the old specification.
+fn raw<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
+    let bytes = match number(rest, 1)? {
+        marker @ 0xa0..=0xbf => marker & 0x1f,
+        marker @ (0xda | 0xdb) => number(rest, 2 << (marker - 0xda))?,
+        marker => return Err(format!("string with marker {marker:02x}")),
+    };
+    take(rest, bytes)
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
-    use crate::wire::message::{Message, Ping};
+    use crate::wire::testing::*;
     use crate::wire::{PacketBuilder, encode_message};
 
-    fn ping() -> Vec<u8> {
-        let ping = Ping {
-            seq_no: 7,
-            node: "b".to_owned(),
-            source: None,
-        };
-        encode_message(&Message::Ping(ping), "default")
-    }
-
     #[test]
-    fn reads_what_the_encoder_writes_in_every_wrapping() {
-        let expected = DecodedMessage::Ping {
-            seq_no: 7,
-            node: "b".to_owned(),
-        };
+    fn accepts_full_compounds_in_every_wrapping() {
+        let config = Config::lan("us", address(1).ip());
         for (compress, crc) in [(false, false), (true, true)] {
             let mut packet = PacketBuilder::new();
             for _ in 0..127 {
-                assert!(packet.push(&ping()));
+                assert!(packet.push(&encode_message(&ping(7, "b"), "default")));
             }
-            let messages = decode_datagram(&packet.finish(compress, crc), "default").expect("safe");
-            assert_eq!(messages, vec![expected.clone(); 127]);
+            let messages = decode_datagram(&packet.finish(compress, crc), &config);
+            assert_eq!(messages, Ok(vec![ping(7, "b"); 127]));
         }
     }
 
     #[test]
     fn messages_that_harm_the_fork_are_errors() {
-        let mut compound = vec![7, 128];
-        compound.extend([0, 1].repeat(128));
-        compound.extend([8; 128]);
-        let user = encode_message(&Message::User(Bytes::from_static(b"x")), "default");
-        let with_bin = [&[0x00, 0x82][..], b"\xa4Node\xc4\x01b\xa5SeqNo\x07"].concat();
-        let rows: [&[u8]; 6] = [
-            b"",
-            &compound,
-            &[7, 2, 0, 2, 0, 0, user[0], user[1]],
+        let valid = golden("alive");
+        check_datagram(&valid, "default").unwrap();
+        for datagram in [
+            &b""[..],
+            &compound(&[&b"\x08"[..]; 128]),
+            &compound(&[b"\x08x"]),
+            &compound(&[b"\x08x", b""]),
+            &compound(&[b"", b"\x08x"]),
             &[12, 0, 0, 0, 0],
-            &with_bin,
+            &golden("compress-nothing"),
+            &golden("label"),
+            b"\x00\x82\xa4Node\xc4\x01b\xa5SeqNo\x07",
+            b"\x00\x82\xa5SeqNo\x07\xa4Node\xa1b",
             b"\x04\x81\xa4Addr\xa0",
-        ];
-        for datagram in rows {
-            assert!(
-                decode_datagram(datagram, "default").is_err(),
-                "{datagram:02x?}"
-            );
+            &encode(&dead("n2", u32::MAX, "n3")),
+            &encode_message(&dead("n2", 1, "n3"), "other"),
+            &[&valid[..], b"x"].concat(),
+            &[0x63, 0x80],
+        ] {
+            let outcome = check_datagram(datagram, "default");
+            assert!(outcome.is_err(), "{datagram:02x?}");
         }
     }
 }

@@ -54,7 +54,7 @@ mod clock;
 mod digest_exchange;
 mod fault_scenarios;
 mod faults;
-mod go_sidecar;
+pub mod go_sidecar;
 mod host;
 mod nemesis;
 mod network;

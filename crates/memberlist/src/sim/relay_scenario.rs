@@ -1,4 +1,4 @@
-//! Fault scenario for pings and relay requests from an unknown sender. The answers are decoded like in
+//! Fault scenario for pings and relay requests from an unknown sender. The replies must be safe for
 //! the Go fork.
 
 use std::time::Duration;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::HostId;
-use super::go_sidecar::{self, DecodedMessage};
+use super::checker::is_probing;
+use super::go_sidecar;
 use super::scenario::{CheckResult, ScenarioRun, forged_source, name};
-use crate::wire::message::{IndirectPing, Message, Ping, RawIp};
+use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, RawIp};
 use crate::wire::{PacketBuilder, encode_message};
 
 const NAME: &str = "P15 etiquette";
@@ -17,23 +18,14 @@ impl ScenarioRun {
     pub(super) fn relay_requests(&mut self) -> CheckResult {
         let host = self.pick();
         let target = self.pick_other(host);
-        self.expect_answers(
-            host,
-            &[ping(7, &name(host))],
-            &[DecodedMessage::Ack { seq_no: 7 }],
-        )?;
-        self.expect_answers(host, &[ping(8, "somebody else")], &[])?;
-        let ack = [DecodedMessage::Ack { seq_no: 9 }];
-        let request = self.request(9, target, true);
-        self.expect_answers(host, &[request], &ack)?;
+        self.expect_replies(host, &[ping(7, &name(host))], &[ack(7)])?;
+        self.expect_replies(host, &[ping(8, "somebody else")], &[])?;
+        self.expect_replies(host, &[self.request(9, target, true)], &[ack(9)])?;
         // Datagrams between the two are lost from here on: the relay has to send a nack.
         let time = Duration::from_secs(2);
         self.network.cut_datagrams(host, target, time);
-        let nack = [DecodedMessage::Nack { seq_no: 10 }];
-        let request = self.request(10, target, true);
-        self.expect_answers(host, &[request], &nack)?;
-        let request = self.request(11, target, false);
-        self.expect_answers(host, &[request], &[])?;
+        self.expect_replies(host, &[self.request(10, target, true)], &[nack(10)])?;
+        self.expect_replies(host, &[self.request(11, target, false)], &[])?;
         // A relay must not be usable for amplification: it does not ping unknown targets, but only
         // sends a nack.
         let mut stray = self.request(12, target, true);
@@ -41,15 +33,15 @@ impl ScenarioRun {
             request.port = 9;
         }
         let astray = self.network.tally().astray;
-        self.expect_answers(host, &[stray], &[DecodedMessage::Nack { seq_no: 12 }])?;
+        self.expect_replies(host, &[stray], &[nack(12)])?;
         if self.network.tally().astray > astray {
-            return Err((NAME, format!("{} pings where nobody lives", name(host))));
+            return Err((
+                NAME,
+                format!("{} pings an address without a member", name(host)),
+            ));
         }
         let many: Vec<Message> = (20..26).map(|seq_no| ping(seq_no, &name(host))).collect();
-        let four: Vec<DecodedMessage> = (20..24)
-            .map(|seq_no| DecodedMessage::Ack { seq_no })
-            .collect();
-        self.expect_answers(host, &many, &four)
+        self.expect_replies(host, &many, &[20, 21, 22, 23].map(ack))
     }
 
     fn request(&self, seq_no: u32, target: HostId, nack: bool) -> Message {
@@ -64,12 +56,12 @@ impl ScenarioRun {
         })
     }
 
-    /// Sends `messages` in one datagram and compares the answers, without gossip.
-    fn expect_answers(
+    /// Sends `messages` in one datagram and compares the replies, without gossip.
+    fn expect_replies(
         &mut self,
         to: HostId,
         messages: &[Message],
-        expected: &[DecodedMessage],
+        expected: &[Message],
     ) -> CheckResult {
         let cluster = self.options.config.cluster_name.clone();
         let mut packet = PacketBuilder::new();
@@ -80,27 +72,30 @@ impl ScenarioRun {
         self.forge_bytes(to, Bytes::from(packet.finish(false, false)));
         // Relays expire after the timeout.
         self.run_for(self.options.config.probe_timeout.mul_f64(1.1))?;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for (_, datagram) in self.network.tapped(forged_source()) {
-            let decoded = go_sidecar::decode_datagram(datagram, &cluster)
+            let decoded = go_sidecar::decode_datagram(datagram, &self.options.config)
                 .map_err(|problem| (NAME, problem))?;
-            answers.extend(decoded.into_iter().filter(DecodedMessage::is_probing));
+            replies.extend(decoded.into_iter().filter(is_probing));
         }
-        if answers == expected {
+        if replies == expected {
             return Ok(());
         }
-        let question = messages.first();
-        Err((
-            NAME,
-            format!("{question:?} is answered by {answers:?}, expected {expected:?}"),
-        ))
+        let request = messages.first();
+        let detail = format!("{request:?} is answered by {replies:?}, expected {expected:?}");
+        Err((NAME, detail))
     }
 }
 
 fn ping(seq_no: u32, node: &str) -> Message {
-    Message::Ping(Ping {
-        seq_no,
-        node: node.to_owned(),
-        source: None,
-    })
+    Message::Ping(Ping::new(seq_no, node.to_owned()))
+}
+
+fn ack(seq_no: u32) -> Message {
+    let payload = Bytes::new();
+    Message::Ack(Ack { seq_no, payload })
+}
+
+fn nack(seq_no: u32) -> Message {
+    Message::Nack(Nack { seq_no })
 }

@@ -3,12 +3,11 @@
 //! Fields are named and ordered as Go writes them (ascending by name). A missing field has Go's
 //! zero value and is then checked like any other; an unknown one is skipped.
 
-mod check;
+mod field;
 mod read;
-mod record;
 mod write;
 
-pub(super) use check::length;
+pub(super) use field::length;
 pub(super) use read::*;
 pub(super) use write::*;
 

@@ -223,13 +223,8 @@ pub enum CompressionProblem {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MsgpackProblem {
     /// A value runs past the end of the input.
-    #[error("value ends at byte {needed} of {available}")]
-    Truncated {
-        /// Minimum number of bytes needed.
-        needed: usize,
-        /// Bytes present.
-        available: usize,
-    },
+    #[error("input ends inside a value")]
+    Truncated,
     /// The only marker that msgpack leaves undefined.
     #[error("marker c1")]
     Reserved,
@@ -243,13 +238,13 @@ pub enum MsgpackProblem {
     #[error("map without fields")]
     EmptyMap,
     /// A key must be a string.
-    #[error("key with marker {0:02x}, expected a string")]
-    Key(u8),
+    #[error("key is {0}, expected a string")]
+    Key(String),
     /// A field of the wrong type, or a number out of its range.
     #[error("field {field} is {found}, expected {expected}")]
     Type {
         /// Name of the field.
-        field: String,
+        field: &'static str,
         /// Type or value found.
         found: String,
         /// Expected type or range.

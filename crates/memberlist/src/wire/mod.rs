@@ -29,7 +29,7 @@ mod body;
 mod lzw;
 mod msgpack;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 
 pub use envelope::{ENVELOPE_BYTES, Envelope, Protection, SealError, StreamSide};
 pub use error::WireError;

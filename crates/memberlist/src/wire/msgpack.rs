@@ -1,180 +1,19 @@
-//! msgpack as memberlist uses it: the old specification with a single "raw" type for strings and
-//! byte strings, written as Go's `codec` does with its defaults and read as leniently as it reads.
+//! msgpack as memberlist uses it: structures are maps from field name to scalar, in the old
+//! specification with a single "raw" type for strings and byte strings.
 //!
-//! Not a general codec: it reads structures (maps from field name to scalar) and skips all other
-//! values. Nothing is allocated from a declared length.
+//! | task | code | reason |
+//! | --- | --- | --- |
+//! | reading values | `rmp-serde` | It takes the old and the new forms and borrows from the input. Derived structs are not used: unlike Go they reject nil and repeated keys. |
+//! | finding the end of a structure on a stream | [`Scanner`] | `rmp-serde` cannot resume, so a slow sender would cause quadratic work. `rmp::decode::MessageLen` panics on extensions. |
+//! | writing | [`Writer`] | For strings `rmp` writes `str8` and `bin`, which the old specification lacks. |
+//!
+//! Nothing is allocated from a declared length.
 
-use super::{error::MsgpackProblem, limits::MSGPACK_DEPTH_MAX};
+use rmp::{Marker, decode::ValueReadError};
+use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-type Result<T> = std::result::Result<T, MsgpackProblem>;
-
-/// Type of a value, from its first bytes. `Raw` and `Ext` contain the number of bytes that follow,
-/// `Array` and `Map` the number of values.
-#[derive(Debug, Clone, Copy)]
-enum Head {
-    Nil,
-    Bool(bool),
-    Unsigned(u64),
-    Negative(i64),
-    Float,
-    Raw(usize),
-    Ext(usize),
-    Array(u64),
-    Map(u64),
-}
-
-/// Reads a big-endian number of `width` bytes at `at`.
-fn number(input: &[u8], at: usize, width: usize) -> Option<u64> {
-    let bytes = input.get(at..)?.get(..width)?;
-    Some(
-        bytes
-            .iter()
-            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
-    )
-}
-
-/// Returns the head of the value at `at` and the position after it. The inner `Err` means that more
-/// input is needed, up to that position at least.
-fn head(input: &[u8], at: usize) -> Result<std::result::Result<(Head, usize), usize>> {
-    let Some(&marker) = input.get(at) else {
-        return Ok(Err(at + 1));
-    };
-    let (width, make): (usize, fn(u64) -> Head) = match marker {
-        0x00..=0x7f => return Ok(Ok((Head::Unsigned(u64::from(marker)), at + 1))),
-        0x80..=0x8f => return Ok(Ok((Head::Map(u64::from(marker & 0x0f)), at + 1))),
-        0x90..=0x9f => return Ok(Ok((Head::Array(u64::from(marker & 0x0f)), at + 1))),
-        0xa0..=0xbf => return Ok(Ok((Head::Raw(usize::from(marker & 0x1f)), at + 1))),
-        0xe0..=0xff => {
-            return Ok(Ok((
-                Head::Negative(i64::from(marker.cast_signed())),
-                at + 1,
-            )));
-        }
-        0xc0 => return Ok(Ok((Head::Nil, at + 1))),
-        0xc1 => return Err(MsgpackProblem::Reserved),
-        0xc2 | 0xc3 => return Ok(Ok((Head::Bool(marker == 0xc3), at + 1))),
-        // The type byte of an extension counts as part of its body.
-        0xd4..=0xd8 => return Ok(Ok((Head::Ext(1 + (1 << (marker - 0xd4))), at + 1))),
-        0xc4 | 0xd9 => (1, |n| Head::Raw(size(n))),
-        0xc5 | 0xda => (2, |n| Head::Raw(size(n))),
-        0xc6 | 0xdb => (4, |n| Head::Raw(size(n))),
-        0xc7 => (1, |n| Head::Ext(size(n + 1))),
-        0xc8 => (2, |n| Head::Ext(size(n + 1))),
-        0xc9 => (4, |n| Head::Ext(size(n + 1))),
-        0xca => (4, |_| Head::Float),
-        0xcb => (8, |_| Head::Float),
-        0xcc => (1, Head::Unsigned),
-        0xcd => (2, Head::Unsigned),
-        0xce => (4, Head::Unsigned),
-        0xcf => (8, Head::Unsigned),
-        0xd0 => (1, |n| signed(i64::from((n as u8).cast_signed()))),
-        0xd1 => (2, |n| signed(i64::from((n as u16).cast_signed()))),
-        0xd2 => (4, |n| signed(i64::from((n as u32).cast_signed()))),
-        0xd3 => (8, |n| signed(n.cast_signed())),
-        0xdc => (2, Head::Array),
-        0xdd => (4, Head::Array),
-        0xde => (2, Head::Map),
-        0xdf => (4, Head::Map),
-    };
-    let end = at + 1 + width;
-    Ok(number(input, at + 1, width).map_or(Err(end), |n| Ok((make(n), end))))
-}
-
-fn size(declared: u64) -> usize {
-    usize::try_from(declared).unwrap_or(usize::MAX)
-}
-
-fn signed(number: i64) -> Head {
-    u64::try_from(number).map_or(Head::Negative(number), Head::Unsigned)
-}
-
-/// Result of scanning a value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scan {
-    /// The value ends before this position.
-    End(usize),
-    /// The input must reach this position at least.
-    Needs(usize),
-}
-
-/// Finds the end of one value without building it, and resumes where it stopped when more of the
-/// same input has arrived.
-#[derive(Debug)]
-pub(super) struct Scanner {
-    at: usize,
-    /// Number of remaining values for every open container.
-    open: Vec<u64>,
-    depth_max: usize,
-    /// The value must be a map.
-    structure: bool,
-}
-
-impl Scanner {
-    /// Scans any value that starts at `at`.
-    fn value(at: usize) -> Self {
-        Self {
-            at,
-            open: Vec::new(),
-            depth_max: MSGPACK_DEPTH_MAX,
-            structure: false,
-        }
-    }
-
-    /// Scans a structure that starts at `at`; the depth limit applies to its fields.
-    pub(super) fn structure(at: usize) -> Self {
-        Self {
-            at,
-            open: Vec::new(),
-            depth_max: MSGPACK_DEPTH_MAX + 1,
-            structure: true,
-        }
-    }
-
-    /// Continues the scan. `input` is all input so far, from its very start.
-    pub(super) fn scan(&mut self, input: &[u8]) -> Result<Scan> {
-        loop {
-            let (head, head_end) = match head(input, self.at)? {
-                Ok(found) => found,
-                Err(needed) => return Ok(Scan::Needs(needed)),
-            };
-            if std::mem::take(&mut self.structure) && !matches!(head, Head::Map(_)) {
-                return Err(MsgpackProblem::NotAMap(input[self.at]));
-            }
-            let end = match head {
-                Head::Raw(bytes) | Head::Ext(bytes) => head_end.saturating_add(bytes),
-                _ => head_end,
-            };
-            if end > input.len() {
-                return Ok(Scan::Needs(end));
-            }
-            self.at = end;
-            let values = match head {
-                Head::Array(values) => Some(values),
-                Head::Map(pairs) => Some(2 * pairs),
-                _ => None,
-            };
-            if let Some(values) = values {
-                if self.open.len() == self.depth_max {
-                    return Err(MsgpackProblem::TooDeep);
-                }
-                if values > 0 {
-                    self.open.push(values);
-                    continue;
-                }
-            }
-            while let Some(left) = self.open.last_mut() {
-                *left -= 1;
-                if *left > 0 {
-                    break;
-                }
-                self.open.pop();
-            }
-            if self.open.is_empty() {
-                return Ok(Scan::End(self.at));
-            }
-        }
-    }
-}
+use super::error::{MsgpackProblem, quote};
+use super::limits::MSGPACK_DEPTH_MAX;
 
 /// Value of a field, limited to the types that the protocol uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,76 +28,203 @@ pub(super) enum Value<'a> {
     Other(&'static str),
 }
 
-/// The fields of one structure, in input order.
+impl Value<'_> {
+    /// Formats the value for an error.
+    pub(super) fn describe(self) -> String {
+        match self {
+            Self::Nil => "nil".to_owned(),
+            Self::Bool(value) => value.to_string(),
+            Self::Unsigned(value) => value.to_string(),
+            Self::Negative(value) => value.to_string(),
+            Self::Raw(bytes) => quote(bytes),
+            Self::Other(kind) => kind.to_owned(),
+        }
+    }
+}
+
+/// Passes each key and value of the structure at the start of `input` to `take`. Bytes after the
+/// structure are ignored.
+pub(super) fn read_structure<'a>(
+    mut input: &'a [u8],
+    mut take: impl FnMut(&'a [u8], Value<'a>),
+) -> Result<(), MsgpackProblem> {
+    let fields = match rmp::decode::read_map_len(&mut input) {
+        Ok(0) => Err(MsgpackProblem::EmptyMap),
+        Ok(fields) => Ok(fields),
+        Err(ValueReadError::TypeMismatch(marker)) => Err(MsgpackProblem::NotAMap(marker.into())),
+        Err(_) => Err(MsgpackProblem::Truncated),
+    }?;
+    let mut values = rmp_serde::Deserializer::from_read_ref(input);
+    // The library rejects the level that it is given. It counts an extension as a level, too.
+    values.set_max_depth(MSGPACK_DEPTH_MAX + 1);
+    for _ in 0..fields {
+        match values.deserialize_any(ValueVisitor).map_err(problem)? {
+            Value::Raw(key) => take(key, values.deserialize_any(ValueVisitor).map_err(problem)?),
+            other => return Err(MsgpackProblem::Key(other.describe())),
+        }
+    }
+    Ok(())
+}
+
+fn problem(error: rmp_serde::decode::Error) -> MsgpackProblem {
+    // `ValueVisitor` accepts every type, so the end of the input is the only other cause.
+    match error {
+        rmp_serde::decode::Error::DepthLimitExceeded => MsgpackProblem::TooDeep,
+        rmp_serde::decode::Error::TypeMismatch(_) => MsgpackProblem::Reserved,
+        _ => MsgpackProblem::Truncated,
+    }
+}
+
+struct ValueVisitor;
+
+impl<'a> Visitor<'a> for ValueVisitor {
+    type Value = Value<'a>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("any value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value<'a>, E> {
+        Ok(Value::Nil)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value<'a>, E> {
+        Ok(Value::Bool(value))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value<'a>, E> {
+        Ok(Value::Unsigned(value))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value<'a>, E> {
+        Ok(u64::try_from(value).map_or(Value::Negative(value), Value::Unsigned))
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Value<'a>, E> {
+        Ok(Value::Other("a float"))
+    }
+
+    fn visit_borrowed_str<E>(self, value: &'a str) -> Result<Value<'a>, E> {
+        Ok(Value::Raw(value.as_bytes()))
+    }
+
+    /// Also called for a string that is not UTF-8.
+    fn visit_borrowed_bytes<E>(self, value: &'a [u8]) -> Result<Value<'a>, E> {
+        Ok(Value::Raw(value))
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, array: A) -> Result<Value<'a>, A::Error> {
+        IgnoredAny.visit_seq(array)?;
+        Ok(Value::Other("an array"))
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, map: A) -> Result<Value<'a>, A::Error> {
+        IgnoredAny.visit_map(map)?;
+        Ok(Value::Other("a map"))
+    }
+
+    fn visit_newtype_struct<D: Deserializer<'a>>(self, body: D) -> Result<Value<'a>, D::Error> {
+        IgnoredAny.visit_newtype_struct(body)?;
+        Ok(Value::Other("an extension"))
+    }
+}
+
+/// Result of scanning a structure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scan {
+    /// The structure ends before this position.
+    End(usize),
+    /// The input must reach this position at least.
+    Needs(usize),
+}
+
+/// Finds the end of one structure without reading its values, and resumes where it stopped when
+/// more of the same input has arrived.
 #[derive(Debug)]
-pub(super) struct Fields<'a> {
-    input: &'a [u8],
+pub(super) struct Scanner {
     at: usize,
-    left: u64,
+    /// Number of remaining values for every open container.
+    open: Vec<u64>,
 }
 
-impl<'a> Fields<'a> {
-    /// Starts reading the structure at the start of `input`; bytes after it are ignored.
-    pub(super) fn open(input: &'a [u8]) -> Result<Self> {
-        match head(input, 0)? {
-            Ok((Head::Map(0), _)) => Err(MsgpackProblem::EmptyMap),
-            Ok((Head::Map(left), at)) => Ok(Self { input, at, left }),
-            Ok(_) => Err(MsgpackProblem::NotAMap(input[0])),
-            Err(needed) => Err(truncated(input, needed)),
-        }
+impl Scanner {
+    /// Scans a structure that starts at `at`; the depth limit applies to its fields.
+    pub(super) fn structure(at: usize) -> Self {
+        let open = Vec::new();
+        Self { at, open }
     }
 
-    /// Returns the next key and value; `None` after the last.
-    pub(super) fn next(&mut self) -> Result<Option<(&'a [u8], Value<'a>)>> {
-        if self.left == 0 {
-            return Ok(None);
-        }
-        self.left -= 1;
-        let key_at = self.at;
-        let Value::Raw(key) = self.value()? else {
-            return Err(MsgpackProblem::Key(self.input[key_at]));
-        };
-        Ok(Some((key, self.value()?)))
-    }
-
-    fn value(&mut self) -> Result<Value<'a>> {
-        let start = self.at;
-        let (head, end) =
-            head(self.input, start)?.map_err(|needed| truncated(self.input, needed))?;
-        self.at = end;
-        Ok(match head {
-            Head::Nil => Value::Nil,
-            Head::Bool(value) => Value::Bool(value),
-            Head::Unsigned(value) => Value::Unsigned(value),
-            Head::Negative(value) => Value::Negative(value),
-            Head::Float => Value::Other("a float"),
-            Head::Raw(bytes) => {
-                let raw = self.input[end..]
-                    .get(..bytes)
-                    .ok_or_else(|| truncated(self.input, end.saturating_add(bytes)))?;
-                self.at = end + bytes;
-                Value::Raw(raw)
+    /// Continues the scan. `input` is all input so far, from its very start.
+    pub(super) fn scan(&mut self, input: &[u8]) -> Result<Scan, MsgpackProblem> {
+        while let Some(&marker) = input.get(self.at) {
+            let layout = layout(marker);
+            if self.open.is_empty() && !matches!(layout, Ok((.., Unit::Pairs))) {
+                return Err(MsgpackProblem::NotAMap(marker));
             }
-            Head::Ext(_) => self.skip(start, "an extension")?,
-            Head::Array(_) => self.skip(start, "an array")?,
-            Head::Map(_) => self.skip(start, "a map")?,
-        })
-    }
-
-    fn skip(&mut self, start: usize, what: &'static str) -> Result<Value<'a>> {
-        match Scanner::value(start).scan(self.input)? {
-            Scan::End(end) => self.at = end,
-            Scan::Needs(needed) => return Err(truncated(self.input, needed)),
+            let (width, implied, unit) = layout?;
+            let head_end = self.at + 1 + width;
+            let Some(declared) = input.get(self.at + 1..head_end) else {
+                return Ok(Scan::Needs(head_end));
+            };
+            let declared = declared.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
+            let count = declared + u64::from(implied);
+            let (bytes, values) = match unit {
+                Unit::Bytes => (count, 0),
+                _ if self.open.len() > MSGPACK_DEPTH_MAX => return Err(MsgpackProblem::TooDeep),
+                Unit::Values => (0, count),
+                Unit::Pairs => (0, 2 * count),
+            };
+            let end = head_end.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
+            if end > input.len() {
+                return Ok(Scan::Needs(end));
+            }
+            self.at = end;
+            if let Some(left) = self.open.last_mut() {
+                *left -= 1;
+            }
+            self.open.push(values);
+            while self.open.pop_if(|left| *left == 0).is_some() {}
+            if self.open.is_empty() {
+                return Ok(Scan::End(end));
+            }
         }
-        Ok(Value::Other(what))
+        Ok(Scan::Needs(self.at + 1))
     }
 }
 
-fn truncated(input: &[u8], needed: usize) -> MsgpackProblem {
-    MsgpackProblem::Truncated {
-        needed,
-        available: input.len(),
-    }
+/// Unit of the size of a value.
+enum Unit {
+    Bytes,
+    Values,
+    Pairs,
+}
+
+/// Returns the width of the size that follows `marker`, the size that the marker itself implies,
+/// and the unit of their sum. The type byte of an extension counts as part of its body.
+fn layout(marker: u8) -> Result<(usize, u8, Unit), MsgpackProblem> {
+    use Marker::*;
+    Ok(match Marker::from_u8(marker) {
+        Reserved => return Err(MsgpackProblem::Reserved),
+        Null | False | True | FixPos(_) | FixNeg(_) => (0, 0, Unit::Bytes),
+        U8 | I8 => (0, 1, Unit::Bytes),
+        U16 | I16 => (0, 2, Unit::Bytes),
+        U32 | I32 | F32 => (0, 4, Unit::Bytes),
+        U64 | I64 | F64 => (0, 8, Unit::Bytes),
+        FixStr(bytes) => (0, bytes, Unit::Bytes),
+        Str8 | Bin8 => (1, 0, Unit::Bytes),
+        Str16 | Bin16 => (2, 0, Unit::Bytes),
+        Str32 | Bin32 => (4, 0, Unit::Bytes),
+        FixExt1 | FixExt2 | FixExt4 | FixExt8 | FixExt16 => {
+            (0, 1 + (1 << (marker - FixExt1.to_u8())), Unit::Bytes)
+        }
+        Ext8 | Ext16 | Ext32 => (1 << (marker - Ext8.to_u8()), 1, Unit::Bytes),
+        FixArray(values) => (0, values, Unit::Values),
+        Array16 => (2, 0, Unit::Values),
+        Array32 => (4, 0, Unit::Values),
+        FixMap(pairs) => (0, pairs, Unit::Pairs),
+        Map16 => (2, 0, Unit::Pairs),
+        Map32 => (4, 0, Unit::Pairs),
+    })
 }
 
 /// Appends values to a message.
@@ -303,16 +269,8 @@ impl Writer<'_> {
     /// Writes the shortest form, also for Go's signed fields: every generation reads it.
     pub(super) fn unsigned(&mut self, key: &str, value: u64) -> &mut Self {
         self.raw(key.as_bytes());
-        let bytes = value.to_be_bytes();
-        let (marker, width) = match value {
-            0..=0x7f => (bytes[7], 0),
-            0x80..=0xff => (0xcc, 1),
-            0x100..=0xffff => (0xcd, 2),
-            0x1_0000..=0xffff_ffff => (0xce, 4),
-            0x1_0000_0000.. => (0xcf, 8),
-        };
-        self.0.push(marker);
-        self.0.extend_from_slice(&bytes[8 - width..]);
+        // Writing to a vector cannot fail.
+        let _ = rmp::encode::write_uint(self.0, value);
         self
     }
 
@@ -327,8 +285,7 @@ impl Writer<'_> {
                 self.0.extend_from_slice(&bytes);
             }
         }
-        self.0
-            .extend_from_slice(&value[..value.len().min(size(u64::from(length)))]);
+        self.0.extend_from_slice(&value[..length as usize]);
     }
 }
 

@@ -1,12 +1,219 @@
-//! Golden bytes for tests, by name.
+//! Messages and bytes for tests. The integration tests include this file, too.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use memberlist::wire::{ClusterFilter, encode_message, message::*};
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the bytes called `name` in `tests/vectors/constructed.txt`.
-pub(super) fn golden(name: &str) -> Vec<u8> {
-    let table = include_str!("../../tests/vectors/constructed.txt");
-    let found = table
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    let hex = found.unwrap_or_else(|| panic!("no golden bytes called {name}"));
+pub(crate) fn golden(name: &str) -> Vec<u8> {
+    let mut lines = include_str!("../../tests/vectors/constructed.txt").lines();
+    let hex = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    unhex(hex.unwrap_or_else(|| panic!("no golden bytes called {name}")))
+}
+
+pub(crate) fn unhex(hex: &str) -> Vec<u8> {
     let byte = |index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap();
     (0..hex.len()).step_by(2).map(byte).collect()
+}
+
+pub(crate) fn filter(name: &str) -> ClusterFilter {
+    ClusterFilter {
+        name: name.to_owned(),
+        accept_missing: false,
+    }
+}
+
+/// A filter that also accepts messages without a cluster name.
+pub(crate) fn lenient(name: &str) -> ClusterFilter {
+    ClusterFilter {
+        name: name.to_owned(),
+        accept_missing: true,
+    }
+}
+
+pub(crate) fn address(last: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, last], 7946))
+}
+
+/// The address 10.0.0.`last` in sixteen bytes.
+pub(crate) fn mapped(last: u8) -> RawIp {
+    RawIp::V16([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, last])
+}
+
+/// Announcement of `n{id}` at 10.0.0.`id`.
+pub(crate) fn alive(id: u8, incarnation: u32) -> Alive {
+    alive_at(&format!("n{id}"), address(id), incarnation)
+}
+
+pub(crate) fn alive_at(name: &str, addr: SocketAddr, incarnation: u32) -> Alive {
+    Alive {
+        incarnation,
+        node: name.to_owned(),
+        addr: addr.ip().into(),
+        port: addr.port(),
+        meta: Bytes::new(),
+        versions: Versions::OURS,
+    }
+}
+
+pub(crate) fn probe(seq_no: u32, node: &str) -> Ping {
+    Ping {
+        seq_no,
+        node: node.to_owned(),
+        source: None,
+    }
+}
+
+pub(crate) fn ping(seq_no: u32, node: &str) -> Message {
+    Message::Ping(probe(seq_no, node))
+}
+
+/// Request to probe `n{id}`.
+pub(crate) fn relay_request(seq_no: u32, id: u8, nack: bool) -> IndirectPing {
+    IndirectPing {
+        seq_no,
+        target: address(id).ip().into(),
+        port: 7946,
+        node: format!("n{id}"),
+        nack,
+        source: None,
+    }
+}
+
+pub(crate) fn indirect(seq_no: u32, id: u8, nack: bool) -> Message {
+    Message::IndirectPing(relay_request(seq_no, id, nack))
+}
+
+pub(crate) fn source(addr: SocketAddr, node: &str) -> Option<Source> {
+    let (addr, port, node) = (addr.ip().into(), addr.port(), node.to_owned());
+    Some(Source { addr, port, node })
+}
+
+pub(crate) fn ack(seq_no: u32) -> Message {
+    let payload = Bytes::new();
+    Message::Ack(Ack { seq_no, payload })
+}
+
+pub(crate) fn stream_ack(seq_no: u32) -> StreamMessage {
+    let payload = Bytes::new();
+    StreamMessage::Ack(Ack { seq_no, payload })
+}
+
+pub(crate) fn nack(seq_no: u32) -> Message {
+    Message::Nack(Nack { seq_no })
+}
+
+pub(crate) fn suspect(node: &str, incarnation: u32, from: &str) -> Message {
+    Message::Suspect(accusation(node, incarnation, from))
+}
+
+pub(crate) fn dead(node: &str, incarnation: u32, from: &str) -> Message {
+    Message::Dead(accusation(node, incarnation, from))
+}
+
+fn accusation(node: &str, incarnation: u32, from: &str) -> Accusation {
+    Accusation {
+        incarnation,
+        node: node.to_owned(),
+        from: from.to_owned(),
+    }
+}
+
+pub(crate) fn user(content: &[u8]) -> Message {
+    Message::User(Bytes::copy_from_slice(content))
+}
+
+/// Table entry with the fields of an announcement.
+pub(crate) fn table_entry(alive: Alive, state: NodeState) -> PushNode {
+    PushNode {
+        name: alive.node,
+        addr: alive.addr,
+        port: alive.port,
+        meta: alive.meta,
+        incarnation: alive.incarnation,
+        state,
+        versions: alive.versions,
+    }
+}
+
+pub(crate) fn table(join: bool, nodes: Vec<PushNode>, state: impl Into<Bytes>) -> PushPull {
+    PushPull {
+        join,
+        nodes,
+        user_state: state.into(),
+    }
+}
+
+/// Encodes a message of the cluster "default", also an irrefutable accusation, which the encoder
+/// refuses to write.
+pub(crate) fn encode(message: &Message) -> Vec<u8> {
+    let mut message = message.clone();
+    if let Message::Suspect(accusation) | Message::Dead(accusation) = &mut message
+        && accusation.incarnation == u32::MAX
+    {
+        accusation.incarnation -= 1;
+        let mut bytes = encode_message(&message, "default");
+        let last = bytes.iter().position(|byte| *byte == 0xfe).unwrap();
+        bytes[last] = 0xff;
+        return bytes;
+    }
+    encode_message(&message, "default")
+}
+
+/// Encodes any compound, including those that the builder never writes.
+pub(crate) fn compound(parts: &[&[u8]]) -> Vec<u8> {
+    let mut out = vec![7, u8::try_from(parts.len()).unwrap()];
+    for part in parts {
+        out.extend(u16::try_from(part.len()).unwrap().to_be_bytes());
+    }
+    [out, parts.concat()].concat()
+}
+
+/// Encodes a string in msgpack.
+pub(crate) fn raw(bytes: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(bytes.len()).unwrap().to_be_bytes();
+    [&[0xda][..], &length, bytes].concat()
+}
+
+/// Encodes a map with these fields. Their values are msgpack; an empty one omits its field.
+pub(crate) fn map(fields: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut out = vec![0x80];
+    for (key, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
+        out[0] += 1;
+        out.extend([&[0xa0 | key.len() as u8], key.as_bytes(), value].concat());
+    }
+    out
+}
+
+/// Encodes a message that is a [`map`].
+pub(crate) fn structure(type_id: u8, fields: &[(&str, &[u8])]) -> Vec<u8> {
+    [vec![type_id], map(fields)].concat()
+}
+
+/// Encodes a [`map`] that is valid as an announcement and as a table entry, except that `key` has
+/// `value`. It has no cluster name.
+pub(crate) fn node_with(key: &str, value: &[u8]) -> Vec<u8> {
+    let mut fields: Vec<(&str, &[u8])> = vec![
+        ("Addr", b"\xa4\x7f\x00\x00\x01"),
+        ("Incarnation", b"\x01"),
+        ("Meta", b"\xc0"),
+        ("Name", b"\xa1n"),
+        ("Node", b"\xa1n"),
+        ("Port", b"\x07"),
+        ("State", b"\x00"),
+        ("Vsn", b"\xa6\x01\x05\x02\x00\x00\x00"),
+    ];
+    fields.retain(|field| field.0 != key);
+    fields.push((key, value));
+    map(&fields)
+}
+
+/// Encodes the head of a state exchange without a cluster name. The arguments are msgpack.
+pub(crate) fn exchange_head(nodes: &[u8], state_bytes: &[u8]) -> Vec<u8> {
+    structure(6, &[("Nodes", nodes), ("UserStateLen", state_bytes)])
 }

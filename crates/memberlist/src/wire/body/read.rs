@@ -4,101 +4,68 @@
 use bytes::Bytes;
 
 use super::{
-    super::{
-        ClusterFilter,
-        error::{CompressionProblem, WireError, quote},
-        limits::{
-            ACK_PAYLOAD_BYTES_MAX, ERROR_TEXT_BYTES_MAX, PUSH_NODES_MAX, USER_MESSAGE_BYTES_MAX,
-            USER_STATE_BYTES_MAX,
-        },
-        message::{Accusation, Ack, Alive, IndirectPing, Nack, NodeState, Ping, PushNode},
-    },
     PushPullHeader, Result,
-    check::{
-        alive_incarnation, bytes_up_to, check_cluster, invalid, length, meta, name, name_or_empty,
-        node_addr, raw_ip, source, versions,
-    },
-    record::Record,
+    field::{Field, fields},
+};
+use crate::wire::{
+    ClusterFilter,
+    error::{CompressionProblem, WireError, quote},
+    limits::*,
+    message::*,
 };
 
 /// The name may be missing from a probe: every receiver then answers it.
 pub(in crate::wire) fn decode_ping(input: &[u8]) -> Result<Ping<&str>> {
-    let structure = "ping";
-    let (mut node, mut seq_no) = ("", 0);
-    let (mut source_addr, mut source_port, mut source_node) = (&[][..], 0, "");
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Node" => node = field.text()?,
-            b"SeqNo" => seq_no = field.u32()?,
-            b"SourceAddr" => source_addr = field.bytes()?,
-            b"SourceNode" => source_node = field.text()?,
-            b"SourcePort" => source_port = field.u16()?,
-            _ => {}
-        }
-    }
+    let keys = ["Node", "SeqNo", "SourceAddr", "SourceNode", "SourcePort"];
+    let [node, seq_no, source @ ..] = fields("ping", input, keys)?;
     Ok(Ping {
-        seq_no,
-        node: name_or_empty(structure, "Node", node)?,
-        source: source(structure, source_addr, source_port, source_node)?,
+        seq_no: seq_no.integer()?,
+        node: node.name_or_empty()?,
+        source: decode_source(source)?,
     })
 }
 
 pub(in crate::wire) fn decode_indirect_ping(input: &[u8]) -> Result<IndirectPing<&str>> {
-    let structure = "indirectPingReq";
-    let (mut nack, mut node, mut port, mut seq_no, mut target) = (false, "", 0, 0, &[][..]);
-    let (mut source_addr, mut source_port, mut source_node) = (&[][..], 0, "");
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Nack" => nack = field.bool()?,
-            b"Node" => node = field.text()?,
-            b"Port" => port = field.u16()?,
-            b"SeqNo" => seq_no = field.u32()?,
-            b"SourceAddr" => source_addr = field.bytes()?,
-            b"SourceNode" => source_node = field.text()?,
-            b"SourcePort" => source_port = field.u16()?,
-            b"Target" => target = field.bytes()?,
-            _ => {}
-        }
-    }
+    let keys = [
+        "Nack",
+        "Node",
+        "Port",
+        "SeqNo",
+        "Target",
+        "SourceAddr",
+        "SourceNode",
+        "SourcePort",
+    ];
+    let [nack, node, port, seq_no, target, source @ ..] = fields("indirectPingReq", input, keys)?;
     Ok(IndirectPing {
-        seq_no,
-        target: raw_ip(structure, "Target", target)?,
-        port,
-        node: name(structure, "Node", node)?,
-        nack,
-        source: source(structure, source_addr, source_port, source_node)?,
+        seq_no: seq_no.integer()?,
+        target: target.ip()?,
+        port: port.integer()?,
+        node: node.name()?,
+        nack: nack.bool()?,
+        source: decode_source(source)?,
     })
 }
 
+/// Returns the address to which the requester wants its ack, if it sent both an address and a port.
+/// Otherwise the ack goes to the source of the datagram.
+fn decode_source([addr, node, port]: [Field<'_>; 3]) -> Result<Option<Source<&str>>> {
+    let (node, port) = (node.name_or_empty()?, port.integer()?);
+    let addr = RawIp::from_bytes(addr.bytes()?).filter(|_| port != 0);
+    Ok(addr.map(|addr| Source { addr, port, node }))
+}
+
 pub(in crate::wire) fn decode_ack(input: &[u8]) -> Result<Ack<&[u8]>> {
-    let structure = "ackResp";
-    let (mut payload, mut seq_no) = (&[][..], 0);
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Payload" => payload = field.bytes()?,
-            b"SeqNo" => seq_no = field.u32()?,
-            _ => {}
-        }
-    }
-    let limit = (ACK_PAYLOAD_BYTES_MAX, "at most 512 bytes");
+    let [payload, seq_no] = fields("ackResp", input, ["Payload", "SeqNo"])?;
     Ok(Ack {
-        seq_no,
-        payload: bytes_up_to(structure, "Payload", payload, limit)?,
+        seq_no: seq_no.integer()?,
+        payload: payload.bytes_up_to(ACK_PAYLOAD_BYTES_MAX, "at most 512 bytes")?,
     })
 }
 
 pub(in crate::wire) fn decode_nack(input: &[u8]) -> Result<Nack> {
-    let mut seq_no = 0;
-    let mut record = Record::open("nackResp", input)?;
-    while let Some(field) = record.next()? {
-        if field.key == b"SeqNo" {
-            seq_no = field.u32()?;
-        }
-    }
-    Ok(Nack { seq_no })
+    let [seq_no] = fields("nackResp", input, ["SeqNo"])?;
+    seq_no.integer().map(|seq_no| Nack { seq_no })
 }
 
 /// Decodes suspect or dead, as named by `structure`.
@@ -107,22 +74,13 @@ pub(in crate::wire) fn decode_accusation<'a>(
     input: &'a [u8],
     filter: &ClusterFilter,
 ) -> Result<Accusation<&'a str>> {
-    let (mut cluster, mut from, mut incarnation, mut node) = (None, "", 0, "");
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"ClusterName" => cluster = Some(field.bytes()?),
-            b"From" => from = field.text()?,
-            b"Incarnation" => incarnation = field.u32()?,
-            b"Node" => node = field.text()?,
-            _ => {}
-        }
-    }
-    check_cluster(structure, cluster, filter)?;
+    let keys = ["ClusterName", "From", "Incarnation", "Node"];
+    let [cluster, from, incarnation, node] = fields(structure, input, keys)?;
+    cluster.check_cluster(filter)?;
     Ok(Accusation {
-        incarnation,
-        node: name(structure, "Node", node)?,
-        from: name_or_empty(structure, "From", from)?,
+        incarnation: incarnation.integer()?,
+        node: node.name()?,
+        from: from.name_or_empty()?,
     })
 }
 
@@ -130,30 +88,24 @@ pub(in crate::wire) fn decode_alive<'a>(
     input: &'a [u8],
     filter: &ClusterFilter,
 ) -> Result<Alive<&'a str, &'a [u8]>> {
-    let structure = "alive";
-    let (mut addr, mut cluster, mut incarnation) = (&[][..], None, 0);
-    let (mut meta_bytes, mut node, mut port, mut vsn) = (&[][..], "", 0, &[][..]);
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Addr" => addr = field.bytes()?,
-            b"ClusterName" => cluster = Some(field.bytes()?),
-            b"Incarnation" => incarnation = field.u32()?,
-            b"Meta" => meta_bytes = field.bytes()?,
-            b"Node" => node = field.text()?,
-            b"Port" => port = field.u16()?,
-            b"Vsn" => vsn = field.bytes()?,
-            _ => {}
-        }
-    }
-    check_cluster(structure, cluster, filter)?;
+    let keys = [
+        "Addr",
+        "ClusterName",
+        "Incarnation",
+        "Meta",
+        "Node",
+        "Port",
+        "Vsn",
+    ];
+    let [addr, cluster, incarnation, meta, node, port, versions] = fields("alive", input, keys)?;
+    cluster.check_cluster(filter)?;
     Ok(Alive {
-        incarnation: alive_incarnation(structure, incarnation)?,
-        node: name(structure, "Node", node)?,
-        addr: node_addr(structure, addr)?,
-        port,
-        meta: meta(structure, meta_bytes)?,
-        versions: versions(structure, vsn)?,
+        incarnation: incarnation.incarnation(true)?,
+        node: node.name()?,
+        addr: addr.unicast_ip()?,
+        port: port.integer()?,
+        meta: meta.bytes_up_to(META_BYTES_MAX, "at most 512 bytes")?,
+        versions: versions.versions()?,
     })
 }
 
@@ -161,115 +113,66 @@ pub(in crate::wire) fn decode_push_pull_header(
     input: &[u8],
     filter: &ClusterFilter,
 ) -> Result<PushPullHeader> {
-    let structure = "pushPullHeader";
-    let (mut cluster, mut join, mut nodes, mut user_state_bytes) = (None, false, 0, 0);
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"ClusterName" => cluster = Some(field.bytes()?),
-            b"Join" => join = field.bool()?,
-            b"Nodes" => nodes = field.int()?,
-            b"UserStateLen" => user_state_bytes = field.int()?,
-            _ => {}
-        }
-    }
-    check_cluster(structure, cluster, filter)?;
+    let keys = ["ClusterName", "Join", "Nodes", "UserStateLen"];
+    let [cluster, join, nodes, user_state] = fields("pushPullHeader", input, keys)?;
+    cluster.check_cluster(filter)?;
     Ok(PushPullHeader {
-        join,
-        nodes: length("Nodes", nodes, PUSH_NODES_MAX)?,
-        user_state_bytes: length("UserStateLen", user_state_bytes, USER_STATE_BYTES_MAX)?,
+        join: join.bool()?,
+        nodes: nodes.length(PUSH_NODES_MAX)?,
+        user_state_bytes: user_state.length(USER_STATE_BYTES_MAX)?,
     })
 }
 
 pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
-    let structure = "pushNodeState";
-    let (mut addr, mut incarnation, mut meta_bytes) = (&[][..], 0, &[][..]);
-    let (mut node, mut port, mut state, mut vsn) = ("", 0, 0, &[][..]);
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Addr" => addr = field.bytes()?,
-            b"Incarnation" => incarnation = field.u32()?,
-            b"Meta" => meta_bytes = field.bytes()?,
-            b"Name" => node = field.text()?,
-            b"Port" => port = field.u16()?,
-            b"State" => state = field.int()?,
-            b"Vsn" => vsn = field.bytes()?,
-            _ => {}
-        }
-    }
-    let state = match state {
+    let keys = [
+        "Addr",
+        "Incarnation",
+        "Meta",
+        "Name",
+        "Port",
+        "State",
+        "Vsn",
+    ];
+    let [addr, incarnation, meta, name, port, state, vsn] = fields("pushNodeState", input, keys)?;
+    let state = match state.integer::<i64>()? {
         0 => NodeState::Alive,
         1 => NodeState::Suspect,
         2 => NodeState::Dead,
         3 => NodeState::Left,
-        other => return Err(invalid(structure, "State", other.to_string(), "0 to 3")),
+        other => return Err(state.invalid(other, "0 to 3")),
     };
-    if state == NodeState::Alive {
-        alive_incarnation(structure, incarnation)?;
-    }
     Ok(PushNode {
-        name: name(structure, "Name", node)?.to_owned(),
-        addr: node_addr(structure, addr)?,
-        port,
-        meta: Bytes::copy_from_slice(meta(structure, meta_bytes)?),
-        incarnation,
+        incarnation: incarnation.incarnation(state == NodeState::Alive)?,
+        name: name.name()?.to_owned(),
+        addr: addr.unicast_ip()?,
+        port: port.integer()?,
+        meta: Bytes::copy_from_slice(meta.bytes_up_to(META_BYTES_MAX, "at most 512 bytes")?),
         state,
-        versions: versions(structure, vsn)?,
+        versions: vsn.versions()?,
     })
 }
 
 /// Returns the length of the application message that follows on the stream, in bytes.
 pub(in crate::wire) fn decode_user_header(input: &[u8]) -> Result<usize> {
-    let mut bytes = 0;
-    let mut record = Record::open("userMsgHeader", input)?;
-    while let Some(field) = record.next()? {
-        if field.key == b"UserMsgLen" {
-            bytes = field.int()?;
-        }
-    }
-    length("UserMsgLen", bytes, USER_MESSAGE_BYTES_MAX)
+    let [bytes] = fields("userMsgHeader", input, ["UserMsgLen"])?;
+    bytes.length(USER_MESSAGE_BYTES_MAX)
 }
 
 /// Returns the text of an error reply, without control characters.
 pub(in crate::wire) fn decode_error(input: &[u8]) -> Result<String> {
-    let structure = "errResp";
-    let mut text = "";
-    let mut record = Record::open(structure, input)?;
-    while let Some(field) = record.next()? {
-        if field.key == b"Error" {
-            text = field.text()?;
-        }
+    let [error] = fields("errResp", input, ["Error"])?;
+    let reason = error.text()?;
+    if reason.len() > ERROR_TEXT_BYTES_MAX {
+        return Err(error.invalid(quote(reason.as_bytes()), "at most 4096 bytes"));
     }
-    if text.len() > ERROR_TEXT_BYTES_MAX {
-        return Err(invalid(
-            structure,
-            "Error",
-            quote(text.as_bytes()),
-            "at most 4096 bytes",
-        ));
-    }
-    Ok(text
-        .chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect())
+    Ok(reason.replace(char::is_control, " "))
 }
 
 /// Returns the compressed bytes.
 pub(in crate::wire) fn decode_compress(input: &[u8]) -> Result<&[u8]> {
-    let (mut algorithm, mut data) = (0, &[][..]);
-    let mut record = Record::open("compress", input)?;
-    while let Some(field) = record.next()? {
-        match field.key {
-            b"Algo" => algorithm = field.u8()?,
-            b"Buf" => data = field.bytes()?,
-            _ => {}
-        }
+    let [algorithm, data] = fields("compress", input, ["Algo", "Buf"])?;
+    match algorithm.integer()? {
+        0 => data.bytes(),
+        other => Err(WireError::Compression(CompressionProblem::Algorithm(other))),
     }
-    if algorithm != 0 {
-        return Err(WireError::Compression(CompressionProblem::Algorithm(
-            algorithm,
-        )));
-    }
-    Ok(data)
 }

@@ -4,8 +4,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::wire::message::{Ping, StreamMessage};
-use crate::wire::{ClusterFilter, StreamDecoder, StreamProgress, testing::golden};
+use crate::wire::message::StreamMessage;
+use crate::wire::testing::{filter, golden, probe};
+use crate::wire::{StreamDecoder, StreamProgress};
 
 const NONCE: Nonce = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
 
@@ -49,30 +50,18 @@ fn seal_padded(key: &Key, aad: &[u8], padded: &[u8]) -> Vec<u8> {
     [&[0][..], &NONCE, &buffer, &tag].concat()
 }
 
-fn filter() -> ClusterFilter {
-    ClusterFilter {
-        name: "default".to_owned(),
-        accept_missing: false,
-    }
-}
-
 /// Reads a stream in one piece and byte by byte, with the same result.
 fn read(
     envelope: &Envelope,
     side: StreamSide,
     bytes: &[u8],
 ) -> Result<Option<StreamMessage>, WireError> {
-    let decoder = || StreamDecoder::enveloped(filter(), envelope.clone(), side);
+    let decoder = || StreamDecoder::enveloped(filter("default"), envelope.clone(), side);
     let mut slow = decoder();
-    let mut slowly = Ok(StreamProgress::NeedMore);
-    for byte in bytes {
-        slowly = slow.feed(&[*byte]);
-        if slowly != Ok(StreamProgress::NeedMore) {
-            break;
-        }
-    }
+    let mut steps = bytes.iter().map(|byte| slow.feed(&[*byte]));
+    let last = steps.find(|step| *step != Ok(StreamProgress::NeedMore));
     let at_once = decoder().feed(bytes);
-    assert_eq!(at_once, slowly);
+    assert_eq!(at_once, last.unwrap_or(Ok(StreamProgress::NeedMore)));
     match at_once? {
         StreamProgress::NeedMore => Ok(None),
         StreamProgress::Complete(message) => Ok(Some(message)),
@@ -80,11 +69,7 @@ fn read(
 }
 
 fn ping() -> StreamMessage {
-    StreamMessage::Ping(Ping {
-        seq_no: 42,
-        node: "node-b".into(),
-        source: None,
-    })
+    StreamMessage::Ping(probe(42, "node-b"))
 }
 
 fn refused_packet(envelope: &Envelope, datagram: &[u8]) -> WireError {
@@ -169,16 +154,17 @@ fn labels_are_compared() {
     let ping = golden("ping");
     let ours = |label: &str| envelope(label, []);
     let framed = |label: &[u8]| [&[244, label.len() as u8][..], label, &ping].concat();
-    let other = |found: &str| {
-        WireError::Label(LabelProblem::Other {
-            found: found.to_owned(),
-        })
+    let other = |label: &str| {
+        let found = format!("{label:?}");
+        WireError::Label(LabelProblem::Other { found })
     };
     let malformed = || WireError::Label(LabelProblem::Malformed);
     let rows: Vec<(&str, Vec<u8>, WireError)> = vec![
-        ("", framed(b"blue"), other("\"blue\"")),
-        ("blue", framed(b"green"), other("\"green\"")),
-        ("blue", framed(b"blue2"), other("\"blue2\"")),
+        ("", framed(b"blue"), other("blue")),
+        ("blue", framed(b"green"), other("green")),
+        ("blue", framed(b"blue2"), other("blue2")),
+        ("blue", framed(b"blu"), other("blu")),
+        ("blue", framed(b"blue "), other("blue ")),
         ("blue", ping.clone(), LabelProblem::Missing.into()),
         ("blue", framed(b""), malformed()),
         ("", framed(b""), malformed()),
@@ -192,8 +178,9 @@ fn labels_are_compared() {
         for label in ["", "blue"] {
             assert_eq!(refused_packet(&ours(label), cut), malformed());
             let read = read(&ours(label), StreamSide::Dialling, cut);
-            let mut decoder = StreamDecoder::enveloped(filter(), ours(label), StreamSide::Dialling);
-            assert_eq!(read, Ok(None), "more may come");
+            let mut decoder =
+                StreamDecoder::enveloped(filter("default"), ours(label), StreamSide::Dialling);
+            assert_eq!(read, Ok(None), "incomplete");
             decoder.feed(cut).unwrap();
             assert!(decoder.finish_at_eof().is_err());
         }
@@ -202,7 +189,7 @@ fn labels_are_compared() {
     let twice = [b"\xf4\x04blue", &framed(b"blue")[..]].concat();
     let inner = ours("blue");
     let inner = inner.open_packet(&twice).unwrap();
-    let decoded = crate::wire::decode_packet(&inner, &filter());
+    let decoded = crate::wire::decode_packet(&inner, &filter("default"));
     assert_eq!(decoded.errors, [LabelProblem::Second.into()]);
     for (side, bytes) in [
         (StreamSide::Dialling, &twice),
@@ -387,7 +374,8 @@ fn messages_without_a_nonce_or_above_the_limit_are_not_sealed() {
 fn declared_lengths_are_checked_before_anything_is_read() {
     let keyed = envelope("", [counting_key(16)]);
     let head = |length: u32| {
-        let mut decoder = StreamDecoder::enveloped(filter(), keyed.clone(), StreamSide::Dialling);
+        let mut decoder =
+            StreamDecoder::enveloped(filter("default"), keyed.clone(), StreamSide::Dialling);
         decoder.feed(&stream_header(length))
     };
     for (length, accepted) in [

@@ -63,8 +63,8 @@ fn reference_compress(data: &[u8], clear: bool) -> Vec<u8> {
             code = Some(u16::from(byte));
             continue;
         };
-        if let Some(known) = table.get(&(prefix, byte)) {
-            code = Some(*known);
+        if let Some(longer) = table.get(&(prefix, byte)) {
+            code = Some(*longer);
             continue;
         }
         let full = writer.hi == CODES_MAX;
@@ -84,36 +84,55 @@ fn reference_compress(data: &[u8], clear: bool) -> Vec<u8> {
     writer.finish()
 }
 
-/// Decodes a sequence of codes up to the end code.
-fn reference_decode(codes: &[u16]) -> Result<Vec<u8>, CompressionProblem> {
-    let mut table: HashMap<u16, Vec<u8>> = HashMap::new();
+/// Decompresses LZW as Go does: least significant bit first, literals of 8 bits, codes up to 12.
+fn reference_decode(data: &[u8]) -> Result<Vec<u8>, CompressionProblem> {
     let mut output = Vec::new();
-    let mut previous: Option<Vec<u8>> = None;
-    let mut hi = END;
-    for &code in codes {
-        let word = match code {
-            0..CLEAR => vec![code as u8],
-            CLEAR => {
-                (table, previous, hi) = (HashMap::new(), None, END);
+    // Position and length in the output of the string for each code after 257.
+    let mut table: Vec<(usize, usize)> = Vec::new();
+    let mut previous: Option<(usize, usize)> = None;
+    let (mut bits, mut bit_count, mut width) = (0_u32, 0, 9);
+    let mut bytes = data.iter();
+    loop {
+        while bit_count < width {
+            let byte = bytes.next().ok_or(CompressionProblem::NoEnd)?;
+            bits |= u32::from(*byte) << bit_count;
+            bit_count += 8;
+        }
+        let code = (bits & ((1 << width) - 1)) as usize;
+        bits >>= width;
+        bit_count -= width;
+        match code {
+            256 => {
+                table.clear();
+                previous = None;
+                width = 9;
                 continue;
             }
-            END => return Ok(output),
-            _ => match (table.get(&code), &previous) {
-                (Some(word), _) => word.clone(),
-                (None, Some(previous)) if code == hi => {
-                    previous.iter().chain(&previous[..1]).copied().collect()
-                }
-                _ => return Err(CompressionProblem::InvalidCode),
-            },
-        };
-        output.extend_from_slice(&word);
-        if let Some(mut entry) = previous.replace(word.clone()).filter(|_| hi <= CODES_MAX) {
-            entry.push(word[0]);
-            table.entry(hi).or_insert(entry);
+            257 => return Ok(output),
+            _ => {}
         }
-        hi = (hi + 1).min(CODES_MAX + 1);
+        if let Some((start, length)) = previous
+            && table.len() + 258 < 4096
+        {
+            // The previous string and one more byte, which this code is about to write.
+            table.push((start, length + 1));
+        }
+        let start = output.len();
+        if code < 256 {
+            output.push(code as u8);
+        } else {
+            let &(from, length) = table
+                .get(code - 258)
+                .ok_or(CompressionProblem::InvalidCode)?;
+            for at in from..from + length {
+                output.push(output[at]);
+            }
+        }
+        previous = Some((start, output.len() - start));
+        if table.len() + 258 >= (1 << width) && width < 12 {
+            width += 1;
+        }
     }
-    Err(CompressionProblem::NoEnd)
 }
 
 fn inflate(data: &[u8], max: usize) -> Result<Vec<u8>, CompressionProblem> {
@@ -158,10 +177,9 @@ fn reads_what_go_writes_with_clears_and_what_never_clears() {
 #[test]
 fn writes_what_it_reads() {
     for sample in samples() {
-        assert_eq!(
-            inflate(&compress(&sample), sample.len()).as_ref(),
-            Ok(&sample)
-        );
+        let data = compress(&sample);
+        assert_eq!(reference_decode(&data).as_ref(), Ok(&sample));
+        assert_eq!(inflate(&data, sample.len()), Ok(sample));
     }
 }
 
@@ -204,13 +222,13 @@ fn bytes_after_the_end_code_are_ignored() {
 
 #[test]
 fn stops_at_the_cap_and_charges_what_it_made() {
-    let data = compress(&vec![0; 10_000_000]);
+    let data = compress(&vec![0; 1_000_000]);
     assert!(data.len() < 20_000);
     assert_eq!(
-        inflate(&data, 9_999_999),
-        Err(CompressionProblem::TooLarge { max: 9_999_999 })
+        inflate(&data, 999_999),
+        Err(CompressionProblem::TooLarge { max: 999_999 })
     );
-    let mut budget = 10_000_001;
+    let mut budget = 1_000_001;
     assert!(decompress(&data, &mut budget).is_ok());
     assert_eq!(budget, 1);
     let mut budget = 100;
@@ -220,8 +238,9 @@ fn stops_at_the_cap_and_charges_what_it_made() {
 
 proptest! {
     #[test]
-    fn never_panics(data in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_round_trip_and_never_panic(data in proptest::collection::vec(any::<u8>(), 0..600)) {
         let _ = inflate(&data, 10_000);
+        prop_assert_eq!(reference_decode(&compress(&data)), Ok(data));
     }
 
     /// Mostly valid sequences, over the whole range of widths and past a full table.
@@ -230,7 +249,6 @@ proptest! {
         picks in proptest::collection::vec((any::<u16>(), 0_u16..2000), 0..6000),
     ) {
         let mut writer = CodeWriter::new();
-        let mut codes = Vec::new();
         for (pick, chance) in &picks {
             let code = match chance {
                 0 => CLEAR,
@@ -243,11 +261,9 @@ proptest! {
             // Clear and end codes chosen by `pick` would leave no long sequence.
             let code = if *chance > 1 && (code == CLEAR || code == END) { 65 } else { code };
             writer.write(code);
-            codes.push(code);
         }
         writer.write(END);
-        codes.push(END);
-        let expected = reference_decode(&codes);
-        prop_assert_eq!(inflate(&writer.finish(), 1 << 30), expected);
+        let data = writer.finish();
+        prop_assert_eq!(inflate(&data, 1 << 30), reference_decode(&data));
     }
 }

@@ -4,16 +4,21 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn written(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
+fn written(write: impl for<'w, 'o> FnOnce(&'w mut Writer<'o>) -> &'w mut Writer<'o>) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut Writer(&mut out));
     out
 }
 
 /// Returns every field of a structure, or its first error.
-fn fields(input: &[u8]) -> Result<Vec<(&[u8], Value<'_>)>> {
-    let mut fields = Fields::open(input)?;
-    std::iter::from_fn(|| fields.next().transpose()).collect()
+fn fields(input: &[u8]) -> Result<Vec<(&[u8], Value<'_>)>, MsgpackProblem> {
+    let mut fields = Vec::new();
+    read_structure(input, |key, value| fields.push((key, value)))?;
+    Ok(fields)
+}
+
+fn scan(input: &[u8]) -> Result<Scan, MsgpackProblem> {
+    Scanner::structure(0).scan(input)
 }
 
 /// Encodes the structure `{"k": value}`.
@@ -21,11 +26,13 @@ fn with_value(value: &[u8]) -> Vec<u8> {
     [b"\x81\xa1k", value].concat()
 }
 
-fn only_value(input: &[u8]) -> Result<Value<'_>> {
-    let found = fields(input)?;
-    assert_eq!(found.len(), 1);
-    assert_eq!(found[0].0, b"k");
-    Ok(found[0].1)
+/// Asserts that the reader and the scanner continue with the next field after `value`.
+#[track_caller]
+fn assert_reads(value: &[u8], expected: Value<'_>) {
+    let input = [b"\x82\xa1k", value, b"\xa1z\x07"].concat();
+    let expected = vec![(&b"k"[..], expected), (b"z", Value::Unsigned(7))];
+    assert_eq!(fields(&input), Ok(expected), "{value:02x?}");
+    assert_eq!(scan(&input), Ok(Scan::End(input.len())), "{value:02x?}");
 }
 
 #[test]
@@ -40,26 +47,13 @@ fn strings_have_the_old_forms() {
         (65_536, &[0xdb, 0, 1, 0, 0]),
     ] {
         let value = "x".repeat(length);
-        let text = written(|w| {
-            w.text("k", &value);
-        });
-        assert_eq!(&text[..2 + head.len()], [b"\xa1k", head].concat());
-        assert_eq!(&text[2 + head.len()..], value.as_bytes());
+        let expected = [b"\xa1k", head, value.as_bytes()].concat();
+        assert_eq!(written(|out| out.text("k", &value)), expected);
         if length > 0 {
-            assert_eq!(
-                written(|w| {
-                    w.bytes("k", value.as_bytes());
-                }),
-                text
-            );
+            assert_eq!(written(|out| out.bytes("k", value.as_bytes())), expected);
         }
     }
-    assert_eq!(
-        written(|w| {
-            w.bytes("k", b"");
-        }),
-        b"\xa1k\xc0"
-    );
+    assert_eq!(written(|out| out.bytes("k", b"")), b"\xa1k\xc0");
 }
 
 #[test]
@@ -75,16 +69,9 @@ fn integers_are_written_shortest() {
         (u64::from(u32::MAX), &[0xce, 255, 255, 255, 255]),
         (1 << 32, &[0xcf, 0, 0, 0, 1, 0, 0, 0, 0]),
     ] {
-        assert_eq!(
-            written(|w| {
-                w.unsigned("k", value);
-            }),
-            [b"\xa1k", expected].concat()
-        );
-        assert_eq!(
-            only_value(&with_value(expected)),
-            Ok(Value::Unsigned(value))
-        );
+        let field = written(|out| out.unsigned("k", value));
+        assert_eq!(field, [b"\xa1k", expected].concat());
+        assert_reads(expected, Value::Unsigned(value));
     }
 }
 
@@ -103,15 +90,13 @@ fn scalars_are_read_in_every_form() {
         (b"\xd0\x80", Value::Negative(-128)),
         (b"\xd1\xff\xff", Value::Negative(-1)),
         (b"\xd2\xff\xff\xff\xff", Value::Negative(-1)),
-        (
-            b"\xd3\x80\x00\x00\x00\x00\x00\x00\x00",
-            Value::Negative(i64::MIN),
-        ),
+        (b"\xd3\x80\0\0\0\0\0\0\0", Value::Negative(i64::MIN)),
         (
             b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
             Value::Unsigned(u64::MAX),
         ),
         (b"\xa2ab", Value::Raw(b"ab")),
+        (b"\xa2\xff\xfe", Value::Raw(b"\xff\xfe")),
         (b"\xd9\x02ab", Value::Raw(b"ab")),
         (b"\xda\x00\x02ab", Value::Raw(b"ab")),
         (b"\xdb\x00\x00\x00\x02ab", Value::Raw(b"ab")),
@@ -119,12 +104,9 @@ fn scalars_are_read_in_every_form() {
         (b"\xc5\x00\x02ab", Value::Raw(b"ab")),
         (b"\xc6\x00\x00\x00\x02ab", Value::Raw(b"ab")),
         (b"\xca\x00\x00\x00\x00", Value::Other("a float")),
-        (
-            b"\xcb\x00\x00\x00\x00\x00\x00\x00\x00",
-            Value::Other("a float"),
-        ),
+        (b"\xcb\0\0\0\0\0\0\0\0", Value::Other("a float")),
     ] {
-        assert_eq!(only_value(&with_value(input)), Ok(expected), "{input:02x?}");
+        assert_reads(input, expected);
     }
 }
 
@@ -132,61 +114,44 @@ fn scalars_are_read_in_every_form() {
 fn map_headers_of_every_width_and_extra_bytes_are_accepted() {
     for head in [&b"\x81"[..], b"\xde\x00\x01", b"\xdf\x00\x00\x00\x01"] {
         let input = [head, b"\xa1k\x05", b"trailing"].concat();
-        assert_eq!(only_value(&input), Ok(Value::Unsigned(5)));
+        assert_eq!(fields(&input), Ok(vec![(&b"k"[..], Value::Unsigned(5))]));
+        assert_eq!(scan(&input), Ok(Scan::End(head.len() + 3)));
     }
 }
 
 #[test]
 fn unknown_values_of_every_kind_are_skipped() {
-    for value in [
-        &b"\x90"[..],
-        b"\x80",
-        b"\x93\x01\xc0\xa1x",
-        b"\x82\xa1x\x91\x80\x05\xc3",
-        b"\xdc\x00\x02\x01\x02",
-        b"\xdd\x00\x00\x00\x01\x01",
-        b"\xde\x00\x01\x01\x02",
-        b"\xdf\x00\x00\x00\x01\x01\x02",
-        b"\xd4\x00a",
-        b"\xd5\x00ab",
-        b"\xd6\x00abcd",
-        b"\xd7\x00abcdefgh",
-        b"\xd8\x00abcdefghabcdefgh",
-        b"\xc7\x00\x00",
-        b"\xc7\x03\x00abc",
-        b"\xc8\x00\x03\x00abc",
-        b"\xc9\x00\x00\x00\x03\x00abc",
-        b"\xc4\x03abc",
+    for (kind, value) in [
+        ("an array", &b"\x90"[..]),
+        ("an array", b"\x93\x01\xc0\xa1\xff"),
+        ("an array", b"\xdc\x00\x02\x01\xd4\x00a"),
+        ("an array", b"\xdd\x00\x00\x00\x01\x01"),
+        ("a map", b"\x80"),
+        ("a map", b"\x82\xa1x\x91\x80\x05\xc3"),
+        ("a map", b"\xde\x00\x01\x01\x02"),
+        ("a map", b"\xdf\x00\x00\x00\x01\x01\x02"),
+        ("an extension", b"\xd4\x00a"),
+        ("an extension", b"\xd5\x00ab"),
+        ("an extension", b"\xd6\x00abcd"),
+        ("an extension", b"\xd7\x00abcdefgh"),
+        ("an extension", b"\xd8\x00abcdefghabcdefgh"),
+        ("an extension", b"\xc7\x00\x00"),
+        ("an extension", b"\xc7\x03\x00abc"),
+        ("an extension", b"\xc8\x00\x03\x00abc"),
+        ("an extension", b"\xc9\x00\x00\x00\x03\x00abc"),
     ] {
-        let input = [b"\x82\xa1k", value, b"\xa1z\x07"].concat();
-        let found = fields(&input).unwrap();
-        assert_eq!(found[1], (&b"z"[..], Value::Unsigned(7)), "{value:02x?}");
-        assert_eq!(
-            Scanner::structure(0).scan(&input),
-            Ok(Scan::End(input.len()))
-        );
+        assert_reads(value, Value::Other(kind));
     }
 }
 
 #[test]
 fn nesting_ends_at_sixteen() {
-    for opener in [0x91, 0xdc] {
-        let nested = |depth: usize| {
-            let level: &[u8] = if opener == 0xdc {
-                &[0xdc, 0, 1]
-            } else {
-                &[0x91]
-            };
-            with_value(&[&level.repeat(depth - 1), &b"\x90"[..]].concat())
-        };
-        for (depth, expected) in [(16, None), (17, Some(MsgpackProblem::TooDeep))] {
-            let input = nested(depth);
+    for level in [&b"\x91"[..], b"\xdc\x00\x01", b"\x81\x00"] {
+        let too_deep = || Some(MsgpackProblem::TooDeep);
+        for (depth, expected) in [(16, None), (17, too_deep()), (100_000, too_deep())] {
+            let input = with_value(&[&level.repeat(depth - 1), &b"\x90"[..]].concat());
             assert_eq!(fields(&input).err(), expected, "depth {depth}");
-            assert_eq!(
-                Scanner::structure(0).scan(&input).err(),
-                expected,
-                "depth {depth}"
-            );
+            assert_eq!(scan(&input).err(), expected, "depth {depth}");
         }
     }
 }
@@ -200,9 +165,9 @@ fn only_a_map_with_fields_is_a_structure() {
         (b"\xa1k", MsgpackProblem::NotAMap(0xa1)),
         (b"\x80", MsgpackProblem::EmptyMap),
         (b"\xde\x00\x00", MsgpackProblem::EmptyMap),
-        (b"\x81\x05\x05", MsgpackProblem::Key(5)),
-        (b"\x81\xc0\x05", MsgpackProblem::Key(0xc0)),
-        (b"\xc1", MsgpackProblem::Reserved),
+        (b"\x81\x05\x05", MsgpackProblem::Key("5".into())),
+        (b"\x81\xc0\x05", MsgpackProblem::Key("nil".into())),
+        (b"\xc1", MsgpackProblem::NotAMap(0xc1)),
         (b"\x81\xa1k\xc1", MsgpackProblem::Reserved),
     ] {
         assert_eq!(fields(input), Err(problem), "{input:02x?}");
@@ -224,16 +189,18 @@ fn declared_lengths_beyond_the_input_are_errors() {
         b"",
     ] {
         let input = with_value(value);
-        assert!(
-            matches!(fields(&input), Err(MsgpackProblem::Truncated { .. })),
+        assert_eq!(
+            fields(&input),
+            Err(MsgpackProblem::Truncated),
             "{value:02x?}"
         );
+        assert!(matches!(scan(&input), Ok(Scan::Needs(_))), "{value:02x?}");
     }
     // More fields declared than present.
-    assert!(matches!(
+    assert_eq!(
         fields(b"\xdf\xff\xff\xff\xff\xa1k\x01"),
-        Err(MsgpackProblem::Truncated { .. })
-    ));
+        Err(MsgpackProblem::Truncated)
+    );
 }
 
 #[test]
@@ -253,7 +220,7 @@ proptest! {
     #[test]
     fn never_panics(input in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = fields(&input);
-        let _ = Scanner::structure(0).scan(&input);
+        let _ = scan(&input);
     }
 
     /// The fields and the scanner must agree on the format.
@@ -263,22 +230,18 @@ proptest! {
             prop_oneof![Just(0xa1), Just(0x81), Just(0x92), Just(0xc0), any::<u8>()], 1..60),
     ) {
         input[0] = 0x82;
-        let mut read = Fields::open(&input).unwrap();
-        let outcome = loop {
-            match read.next() {
-                Ok(Some(_)) => {}
-                Ok(None) => break Ok(read.at),
-                Err(problem) => break Err(problem),
+        match (fields(&input).map(drop), scan(&input)) {
+            (Ok(()), Ok(Scan::End(end))) => {
+                prop_assert!(fields(&input[..end]).is_ok());
+                prop_assert_eq!(fields(&input[..end - 1]), Err(MsgpackProblem::Truncated));
             }
-        };
-        match (outcome, Scanner::structure(0).scan(&input)) {
-            (Ok(end), scan) => prop_assert_eq!(scan, Ok(Scan::End(end))),
-            (Err(MsgpackProblem::Truncated { .. }), Ok(Scan::Needs(needed))) => {
+            (Err(MsgpackProblem::Truncated), Ok(Scan::Needs(needed))) => {
                 prop_assert!(needed > input.len());
             }
             // The scanner does not check the types of keys.
             (Err(MsgpackProblem::Key(_)), _) => {}
             (Err(problem), scan) => prop_assert_eq!(scan, Err(problem)),
+            other => prop_assert!(false, "{other:?}"),
         }
     }
 }

@@ -10,144 +10,42 @@ use crate::wire::{
     error::{CompressionProblem, MsgpackProblem},
     limits::NAME_BYTES_MAX,
     message::*,
+    testing::*,
 };
 use bytes::Bytes;
 
-fn filter(name: &str) -> ClusterFilter {
-    ClusterFilter {
-        name: name.to_owned(),
-        accept_missing: false,
-    }
-}
-
-fn lenient(name: &str) -> ClusterFilter {
-    ClusterFilter {
-        name: name.to_owned(),
-        accept_missing: true,
-    }
-}
-
-fn ping(seq_no: u32) -> Message {
-    Message::Ping(Ping {
-        seq_no,
-        node: "node-b".to_owned(),
-        source: None,
-    })
-}
-
-fn user(content: &[u8]) -> Message {
-    Message::User(Bytes::copy_from_slice(content))
-}
-
-fn alive() -> Alive {
-    Alive {
-        incarnation: 1,
-        node: "node-a".to_owned(),
-        addr: RawIp::V4([10, 0, 0, 1]),
-        port: 7946,
-        meta: Bytes::from_static(br#"{"ClusterName":"default","State":"Running"}"#),
-        versions: Versions::OURS,
-    }
-}
-
 fn good(messages: Vec<Message>) -> DecodedPacket {
-    DecodedPacket {
-        messages,
-        errors: Vec::new(),
-    }
+    let errors = Vec::new();
+    DecodedPacket { messages, errors }
 }
 
-fn bad(error: WireError) -> DecodedPacket {
-    DecodedPacket {
-        messages: Vec::new(),
-        errors: vec![error],
-    }
+fn bad(error: impl Into<WireError>) -> DecodedPacket {
+    let (messages, errors) = (Vec::new(), vec![error.into()]);
+    DecodedPacket { messages, errors }
 }
 
 fn decode(datagram: &[u8]) -> DecodedPacket {
     decode_packet(datagram, &filter("default"))
 }
 
-/// Encodes any compound, including those that the builder never writes.
-fn compound(parts: &[&[u8]]) -> Vec<u8> {
-    let mut out = vec![7, u8::try_from(parts.len()).unwrap()];
-    for part in parts {
-        out.extend_from_slice(&u16::try_from(part.len()).unwrap().to_be_bytes());
-    }
-    parts.iter().for_each(|part| out.extend_from_slice(part));
-    out
-}
-
 fn crc(message: &[u8]) -> Vec<u8> {
     [&[12], &crc32fast::hash(message).to_be_bytes()[..], message].concat()
 }
 
-/// Encodes a structure with these fields; their values are msgpack.
-fn structure(type_id: u8, fields: &[(&str, &[u8])]) -> Vec<u8> {
-    let mut out = vec![type_id, 0x80 | u8::try_from(fields.len()).unwrap()];
-    for (key, value) in fields {
-        out.push(0xa0 | u8::try_from(key.len()).unwrap());
-        out.extend_from_slice(key.as_bytes());
-        out.extend_from_slice(value);
-    }
-    out
-}
-
-/// Encodes a valid alive without a cluster name, with some fields replaced or, by an empty value,
-/// omitted.
-fn alive_with(changes: &[(&str, &[u8])]) -> Vec<u8> {
-    let mut fields: Vec<(&str, &[u8])> = vec![
-        ("Addr", b"\xa4\x0a\x00\x00\x01"),
-        ("Incarnation", b"\x01"),
-        ("Meta", b"\xc0"),
-        ("Node", b"\xa1a"),
-        ("Port", b"\xcd\x1f\x0a"),
-        ("Vsn", b"\xa6\x01\x05\x02\x00\x00\x00"),
-    ];
-    for change in changes {
-        match fields.iter_mut().find(|field| field.0 == change.0) {
-            Some(field) => field.1 = change.1,
-            None => fields.push(*change),
-        }
-    }
-    fields.retain(|field| !field.1.is_empty());
-    structure(4, &fields)
-}
-
-fn invalid_field(packet: &DecodedPacket) -> Option<&'static str> {
-    match &packet.errors[..] {
-        [WireError::FieldInvalid { field, .. }] if packet.messages.is_empty() => Some(field),
-        _ => None,
-    }
-}
-
 #[test]
 fn misplaced_message_types_are_rejected() {
-    for type_id in [6, 10, 13, 14, 100, 243, 255] {
-        assert_eq!(
-            decode(&[type_id, 0x80]),
-            bad(WireError::UnknownType { type_id })
-        );
-    }
+    let unknown = [6, 10, 13, 14, 100, 243, 255].map(|type_id| (type_id, vec![type_id, 0x80]));
     // Only the outermost layer may be a checksum or a label, and a checksum has five bytes.
-    for type_id in [12, 244] {
-        assert_eq!(
-            decode(&compound(&[&[type_id, 1, 2, 3, 4, 5]])),
-            bad(WireError::UnknownType { type_id })
-        );
+    let misplaced = [
+        (244, compound(&[&[244, 1, 2, 3, 4, 5]])),
+        (12, compound(&[&[12, 1, 2, 3, 4, 5]])),
+        (12, compound(&[&crc(b"\x08hi")])),
+        (12, crc(&crc(b"\x08hi"))),
+        (12, vec![12, 1, 2, 3]),
+    ];
+    for (type_id, datagram) in unknown.into_iter().chain(misplaced) {
+        assert_eq!(decode(&datagram), bad(WireError::UnknownType { type_id }));
     }
-    assert_eq!(
-        decode(&compound(&[&crc(b"\x08hi")])),
-        bad(WireError::UnknownType { type_id: 12 })
-    );
-    assert_eq!(
-        decode(&crc(&crc(b"\x08hi"))),
-        bad(WireError::UnknownType { type_id: 12 })
-    );
-    assert_eq!(
-        decode(&[12, 1, 2, 3]),
-        bad(WireError::UnknownType { type_id: 12 })
-    );
 }
 
 #[test]
@@ -155,19 +53,11 @@ fn checksums_are_checked_when_present() {
     let mut datagram = crc(b"\x08hi");
     assert_eq!(decode(&datagram), good(vec![user(b"hi")]));
     datagram[6] ^= 1;
-    let error = decode(&datagram).errors.remove(0);
-    assert!(
-        matches!(
-            error,
-            WireError::Framing(FramingProblem::CrcMismatch { .. })
-        ),
-        "{error}"
-    );
-    assert_eq!(
-        decode(&crc(b"")),
-        bad(WireError::Framing(FramingProblem::CrcEmpty))
-    );
-    assert_eq!(decode(b""), bad(WireError::Framing(FramingProblem::Empty)));
+    let [declared, computed] = [&b"\x08hi"[..], &datagram[5..]].map(crc32fast::hash);
+    let mismatch = FramingProblem::CrcMismatch { declared, computed };
+    assert_eq!(decode(&datagram), bad(mismatch));
+    assert_eq!(decode(&crc(b"")), bad(FramingProblem::CrcEmpty));
+    assert_eq!(decode(b""), bad(FramingProblem::Empty));
 }
 
 #[test]
@@ -188,129 +78,92 @@ fn a_truncated_compound_keeps_its_complete_parts() {
     let whole = compound(&[b"\x08one", b"\x08two", b"\x08three"]);
     let packet = decode(&whole[..whole.len() - 7]);
     assert_eq!(packet.messages, [user(b"one")]);
+    let (lost, missing) = (2, 1);
     assert_eq!(
         packet.errors,
-        [WireError::CompoundTruncated {
-            lost: 2,
-            missing: 1
-        }]
+        [WireError::CompoundTruncated { lost, missing }]
     );
     for (datagram, parts, expected, actual) in
         [(&b"\x07"[..], 0, 1, 0), (b"\x07\x02\x00\x01\x00", 2, 5, 4)]
     {
-        assert_eq!(
-            decode(datagram),
-            bad(WireError::CompoundTable {
-                parts,
-                expected,
-                actual
-            })
-        );
+        let error = WireError::CompoundTable {
+            parts,
+            expected,
+            actual,
+        };
+        assert_eq!(decode(datagram), bad(error));
     }
 }
 
 #[test]
 fn an_invalid_part_does_not_affect_the_others() {
-    let packet = decode(&compound(&[
-        b"\x08one",
-        b"",
-        b"\x63",
-        b"\x00\xc1",
-        b"\x08two",
-    ]));
-    assert_eq!(packet.messages, [user(b"one"), user(b"two")]);
-    assert!(
-        matches!(
-            packet.errors[..],
-            [
-                WireError::EmptyMessage,
-                WireError::UnknownType { type_id: 0x63 },
-                WireError::Msgpack {
-                    structure: "ping",
-                    problem: MsgpackProblem::Reserved
-                }
-            ]
-        ),
-        "{packet:?}"
-    );
+    let too_deep = compound(&[&compound(&[&compound(&[b"\x08x"])])]);
+    for (part, reason) in [
+        (&b""[..], "message without any byte"),
+        (b"\x63", "type 99 is unknown"),
+        (b"\x07\x02\x00\x01", "its length table needs 5"),
+        (b"\x07\x01\x00\x09\x08", "1 parts lost"),
+        (b"\x09\x81\xa3Buf\xa0", "without an end code"),
+        (&too_deep, "more than 3 containers"),
+        (b"\x00\xc1", "ping: marker c1"),
+        (b"\x00\x81\xa4Node\xa1\n", "ping.Node is"),
+        (&golden("suspect-without-cluster"), "another cluster"),
+    ] {
+        let packet = decode(&compound(&[b"\x08one", part, b"\x08two"]));
+        assert_eq!(packet.messages, [user(b"one"), user(b"two")]);
+        assert_eq!(packet.errors.len(), 1, "{packet:?}");
+        assert!(packet.errors[0].to_string().contains(reason), "{packet:?}");
+    }
 }
 
 #[test]
 fn three_containers_of_which_one_compression() {
     let message = b"\x08hi";
-    let in_compound = |inner: &[u8]| compound(&[inner]);
-    let three = compress(&in_compound(&in_compound(message)));
-    assert_eq!(decode(&three), good(vec![user(b"hi")]));
-    assert_eq!(decode(&crc(&three)), good(vec![user(b"hi")]));
-    assert_eq!(
-        decode(&in_compound(&in_compound(&in_compound(message)))),
-        good(vec![user(b"hi")])
-    );
-    assert_eq!(decode(&in_compound(&three)), bad(WireError::Nesting));
-    assert_eq!(
-        decode(&compress(&compress(message))),
-        bad(WireError::Nesting)
-    );
-    assert_eq!(
-        decode(&compress(&in_compound(&compress(message)))),
-        bad(WireError::Nesting)
-    );
+    let wrap = |inner: &[u8]| compound(&[inner]);
+    let three = compress(&wrap(&wrap(message)));
+    for allowed in [&three, &crc(&three), &wrap(&wrap(&wrap(message)))] {
+        assert_eq!(decode(allowed), good(vec![user(b"hi")]));
+    }
+    let once = compress(message);
+    for too_deep in [wrap(&three), compress(&once), compress(&wrap(&once))] {
+        assert_eq!(decode(&too_deep), bad(WireError::Nesting));
+    }
     // Containers side by side are not nested.
-    let twice = compound(&[&compress(message), &compress(message)]);
+    let twice = compound(&[&once, &once]);
     assert_eq!(decode(&twice), good(vec![user(b"hi"), user(b"hi")]));
 }
 
 #[test]
 fn compression_must_be_lzw_and_whole() {
+    use CompressionProblem::{Algorithm, InvalidCode, NoEnd};
+    for (algorithm, data, problem) in [
+        (&b"\x01"[..], &b"\xa1x"[..], Algorithm(1)),
+        (b"\x00", b"\xc0", NoEnd),
+        (b"", b"\xa4\x00\x05\x02\x02", InvalidCode),
+    ] {
+        let datagram = structure(9, &[("Algo", algorithm), ("Buf", data)]);
+        assert_eq!(decode(&datagram), bad(WireError::Compression(problem)));
+    }
     let whole = compress(b"\x08hello");
-    let problem = |bytes: &[u8]| match decode(bytes).errors.remove(0) {
-        WireError::Compression(problem) => problem,
-        other => panic!("{other}"),
-    };
-    assert_eq!(
-        problem(&structure(9, &[("Algo", b"\x01"), ("Buf", b"\xa1x")])),
-        CompressionProblem::Algorithm(1)
-    );
-    assert_eq!(
-        problem(&structure(9, &[("Algo", b"\x00"), ("Buf", b"\xc0")])),
-        CompressionProblem::NoEnd
-    );
-    assert_eq!(
-        problem(&structure(9, &[("Buf", b"\xa4\x00\x05\x02\x02")])),
-        CompressionProblem::InvalidCode
-    );
-    assert!(matches!(
-        decode(&whole[..whole.len() - 1]).errors[..],
-        [WireError::Msgpack {
-            structure: "compress",
-            ..
-        }]
-    ));
     assert_eq!(decode(&whole), good(vec![user(b"hello")]));
+    let (structure, problem) = ("compress", MsgpackProblem::Truncated);
+    let truncated = WireError::Msgpack { structure, problem };
+    assert_eq!(decode(&whole[..whole.len() - 1]), bad(truncated));
 }
 
 #[test]
 fn inflated_bytes_are_capped_for_the_whole_datagram() {
     let content = vec![8; DECOMPRESSED_PACKET_BYTES_MAX];
     assert_eq!(decode(&compress(&content)), good(vec![user(&content[1..])]));
-    let too_large = WireError::Compression(CompressionProblem::TooLarge {
-        max: DECOMPRESSED_PACKET_BYTES_MAX,
-    });
-    assert_eq!(
-        decode(&compress(&[&content[..], b"x"].concat())),
-        bad(too_large)
-    );
+    let too_large = |max| WireError::Compression(CompressionProblem::TooLarge { max });
+    let longer = compress(&[&content[..], b"x"].concat());
+    assert_eq!(decode(&longer), bad(too_large(content.len())));
     // A bomb after a valid part does not affect that part.
     let half = compress(&content[..content.len() / 2]);
     let packet = decode(&compound(&[&half, &half, &half, b"\x08hi"]));
     assert_eq!(packet.messages.len(), 3);
     assert_eq!(packet.messages[2], user(b"hi"));
-    assert_eq!(
-        packet.errors,
-        [WireError::Compression(CompressionProblem::TooLarge {
-            max: 0
-        })]
-    );
+    assert_eq!(packet.errors, [too_large(0)]);
 }
 
 #[test]
@@ -323,6 +176,24 @@ fn messages_of_one_datagram_are_capped() {
     let empty = compound(&[&b""[..]; 255]);
     let packet = decode(&compound(&[&empty, &empty]));
     assert_eq!(packet.errors.len(), MESSAGES_PER_PACKET_MAX + 1);
+    // Nested containers share the limit.
+    let full = compound(&[&b"\x08x"[..]; 255]);
+    let hollow = compound(&[&[7, 0][..]; 255]);
+    let truncated = &full[..full.len() - 1];
+    for (inner, expected) in [
+        (&full[..], (255, 1)),
+        (truncated, (254, 2)),
+        (&hollow, (0, 0)),
+    ] {
+        let packet = decode(&compound(&[inner; 60]));
+        assert_eq!((packet.messages.len(), packet.errors.len()), expected);
+    }
+    // A table of lengths that are all too long, cut off at each byte.
+    let table = [&[7, 255][..], &[0xff; 510]].concat();
+    for length in 0..=table.len() {
+        let cut = decode(&table[..length]);
+        assert_eq!((cut.messages.len(), cut.errors.len()), (0, 1), "{length}");
+    }
 }
 
 #[test]
@@ -370,21 +241,8 @@ fn builder_sends_one_message_bare_and_compresses_only_if_shorter() {
 #[test]
 #[cfg(debug_assertions)]
 fn messages_that_harm_go_peers_are_not_written() {
-    let accused = |from: &str| {
-        Message::Dead(Accusation {
-            incarnation: u32::MAX,
-            node: "n".to_owned(),
-            from: from.to_owned(),
-        })
-    };
-    encode_message(&accused("n"), "");
-    for message in [
-        accused("f"),
-        Message::Alive(Alive {
-            incarnation: 0,
-            ..alive()
-        }),
-    ] {
+    encode_message(&dead("n", u32::MAX, "n"), "");
+    for message in [dead("n", u32::MAX, "f"), Message::Alive(alive(2, 0))] {
         assert!(std::panic::catch_unwind(|| encode_message(&message, "")).is_err());
     }
 }

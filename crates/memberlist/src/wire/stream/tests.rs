@@ -9,15 +9,8 @@ use crate::wire::{
     error::{CompressionProblem, MsgpackProblem},
     limits::*,
     message::*,
-    testing::golden,
+    testing::*,
 };
-
-fn filter(name: &str) -> ClusterFilter {
-    ClusterFilter {
-        name: name.to_owned(),
-        accept_missing: false,
-    }
-}
 
 /// Feeds the whole stream at once and expects the message, then byte by byte and expects completion
 /// exactly at the last one.
@@ -46,7 +39,7 @@ fn decode(stream: &[u8], filter: &ClusterFilter) -> StreamMessage {
 
 /// Returns the error of a stream, which must not depend on its split.
 fn refused(stream: &[u8]) -> WireError {
-    let error = StreamDecoder::new(filter("")).feed(stream).unwrap_err();
+    let error = feed(stream).unwrap_err();
     let mut decoder = StreamDecoder::new(filter(""));
     let again = stream.iter().find_map(|byte| decoder.feed(&[*byte]).err());
     assert_eq!(again, Some(error.clone()));
@@ -54,59 +47,18 @@ fn refused(stream: &[u8]) -> WireError {
 }
 
 fn node(name: &str) -> PushNode {
-    PushNode {
-        name: name.to_owned(),
-        addr: RawIp::V4([10, 0, 0, 1]),
-        port: 7946,
-        meta: Bytes::from_static(br#"{"ClusterName":"default","State":"Running"}"#),
-        incarnation: 1,
-        state: NodeState::Alive,
-        versions: Versions::OURS,
-    }
+    let mut alive = alive_at(name, address(1), 1);
+    alive.meta = r#"{"ClusterName":"default","State":"Running"}"#.into();
+    table_entry(alive, NodeState::Alive)
 }
 
-fn table(nodes: Vec<PushNode>, user_state: &'static [u8]) -> PushPull {
-    PushPull {
-        join: true,
-        nodes,
-        user_state: Bytes::from_static(user_state),
-    }
+fn push_pull(nodes: Vec<PushNode>, state: &'static str) -> StreamMessage {
+    StreamMessage::PushPull(table(true, nodes, state))
 }
 
-/// Encodes the head of a push/pull without a cluster name, with these msgpack values and nothing
-/// after it.
-fn head(nodes: &[u8], user_state_bytes: &[u8]) -> Vec<u8> {
-    [
-        b"\x06\x83\xa4Join\xc2\xa5Nodes",
-        nodes,
-        b"\xacUserStateLen",
-        user_state_bytes,
-    ]
-    .concat()
-}
-
-/// Encodes the entry of node "a", with one field replaced.
-fn entry(field: &str, value: &[u8]) -> Vec<u8> {
-    let mut fields: Vec<(&str, &[u8])> = vec![
-        ("Addr", b"\xa4\x0a\x00\x00\x01"),
-        ("Incarnation", b"\x01"),
-        ("Meta", b"\xc0"),
-        ("Name", b"\xa1a"),
-        ("Port", b"\x07"),
-        ("State", b"\x00"),
-        ("Vsn", b"\xa6\x01\x05\x02\x00\x00\x00"),
-    ];
-    fields
-        .iter_mut()
-        .filter(|known| known.0 == field)
-        .for_each(|known| known.1 = value);
-    let mut out = vec![0x87];
-    for (key, value) in fields {
-        out.push(0xa0 | u8::try_from(key.len()).unwrap());
-        out.extend_from_slice(key.as_bytes());
-        out.extend_from_slice(value);
-    }
-    out
+/// Feeds a whole stream to a new decoder.
+fn feed(stream: &[u8]) -> Result<StreamProgress, WireError> {
+    StreamDecoder::new(filter("")).feed(stream)
 }
 
 /// Bytes checked against the Go encoders, and whether they are compressed.
@@ -116,48 +68,23 @@ fn messages_are_go_s_byte_for_byte() {
         r#"{"Servers":{},"LastChanged":"1970-01-01T00:00:00Z","#,
         r#""ClusterName":"default","Hostname":"node-a"}"#
     );
-    let reply = PushNode {
-        addr: RawIp::V4([127, 0, 0, 1]),
-        port: 7960,
-        ..node("f1")
-    };
-    let push_pull =
-        |node, state: &'static str| StreamMessage::PushPull(table(vec![node], state.as_bytes()));
-    let ping = Ping {
-        seq_no: 42,
-        node: "node-b".to_owned(),
-        source: None,
-    };
-    let ack = Ack {
-        seq_no: 42,
-        payload: Bytes::new(),
-    };
+    let mut reply = node("f1");
+    (reply.addr, reply.port) = (RawIp::V4([127, 0, 0, 1]), 7960);
+    let (request, reply) = (
+        push_pull(vec![node("node-a")], json),
+        push_pull(vec![reply], "STATE"),
+    );
     for (name, compress, message) in [
-        ("stream-push-pull", false, push_pull(node("node-a"), json)),
-        (
-            "stream-push-pull-captured",
-            false,
-            push_pull(reply, "STATE"),
-        ),
-        (
-            "stream-user",
-            false,
-            StreamMessage::User(Bytes::from_static(b"hello")),
-        ),
-        (
-            "stream-error",
-            false,
-            StreamMessage::Error("boom".to_owned()),
-        ),
-        ("ping", false, StreamMessage::Ping(ping)),
-        ("stream-compressed-ack", true, StreamMessage::Ack(ack)),
+        ("stream-push-pull", false, request),
+        ("stream-push-pull-captured", false, reply),
+        ("stream-user", false, StreamMessage::User("hello".into())),
+        ("stream-error", false, StreamMessage::Error("boom".into())),
+        ("ping", false, StreamMessage::Ping(probe(42, "node-b"))),
+        ("stream-compressed-ack", true, stream_ack(42)),
     ] {
         assert_eq!(decode(&golden(name), &filter("default")), message, "{name}");
-        assert_eq!(
-            encode_stream(&message, "default", compress),
-            golden(name),
-            "{name}"
-        );
+        let encoded = encode_stream(&message, "default", compress);
+        assert_eq!(encoded, golden(name), "{name}");
     }
 }
 
@@ -174,14 +101,8 @@ fn parts_of_messages_are_go_s() {
         (header(true, 1, 200), "push-pull-header-signed"),
         (header(false, 130, 70_000), "push-pull-header-signed-large"),
     ] {
-        let lenient = ClusterFilter {
-            accept_missing: true,
-            ..filter("default")
-        };
-        assert_eq!(
-            body::decode_push_pull_header(&golden(bytes), &lenient),
-            Ok(expected)
-        );
+        let header = body::decode_push_pull_header(&golden(bytes), &lenient("default"));
+        assert_eq!(header, Ok(expected));
     }
     let bytes = golden("push-node");
     assert_eq!(body::decode_push_node(&bytes), Ok(node("node-a")));
@@ -193,24 +114,13 @@ fn parts_of_messages_are_go_s() {
 
 #[test]
 fn each_state_is_written_as_its_number() {
-    let states = [
-        NodeState::Alive,
-        NodeState::Suspect,
-        NodeState::Dead,
-        NodeState::Left,
-    ];
-    for (number, state) in (0..).zip(states) {
-        let node = PushNode { state, ..node("n") };
-        let written = encode_stream(&StreamMessage::PushPull(table(vec![node], b"")), "", false);
-        let StreamMessage::PushPull(read) = decode(&written, &filter("")) else {
-            panic!()
-        };
-        assert_eq!(read.nodes[0].state, state);
-        let stream = [head(b"\x01", b"\x00"), entry("State", &[number])].concat();
-        let StreamMessage::PushPull(read) = decode(&stream, &filter("")) else {
-            panic!()
-        };
-        assert_eq!(read.nodes[0].state, state);
+    use NodeState::{Alive, Dead, Left, Suspect};
+    for (number, state) in (0..).zip([Alive, Suspect, Dead, Left]) {
+        let message = push_pull(vec![PushNode { state, ..node("n") }], "");
+        let stream = encode_stream(&message, "", false);
+        assert_eq!(decode(&stream, &filter("")), message);
+        let entry = body::decode_push_node(&node_with("State", &[number]));
+        assert_eq!(entry.unwrap().state, state);
     }
 }
 
@@ -241,22 +151,15 @@ fn an_empty_stream_is_no_error() {
 #[test]
 fn misplaced_message_types_are_rejected_at_the_first_byte() {
     for type_id in [1, 3, 4, 5, 7, 11, 12, 14, 255] {
-        assert_eq!(refused(&[type_id]), WireError::UnknownType { type_id });
-        assert_eq!(
-            refused(&packet::compress(&[type_id])),
-            WireError::UnknownType { type_id }
-        );
+        for stream in [vec![type_id], packet::compress(&[type_id])] {
+            assert_eq!(refused(&stream), WireError::UnknownType { type_id });
+        }
     }
-    assert_eq!(
-        refused(&[244, 0]),
-        WireError::Label(LabelProblem::Malformed)
-    );
+    assert_eq!(refused(&[244, 0]), LabelProblem::Malformed.into());
     let twice = packet::compress(&packet::compress(b"\x0d\x81\xa5Error\xa0"));
     assert_eq!(refused(&twice), WireError::Nesting);
-    assert_eq!(
-        refused(&golden("compress-nothing")),
-        WireError::EmptyMessage
-    );
+    let empty = golden("compress-nothing");
+    assert_eq!(refused(&empty), WireError::EmptyMessage);
 }
 
 #[test]
@@ -266,7 +169,7 @@ fn structures_that_are_not_maps_are_rejected_at_once() {
         for head in [&b"\xdb\xff\xff\xff\xff"[..], b"\x92", b"\xc0"] {
             assert!(matches!(
                 refused(&[&[type_id], head].concat()),
-                WireError::Msgpack { problem: MsgpackProblem::NotAMap(found), .. } if found == head[0]
+                WireError::Msgpack { problem: MsgpackProblem::NotAMap(marker), .. } if marker == head[0]
             ));
         }
     }
@@ -274,20 +177,14 @@ fn structures_that_are_not_maps_are_rejected_at_once() {
 
 #[test]
 fn truncated_inside_the_compression_is_an_error() {
-    let message = StreamMessage::PushPull(table(vec![node("a"), node("b")], b"some state"));
+    let message = push_pull(vec![node("a"), node("b")], "some state");
     let plain = encode_stream(&message, "", false);
     for cut in 1..plain.len() {
-        let error = StreamDecoder::new(filter(""))
-            .feed(&packet::compress(&plain[..cut]))
-            .unwrap_err();
-        assert!(
-            matches!(error, WireError::Stream(StreamProblem::Truncated { available }) if available == cut)
-                || matches!(
-                    error,
-                    WireError::Stream(StreamProblem::Length { field: "Nodes", .. })
-                ),
-            "{cut}: {error}"
-        );
+        match feed(&packet::compress(&plain[..cut])).unwrap_err() {
+            WireError::Stream(StreamProblem::Truncated { available }) => assert_eq!(available, cut),
+            WireError::Stream(StreamProblem::Length { field: "Nodes", .. }) => {}
+            other => panic!("{cut}: {other}"),
+        }
     }
     let whole = packet::compress(&[&plain[..], b"trailing"].concat());
     assert_eq!(decode(&whole, &filter("")), message);
@@ -295,51 +192,25 @@ fn truncated_inside_the_compression_is_an_error() {
 
 #[test]
 fn other_cluster_is_refused_at_the_head() {
-    let push_pull = |nodes| {
-        let message = StreamMessage::PushPull(table(nodes, b"state"));
-        encode_stream(&message, "other", false)
-    };
-    let (one, two) = (
-        push_pull(vec![node("a")]),
-        push_pull(vec![node("a"), node("a")]),
-    );
-    let head_end = one.len() - (two.len() - one.len()) - b"state".len();
-    let mut decoder = StreamDecoder::new(filter("lab"));
-    assert_eq!(
-        decoder.feed(&one[..head_end - 1]),
-        Ok(StreamProgress::NeedMore)
-    );
-    let error = decoder.feed(&one[head_end - 1..head_end]).unwrap_err();
-    let found = "\"other\"".to_owned();
-    assert_eq!(
-        error,
-        WireError::ClusterMismatch {
-            structure: "pushPullHeader",
-            found
-        }
-    );
-    // No cluster name.
-    let bare = head(b"\x00", b"\x00");
-    let error = StreamDecoder::new(filter("lab")).feed(&bare).unwrap_err();
-    assert!(matches!(error, WireError::ClusterMismatch { .. }));
-    let lenient = ClusterFilter {
-        accept_missing: true,
-        ..filter("lab")
-    };
-    assert!(matches!(
-        decode(&bare, &lenient),
-        StreamMessage::PushPull(_)
-    ));
+    // The entry and the state that the heads declare never arrive.
+    let nameless = exchange_head(b"\x01", b"\x05");
+    let named = golden("push-pull-header");
+    for (head, name) in [
+        ([vec![6], named].concat(), "\"default\""),
+        (nameless, "no name"),
+    ] {
+        let (last, rest) = head.split_last().unwrap();
+        let mut decoder = StreamDecoder::new(filter("lab"));
+        assert_eq!(decoder.feed(rest), Ok(StreamProgress::NeedMore));
+        let error = decoder.feed(&[*last]).unwrap_err().to_string();
+        assert_eq!(error, format!("pushPullHeader of another cluster: {name}"));
+    }
+    let nameless = decode(&exchange_head(b"\x00", b"\x00"), &lenient("lab"));
+    assert_eq!(nameless, StreamMessage::PushPull(PushPull::default()));
     // Pings pass regardless of the cluster.
-    let ping = StreamMessage::Ping(Ping {
-        seq_no: 1,
-        node: "a".to_owned(),
-        source: None,
-    });
-    assert_eq!(
-        decode(&encode_stream(&ping, "other", true), &filter("lab")),
-        ping
-    );
+    let ping = StreamMessage::Ping(probe(1, "a"));
+    let stream = encode_stream(&ping, "other", true);
+    assert_eq!(decode(&stream, &filter("lab")), ping);
 }
 
 #[test]
@@ -349,25 +220,29 @@ fn bad_entries_are_skipped_one_by_one() {
         ("Addr", b"\xa3\x01\x02\x03"),
         ("Incarnation", b"\x00"),
         ("Incarnation", b"\xa1x"),
+        ("Meta", &raw(&[0; 513])),
+        ("Meta", &raw(&[0; 60_000])),
+        ("Name", &raw(&[b'n'; 256])),
+        ("Name", b"\xa2a\n"),
         ("Name", b"\xa0"),
         ("Name", b"\xa1\xff"),
         ("Name", b"\x92\x01\x02"),
         ("State", b"\x04"),
         ("State", b"\xff"),
+        ("Vsn", b""),
         ("Vsn", b"\xc0"),
         ("Vsn", b"\xa3\x01\x05\x02"),
     ] {
-        let good = entry("", b"");
-        let bad = entry(field, value);
-        let plain = [
-            head(b"\x04", b"\x02"),
-            good.clone(),
-            bad,
-            b"\x80".to_vec(),
-            good,
-            b"ok".to_vec(),
+        let longest_name = node_with("Name", &raw(&[b'n'; 255]));
+        let longest_meta = node_with("Meta", &raw(&[0; 512]));
+        let entries = [
+            longest_name,
+            node_with(field, value),
+            vec![0x80],
+            longest_meta,
         ]
         .concat();
+        let plain = [exchange_head(b"\x04", b"\x02"), entries, b"ok".to_vec()].concat();
         for stream in [packet::compress(&plain), plain] {
             let mut decoder = StreamDecoder::new(filter(""));
             let Ok(StreamProgress::Complete(StreamMessage::PushPull(table))) =
@@ -375,67 +250,36 @@ fn bad_entries_are_skipped_one_by_one() {
             else {
                 panic!("{field} {value:02x?}");
             };
-            assert_eq!(
-                (table.nodes.len(), &table.user_state[..]),
-                (2, &b"ok"[..]),
-                "{field} {value:02x?}"
-            );
+            assert_eq!((table.nodes.len(), table.user_state), (2, "ok".into()));
             assert_eq!(decoder.skipped_entries(), 2);
-            assert!(
-                decoder
-                    .first_skipped_entry()
-                    .unwrap()
-                    .to_string()
-                    .contains(field)
-            );
+            let error = decoder.first_skipped_entry().unwrap().to_string();
+            assert!(error.contains(field), "{error}");
         }
     }
 }
 
 #[test]
 fn entry_that_cannot_be_skipped_ends_the_stream() {
-    let broken = [head(b"\x02", b"\x00"), b"\x81\xa4Name\xc1".to_vec()].concat();
-    assert!(matches!(
-        refused(&broken),
-        WireError::Msgpack {
-            structure: "pushNodeState",
-            ..
-        }
-    ));
-    let deep = [
-        head(b"\x02", b"\x00"),
-        b"\x81\xa1x".to_vec(),
-        vec![0x91; 17],
-    ]
-    .concat();
-    assert!(matches!(
-        refused(&deep),
-        WireError::Msgpack {
-            problem: MsgpackProblem::TooDeep,
-            ..
-        }
-    ));
+    for (value, problem) in [
+        (&[0xc1][..], MsgpackProblem::Reserved),
+        (&[0x91; 17], MsgpackProblem::TooDeep),
+    ] {
+        let stream = [exchange_head(b"\x02", b"\x00"), map(&[("Name", value)])].concat();
+        let structure = "pushNodeState";
+        assert_eq!(refused(&stream), WireError::Msgpack { structure, problem });
+    }
 }
 
 #[test]
 fn error_text_is_capped_and_printable() {
-    let text = "no\x1b[2Jkey\n";
-    let stream = encode_stream(&StreamMessage::Error(text.to_owned()), "", true);
-    assert_eq!(
-        decode(&stream, &filter("")),
-        StreamMessage::Error("no [2Jkey ".to_owned())
-    );
-    let longest = StreamMessage::Error("x".repeat(ERROR_TEXT_BYTES_MAX));
-    assert_eq!(
-        decode(&encode_stream(&longest, "", false), &filter("")),
-        longest
-    );
-    let longer = StreamMessage::Error("x".repeat(ERROR_TEXT_BYTES_MAX + 1));
-    let error = refused(&encode_stream(&longer, "", false));
-    assert!(
-        matches!(error, WireError::FieldInvalid { field: "Error", .. }),
-        "{error}"
-    );
+    let reply = |reason: &str| structure(13, &[("Error", &raw(reason.as_bytes()))]);
+    let longest = "x".repeat(ERROR_TEXT_BYTES_MAX);
+    for (sent, expected) in [("no\x1b[2Jkey\n", "no [2Jkey "), (&longest, &longest)] {
+        let message = decode(&reply(sent), &filter(""));
+        assert_eq!(message, StreamMessage::Error(expected.to_owned()));
+    }
+    let error = refused(&reply(&(longest + "x"))).to_string();
+    assert!(error.starts_with("errResp.Error is"), "{error}");
 }
 
 #[test]

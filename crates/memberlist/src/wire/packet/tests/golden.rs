@@ -1,133 +1,64 @@
 //! Golden tests: bytes of the Go encoders, read and written.
 
 use super::*;
-use crate::wire::testing::golden;
 
 /// Bytes checked against the Go encoders, one message each, and whether this encoder writes exactly
 /// the same for the cluster "default".
 #[test]
 fn messages_are_go_s_byte_for_byte() {
-    let source = || {
-        Some(Source {
-            addr: RawIp::V4([10, 0, 0, 1]),
-            port: 7946,
-            node: "node-a".into(),
-        })
-    };
+    let mut sourced = probe(42, "node-b");
+    sourced.source = source(address(1), "node-a");
     let relay = |source| {
-        Message::IndirectPing(IndirectPing {
-            seq_no: 300,
-            target: RawIp::V4([10, 0, 0, 2]),
-            port: 7946,
-            node: "node-b".to_owned(),
-            nack: true,
-            source,
-        })
+        let mut request = relay_request(300, 2, true);
+        (request.node, request.source) = ("node-b".to_owned(), source);
+        Message::IndirectPing(request)
     };
-    let node_b = || "node-b".to_owned();
-    let suspect = Accusation {
-        incarnation: 3,
-        node: node_b(),
-        from: "node-a".to_owned(),
+    let relay_with_source = relay(sourced.source.clone());
+    let (seq_no, payload) = (42, Bytes::from_static(&[1, 2, 3]));
+    let with_payload = Message::Ack(Ack { seq_no, payload });
+    let announce = |addr, meta: &'static str| {
+        let mut alive = alive_at("node-a", address(1), 1);
+        (alive.addr, alive.meta) = (addr, meta.into());
+        Message::Alive(alive)
     };
-    let dead = |from: &str| Accusation {
-        incarnation: 3,
-        node: node_b(),
-        from: from.to_owned(),
-    };
-    let mut mapped = [0; 16];
-    mapped[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 1]);
-    let no_meta = Alive {
-        meta: Bytes::new(),
-        ..alive()
-    };
-    let cases = [
-        ("ping", true, ping(42)),
-        ("ping-large-number", true, ping(0xdead_beef)),
-        (
-            "ping-with-source",
-            true,
-            Message::Ping(Ping {
-                seq_no: 42,
-                node: node_b(),
-                source: source(),
-            }),
-        ),
+    let v4 = RawIp::V4([10, 0, 0, 1]);
+    let meta = r#"{"ClusterName":"default","State":"Running"}"#;
+    let suspicion = suspect("node-b", 3, "node-a");
+    for (name, is_identical, message) in [
+        ("ping", true, ping(42, "node-b")),
+        ("ping-large-number", true, ping(0xdead_beef, "node-b")),
+        ("ping-with-source", true, Message::Ping(sourced)),
         ("indirect-ping", true, relay(None)),
-        ("indirect-ping-with-source", true, relay(source())),
-        (
-            "ack",
-            true,
-            Message::Ack(Ack {
-                seq_no: 42,
-                payload: Bytes::new(),
-            }),
-        ),
-        (
-            "ack-with-payload",
-            true,
-            Message::Ack(Ack {
-                seq_no: 42,
-                payload: Bytes::from_static(&[1, 2, 3]),
-            }),
-        ),
-        ("nack", true, Message::Nack(Nack { seq_no: 42 })),
-        ("suspect", true, Message::Suspect(suspect.clone())),
-        (
-            "suspect-without-cluster",
-            false,
-            Message::Suspect(suspect.clone()),
-        ),
-        ("dead", true, Message::Dead(dead("node-a"))),
-        ("dead-leave-of-the-fork", true, Message::Dead(dead(""))),
-        ("alive", true, Message::Alive(alive())),
-        ("alive-nil-meta", true, Message::Alive(no_meta.clone())),
-        (
-            "alive-without-cluster",
-            false,
-            Message::Alive(no_meta.clone()),
-        ),
-        (
-            "alive-v4-mapped-empty-meta",
-            false,
-            Message::Alive(Alive {
-                addr: RawIp::V16(mapped),
-                ..no_meta
-            }),
-        ),
-    ];
-    for (name, ours, message) in cases {
-        let bytes = golden(name);
-        assert_eq!(
-            decode_packet(&bytes, &lenient("default")),
-            good(vec![message.clone()]),
-            "{name}"
-        );
-        let encoded = encode_message(&message, "default");
-        assert_eq!(encoded == bytes, ours, "{name}");
-        assert_eq!(decode(&encoded), good(vec![message]), "{name}");
+        ("indirect-ping-with-source", true, relay_with_source),
+        ("ack", true, ack(42)),
+        ("ack-with-payload", true, with_payload),
+        ("nack", true, nack(42)),
+        ("suspect", true, suspicion.clone()),
+        ("suspect-without-cluster", false, suspicion),
+        ("dead", true, dead("node-b", 3, "node-a")),
+        ("dead-leave-of-the-fork", true, dead("node-b", 3, "")),
+        ("alive", true, announce(v4, meta)),
+        ("alive-nil-meta", true, announce(v4, "")),
+        ("alive-without-cluster", false, announce(v4, "")),
+        ("alive-v4-mapped-empty-meta", false, announce(mapped(1), "")),
+    ] {
+        let (bytes, encoded) = (golden(name), encode(&message));
+        let expected = good(vec![message]);
+        let packet = decode_packet(&bytes, &lenient("default"));
+        assert_eq!(packet, expected, "{name}");
+        assert_eq!(encoded == bytes, is_identical, "{name}");
+        assert_eq!(decode(&encoded), expected, "{name}");
     }
 }
 
 #[test]
 fn containers_are_go_s_byte_for_byte() {
-    let suspect = Message::Suspect(Accusation {
-        incarnation: 3,
-        node: "node-b".to_owned(),
-        from: "node-a".to_owned(),
-    });
+    let users = vec![user(b"hi"), user(b"you")];
+    let mixed = vec![ping(42, "node-b"), suspect("node-b", 3, "node-a")];
     for (name, messages, crc) in [
-        ("crc", vec![ping(42)], true),
-        (
-            "compound-of-user-messages",
-            vec![user(b"hi"), user(b"you")],
-            false,
-        ),
-        (
-            "compound-of-ping-and-suspect",
-            vec![ping(42), suspect],
-            false,
-        ),
+        ("crc", vec![ping(42, "node-b")], true),
+        ("compound-of-user-messages", users, false),
+        ("compound-of-ping-and-suspect", mixed, false),
     ] {
         let mut builder = PacketBuilder::new();
         for message in &messages {
@@ -150,46 +81,5 @@ fn containers_are_go_s_byte_for_byte() {
         ("label", WireError::Label(LabelProblem::Second)),
     ] {
         assert_eq!(decode(&golden(name)), bad(error), "{name}");
-    }
-}
-
-#[test]
-fn keys_are_written_in_order() {
-    let source = Some(Source {
-        addr: RawIp::V4([1; 4]),
-        port: 1,
-        node: "s".to_owned(),
-    });
-    for message in [
-        Message::Ping(Ping {
-            seq_no: 1,
-            node: "n".to_owned(),
-            source: source.clone(),
-        }),
-        Message::IndirectPing(IndirectPing {
-            seq_no: 1,
-            target: RawIp::V4([1; 4]),
-            port: 1,
-            node: "n".to_owned(),
-            nack: false,
-            source,
-        }),
-        Message::Ack(Ack {
-            seq_no: 1,
-            payload: Bytes::new(),
-        }),
-        Message::Suspect(Accusation {
-            incarnation: 1,
-            node: "n".to_owned(),
-            from: "f".to_owned(),
-        }),
-        Message::Alive(alive()),
-    ] {
-        let bytes = encode_message(&message, "c");
-        let mut fields = crate::wire::msgpack::Fields::open(&bytes[1..]).unwrap();
-        let keys: Vec<_> = std::iter::from_fn(|| fields.next().unwrap())
-            .map(|field| field.0)
-            .collect();
-        assert!(keys.len() > 1 && keys.is_sorted(), "{message:?}");
     }
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::*;
+use crate::sim::go_sidecar::check_datagram;
 
 fn any_name() -> impl Strategy<Value = String> {
     "[a-zA-Z0-9äß. -]{1,40}"
@@ -47,76 +48,49 @@ fn any_versions() -> impl Strategy<Value = Versions> {
 }
 
 fn any_message() -> impl Strategy<Value = Message> {
-    let incarnation = 1..u32::MAX;
+    let accusation = || (any_name(), 1..u32::MAX, any_name());
     prop_oneof![
-        (any::<u32>(), any_name(), any_source()).prop_map(|(seq_no, node, source)| Message::Ping(
-            Ping {
-                seq_no,
-                node,
-                source
-            }
-        )),
-        (
-            any::<u32>(),
-            any_addr(),
-            any::<u16>(),
-            any_name(),
-            any::<bool>(),
-            any_source()
-        )
-            .prop_map(
-                |(seq_no, target, port, node, nack, source)| Message::IndirectPing(IndirectPing {
-                    seq_no,
-                    target,
-                    port,
-                    node,
-                    nack,
-                    source
-                })
-            ),
+        any_ping().prop_map(Message::Ping),
+        any_indirect_ping().prop_map(Message::IndirectPing),
         (any::<u32>(), any_bytes(512))
             .prop_map(|(seq_no, payload)| Message::Ack(Ack { seq_no, payload })),
-        (incarnation.clone(), any_name(), any_name()).prop_map(|(incarnation, node, from)| {
-            Message::Suspect(Accusation {
-                incarnation,
-                node,
-                from,
-            })
-        }),
-        (incarnation.clone(), any_name(), any_name()).prop_map(|(incarnation, node, from)| {
-            Message::Dead(Accusation {
-                incarnation,
-                node,
-                from,
-            })
-        }),
-        (
-            incarnation,
-            any_name(),
-            unicast(),
-            any::<u16>(),
-            any_bytes(512),
-            any_versions()
-        )
-            .prop_map(
-                |(incarnation, node, addr, port, meta, versions)| Message::Alive(Alive {
-                    incarnation,
-                    node,
-                    addr,
-                    port,
-                    meta,
-                    versions
-                })
-            ),
-        any_bytes(3000).prop_map(Message::User),
-        any::<u32>().prop_map(|seq_no| Message::Nack(Nack { seq_no })),
+        accusation().prop_map(|(node, incarnation, from)| suspect(&node, incarnation, &from)),
+        accusation().prop_map(|(node, incarnation, from)| dead(&node, incarnation, &from)),
+        any_alive().prop_map(Message::Alive),
+        any_bytes(1400).prop_map(Message::User),
+        any::<u32>().prop_map(nack),
     ]
 }
 
+prop_compose! {
+    fn any_ping()(seq_no: u32, node in any_name(), source in any_source()) -> Ping {
+        Ping { seq_no, node, source }
+    }
+}
+
+prop_compose! {
+    fn any_indirect_ping()(
+        ping in any_ping(), target in any_addr(), port: u16, nack: bool,
+    ) -> IndirectPing {
+        let Ping { seq_no, node, source } = ping;
+        IndirectPing { seq_no, target, port, node, nack, source }
+    }
+}
+
+prop_compose! {
+    fn any_alive()(
+        incarnation in 1..u32::MAX, node in any_name(), addr in unicast(), port: u16,
+        meta in any_bytes(512), versions in any_versions(),
+    ) -> Alive {
+        Alive { incarnation, node, addr, port, meta, versions }
+    }
+}
+
 proptest! {
+    /// The strict reader also checks the order of keys and the forms of values.
     #[test]
     fn packets_round_trip(
-        messages in proptest::collection::vec(any_message(), 1..20),
+        messages in proptest::collection::vec(any_message(), 1..8),
         cluster in "[a-z]{0,10}",
         compress: bool,
         crc: bool,
@@ -126,6 +100,7 @@ proptest! {
             prop_assert!(builder.push(&encode_message(message, &cluster)));
         }
         let datagram = builder.finish(compress, crc);
+        prop_assert_eq!(check_datagram(&datagram, &cluster).err(), None);
         prop_assert_eq!(decode_packet(&datagram, &filter(&cluster)), good(messages));
     }
 

@@ -2,190 +2,116 @@
 
 use super::*;
 
+/// Decodes an announcement with one field replaced or, by an empty value, omitted.
+fn alive_with(key: &str, value: &[u8]) -> DecodedPacket {
+    decode_packet(&[vec![4], node_with(key, value)].concat(), &filter(""))
+}
+
+/// Returns the only error of a packet without messages.
+#[track_caller]
+fn error_of(packet: DecodedPacket) -> String {
+    match (&packet.messages[..], &packet.errors[..]) {
+        ([], [error]) => error.to_string(),
+        _ => panic!("{packet:?}"),
+    }
+}
+
 #[test]
 fn integers_are_taken_in_any_width_if_they_fit() {
-    let port = |value: &[u8]| decode_packet(&alive_with(&[("Port", value)]), &filter(""));
-    for value in [
-        &b"\xd0\x07"[..],
-        b"\xd1\x00\x07",
-        b"\xd2\x00\x00\x00\x07",
-        b"\xd3\0\0\0\0\0\0\0\x07",
-        b"\xcc\x07",
-        b"\xce\x00\x00\x00\x07",
-        b"\xcf\0\0\0\0\0\0\0\x07",
+    let expected = alive_with("Port", b"\x07");
+    assert!(matches!(&expected.messages[0], Message::Alive(alive) if alive.port == 7));
+    for (signed, unsigned, width) in [
+        (0xd0, 0xcc, 1),
+        (0xd1, 0xcd, 2),
+        (0xd2, 0xce, 4),
+        (0xd3, 0xcf, 8),
     ] {
-        let Message::Alive(alive) = &port(value).messages[0] else {
-            panic!("{value:02x?}")
-        };
-        assert_eq!(alive.port, 7);
+        for marker in [signed, unsigned] {
+            let value = [&[marker], &7_u64.to_be_bytes()[8 - width..]].concat();
+            assert_eq!(alive_with("Port", &value), expected, "{value:02x?}");
+        }
     }
-    for value in [
-        &b"\xff"[..],
-        b"\xd1\xff\xff",
-        b"\xce\x00\x01\x00\x00",
-        b"\xca\x40\xe0\x00\x00",
-        b"\xa17",
-        b"\xc3",
-        b"\x90",
+    for (value, description) in [
+        (&b"\xff"[..], "-1"),
+        (b"\xd1\xff\xff", "-1"),
+        (b"\xce\x00\x01\x00\x00", "65536"),
+        (b"\xca\x40\xe0\x00\x00", "a float"),
+        (b"\xa17", "\"7\""),
+        (b"\xc3", "true"),
+        (b"\x90", "an array"),
     ] {
-        let [
-            WireError::Msgpack {
-                problem: MsgpackProblem::Type { field, .. },
-                ..
-            },
-        ] = &port(value).errors[..]
-        else {
-            panic!("{value:02x?}: {:?}", port(value));
-        };
-        assert_eq!(field, "Port");
+        let expected = format!("alive: field Port is {description}, expected u16");
+        assert_eq!(error_of(alive_with("Port", value)), expected);
     }
 }
 
 /// Lenient rules: input that both generations of Go's library accept.
 #[test]
 fn structures_are_read_as_go_reads_them() {
-    let expected = good(vec![ping(7)]);
-    for (what, bytes) in [
-        (
-            "keys in any order",
-            structure(0, &[("SeqNo", b"\x07"), ("Node", b"\xa6node-b")]),
-        ),
+    for (rule, bytes) in [
+        ("any order", &b"\x82\xa5SeqNo\x07\xa4Node\xa1b"[..]),
         (
             "unknown key",
-            structure(
-                0,
-                &[
-                    ("Zz", b"\x81\x01\x92\x01\xc0"),
-                    ("SeqNo", b"\x07"),
-                    ("Node", b"\xa6node-b"),
-                ],
-            ),
+            b"\x83\xa2Zz\x81\x01\x92\x01\xc0\xa5SeqNo\x07\xa4Node\xa1b",
         ),
-        (
-            "the last of two",
-            structure(
-                0,
-                &[
-                    ("SeqNo", b"\x09"),
-                    ("SeqNo", b"\x07"),
-                    ("Node", b"\xa6node-b"),
-                ],
-            ),
-        ),
-        (
-            "another case",
-            structure(
-                0,
-                &[
-                    ("seqno", b"\xa1x"),
-                    ("SeqNo", b"\x07"),
-                    ("Node", b"\xa6node-b"),
-                ],
-            ),
-        ),
-        (
-            "str8",
-            structure(0, &[("SeqNo", b"\x07"), ("Node", b"\xd9\x06node-b")]),
-        ),
-        (
-            "bin8 string",
-            structure(0, &[("SeqNo", b"\x07"), ("Node", b"\xc4\x06node-b")]),
-        ),
-        (
-            "map16",
-            [
-                &b"\x00\xde\x00\x02"[..],
-                &structure(0, &[("SeqNo", b"\x07"), ("Node", b"\xa6node-b")])[2..],
-            ]
-            .concat(),
-        ),
-        (
-            "bytes after it",
-            [
-                structure(0, &[("SeqNo", b"\x07"), ("Node", b"\xa6node-b")]),
-                b"tail".to_vec(),
-            ]
-            .concat(),
-        ),
+        ("last wins", b"\x83\xa5SeqNo\x09\xa5SeqNo\x07\xa4Node\xa1b"),
+        ("case", b"\x83\xa5SeqNo\x07\xa5seqno\xa1x\xa4Node\xa1b"),
+        ("str8", b"\x82\xa5SeqNo\x07\xa4Node\xd9\x01b"),
+        ("bin8", b"\x82\xa5SeqNo\x07\xc4\x04Node\xc4\x01b"),
+        ("map16", b"\xde\x00\x02\xa5SeqNo\x07\xa4Node\xa1b"),
+        ("trailing bytes", b"\x82\xa5SeqNo\x07\xa4Node\xa1btail"),
     ] {
-        assert_eq!(decode(&bytes), expected, "{what}");
+        let packet = decode(&[&[0], bytes].concat());
+        assert_eq!(packet, good(vec![ping(7, "b")]), "{rule}");
     }
     // A missing or nil field is zero.
-    let zero = Message::Ping(Ping {
-        seq_no: 0,
-        node: String::new(),
-        source: None,
-    });
-    assert_eq!(
-        decode(&structure(0, &[("X", b"\x01")])),
-        good(vec![zero.clone()])
-    );
-    assert_eq!(
-        decode(&structure(0, &[("Node", b"\xc0"), ("SeqNo", b"\xc0")])),
-        good(vec![zero])
-    );
+    for datagram in [
+        &b"\x00\x81\xa1X\x01"[..],
+        b"\x00\x82\xa4Node\xc0\xa5SeqNo\xc0",
+    ] {
+        assert_eq!(decode(datagram), good(vec![ping(0, "")]));
+    }
     // Booleans are also accepted as numbers.
+    let target = raw(&[1, 2, 3, 4]);
     for (value, nack) in [
-        (&b"\xc2"[..], false),
-        (b"\xc3", true),
-        (b"\x00", false),
-        (b"\x01", true),
-        (b"\xc0", false),
+        (0xc2, false),
+        (0xc3, true),
+        (0, false),
+        (1, true),
+        (0xc0, false),
     ] {
         let fields = [
-            ("Nack", value),
+            ("Nack", &[value][..]),
             ("Node", b"\xa1n"),
-            ("Target", b"\xa4\x01\x02\x03\x04"),
+            ("Target", &target),
         ];
-        let Message::IndirectPing(relay) = &decode(&structure(1, &fields)).messages[0] else {
-            panic!()
-        };
-        assert_eq!(relay.nack, nack);
+        let packet = decode(&structure(1, &fields));
+        assert!(matches!(&packet.messages[0], Message::IndirectPing(relay) if relay.nack == nack));
     }
 }
 
-/// Strict rules.
+/// Strict rules. Those of the format itself are tested in `msgpack`.
 #[test]
 fn structures_of_another_shape_are_refused() {
-    let problem = |bytes: &[u8]| match &decode(bytes).errors[..] {
-        [WireError::Msgpack { problem, .. }] => problem.clone(),
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(problem(b"\x00\xc0"), MsgpackProblem::NotAMap(0xc0));
-    assert_eq!(
-        problem(b"\x00\x92\x07\xa6node-b"),
-        MsgpackProblem::NotAMap(0x92)
-    );
-    assert_eq!(problem(b"\x00\x80"), MsgpackProblem::EmptyMap);
-    assert!(matches!(problem(b"\x00"), MsgpackProblem::Truncated { .. }));
-    assert!(matches!(
-        problem(b"\x00\x81\xa4Node\xdb\xff\xff\xff\xffab"),
-        MsgpackProblem::Truncated { .. }
-    ));
-    for (field, value) in [
-        ("Node", &b"\xa2\xff\xfe"[..]),
-        ("Node", b"\x05"),
-        ("SeqNo", b"\xa15"),
-        ("SeqNo", b"\xca\0\0\0\0"),
-        ("SourceAddr", b"\x92\x01\x02"),
+    for (bytes, problem) in [
+        (&b"\x92\x07\xa6node-b"[..], "marker 92, expected a map"),
+        (b"", "input ends inside a value"),
+        (b"\x81\xa4Node\xa2\xff\xfe", "field Node is \"\u{fffd}"),
+        (b"\x81\xa4Node\x05", "field Node is 5, expected a string"),
+        (b"\x81\xa5SeqNo\xa15", "field SeqNo is \"5\", expected u32"),
+        (
+            b"\x81\xaaSourceAddr\x91\x01",
+            "field SourceAddr is an array",
+        ),
     ] {
-        let MsgpackProblem::Type { field: named, .. } = problem(&structure(0, &[(field, value)]))
-        else {
-            panic!()
-        };
-        assert_eq!(named, field);
+        let error = error_of(decode(&[&[0], bytes].concat()));
+        assert!(error.starts_with(&format!("ping: {problem}")), "{error}");
     }
-    let deep = [&[0x91; 17][..], b"\x01"].concat();
-    assert_eq!(
-        problem(&structure(0, &[("Zz", &deep)])),
-        MsgpackProblem::TooDeep
-    );
 }
 
 #[test]
 fn fields_are_checked() {
-    let long_name = [&b"\xda\x01\x00"[..], &[b'n'; 256]].concat();
-    let long_meta = [&b"\xda\x02\x01"[..], &[0; 513]].concat();
+    let v6 = |addr: &str| raw(&addr.parse::<std::net::Ipv6Addr>().unwrap().octets());
     for (field, value) in [
         ("Addr", &b""[..]),
         ("Addr", b"\xc0"),
@@ -193,24 +119,15 @@ fn fields_are_checked() {
         ("Addr", b"\xa4\x00\x00\x00\x00"),
         ("Addr", b"\xa4\xff\xff\xff\xff"),
         ("Addr", b"\xa4\xe0\x00\x00\x01"),
-        (
-            "Addr",
-            b"\xb0\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00",
-        ),
-        (
-            "Addr",
-            b"\xb0\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\xff\xff\x00\x00\x00\x00",
-        ),
-        (
-            "Addr",
-            b"\xb0\xff\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x01",
-        ),
+        ("Addr", &v6("::")),
+        ("Addr", &v6("::ffff:0.0.0.0")),
+        ("Addr", &v6("ff02::1")),
         ("Incarnation", b"\x00"),
         ("Incarnation", b""),
-        ("Meta", &long_meta),
+        ("Meta", &raw(&[0; 513])),
         ("Node", b"\xa0"),
         ("Node", b""),
-        ("Node", &long_name),
+        ("Node", &raw(&[b'n'; 256])),
         ("Node", b"\xa3a\nb"),
         ("Node", b"\xa3a\x1bb"),
         ("Vsn", b""),
@@ -219,101 +136,79 @@ fn fields_are_checked() {
         ("Vsn", b"\xa6\x03\x05\x02\x00\x00\x00"),
         ("Vsn", b"\xa6\x01\x02\x03\x00\x00\x00"),
     ] {
-        let packet = decode_packet(&alive_with(&[(field, value)]), &filter(""));
-        assert_eq!(
-            invalid_field(&packet),
-            Some(field),
-            "{field} {value:02x?}: {packet:?}"
-        );
+        let error = error_of(alive_with(field, value));
+        assert!(error.starts_with(&format!("alive.{field} is")), "{error}");
     }
     for (field, value) in [
         ("Port", &b""[..]),
-        ("Meta", &[&b"\xda\x02\x00"[..], &[0; 512]].concat()),
-        (
-            "Node",
-            &[&b"\xda\x00\xff"[..], &[b'n'; NAME_BYTES_MAX]].concat(),
-        ),
+        ("Meta", &raw(&[0; 512])),
+        ("Node", &raw(&[b'n'; NAME_BYTES_MAX])),
         ("Vsn", b"\xa7\x01\x05\x02\x00\x00\x00\x09"),
-        (
-            "Addr",
-            b"\xb0\x20\x01\x0d\xb8\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x01",
-        ),
+        ("Addr", &v6("2001:db8::1")),
     ] {
-        let packet = decode_packet(&alive_with(&[(field, value)]), &filter(""));
+        let packet = alive_with(field, value);
         assert_eq!(packet.messages.len(), 1, "{field} {value:02x?}: {packet:?}");
     }
 }
 
 #[test]
 fn names_in_every_message_are_checked() {
-    let long = [&b"\xda\x01\x00"[..], &[b'n'; 256]].concat();
-    let payload = [&b"\xda\x02\x01"[..], &[0; 513]].concat();
-    let target: &[u8] = b"\xa4\x01\x02\x03\x04";
-    for (type_id, field, fields) in [
-        (0, "Node", &[("Node", &long[..])][..]),
-        (
-            0,
-            "SourceNode",
-            &[("Node", b"\xa1n"), ("SourceNode", &long)],
-        ),
-        (1, "Node", &[("Target", target)]),
-        (1, "Target", &[("Node", b"\xa1n")]),
-        (
-            1,
-            "Target",
-            &[("Node", b"\xa1n"), ("Target", b"\xa2\x01\x02")],
-        ),
-        (2, "Payload", &[("Payload", &payload)]),
-        (3, "Node", &[("From", b"\xa1f")]),
-        (3, "From", &[("Node", b"\xa1n"), ("From", &long)]),
-        (5, "Node", &[("From", b"\xa1f")]),
-        (5, "From", &[("Node", b"\xa1n"), ("From", b"\xa1\x07")]),
+    let long = raw(&[b'n'; 256]);
+    for (type_id, field, value) in [
+        (0, "Node", &long[..]),
+        (0, "SourceNode", &long),
+        (1, "Node", b"\xc0"),
+        (1, "Target", b"\xc0"),
+        (1, "Target", b"\xa2\x01\x02"),
+        (2, "Payload", &raw(&[0; 513])),
+        (3, "Node", b"\xc0"),
+        (3, "From", &long),
+        (5, "Node", b"\xc0"),
+        (5, "From", b"\xa1\x07"),
     ] {
-        let packet = decode_packet(&structure(type_id, fields), &filter(""));
-        assert_eq!(
-            invalid_field(&packet),
-            Some(field),
-            "type {type_id}: {packet:?}"
-        );
+        // The last value of a key counts.
+        let fields = [
+            ("Node", &b"\xa1n"[..]),
+            ("Target", b"\xa4abcd"),
+            (field, value),
+        ];
+        let error = error_of(decode_packet(&structure(type_id, &fields), &filter("")));
+        assert!(error.contains(&format!(".{field} is")), "{error}");
     }
 }
 
 #[test]
 fn half_a_source_is_none() {
-    let with = |addr: &[u8], port: &[u8]| {
-        let fields = [
-            ("Node", &b"\xa1n"[..]),
-            ("SourceAddr", addr),
-            ("SourcePort", port),
-        ];
-        match decode(&structure(0, &fields)).messages.pop() {
-            Some(Message::Ping(ping)) => ping.source,
-            other => panic!("{other:?}"),
-        }
-    };
-    assert_eq!(with(b"\xc0", b"\x07"), None);
-    assert_eq!(with(b"\xa3\x01\x02\x03", b"\x07"), None);
-    assert_eq!(with(b"\xa4\x01\x02\x03\x04", b"\x00"), None);
-    let addr = RawIp::V4([1, 2, 3, 4]);
-    assert_eq!(
-        with(b"\xa4\x01\x02\x03\x04", b"\x07"),
-        Some(Source {
-            addr,
-            port: 7,
-            node: String::new()
-        })
-    );
+    for (addr, port, source) in [
+        (&b"\xc0"[..], 7, None),
+        (b"\xa3\x01\x02\x03", 7, None),
+        (b"\xa4\x01\x02\x03\x04", 0, None),
+        (
+            b"\xa4\x01\x02\x03\x04",
+            7,
+            source(([1, 2, 3, 4], 7).into(), ""),
+        ),
+    ] {
+        let packet = decode(&structure(
+            0,
+            &[("SourceAddr", addr), ("SourcePort", &[port])],
+        ));
+        assert!(matches!(&packet.messages[0], Message::Ping(ping) if ping.source == source));
+    }
 }
 
 #[test]
 fn cluster_names_are_compared_byte_for_byte() {
     let message = |name: Option<&str>| match name {
-        Some(name) => encode_message(&Message::Alive(alive()), name),
-        None => alive_with(&[]),
+        Some(name) => encode_message(&Message::Alive(alive(2, 1)), name),
+        None => [vec![4], node_with("", b"")].concat(),
     };
     for (name, filter, accepted) in [
         (Some("lab"), filter("lab"), true),
         (Some("lab"), filter("Lab"), false),
+        (Some("lab\0"), filter("lab"), false),
+        (Some("lab "), filter("lab"), false),
+        (Some("la"), filter("lab"), false),
         (Some("lab"), filter(""), false),
         (Some(""), filter("lab"), false),
         (Some(""), filter(""), true),
@@ -325,42 +220,18 @@ fn cluster_names_are_compared_byte_for_byte() {
         (Some(""), lenient("lab"), false),
     ] {
         let packet = decode_packet(&message(name), &filter);
-        assert_eq!(
-            packet.messages.len(),
-            usize::from(accepted),
-            "{name:?} {filter:?}"
-        );
-        let refused = matches!(
-            packet.errors[..],
-            [WireError::ClusterMismatch {
-                structure: "alive",
-                ..
-            }]
-        );
-        assert_eq!(refused, !accepted, "{name:?} {filter:?}: {packet:?}");
+        if accepted {
+            assert_eq!(packet.messages.len(), 1, "{name:?} {filter:?}");
+        } else {
+            assert!(error_of(packet).starts_with("alive of another cluster"));
+        }
     }
     // Suspect and dead are checked like alive; other messages carry no cluster name.
-    let accusation = Accusation {
-        incarnation: 3,
-        node: "n".to_owned(),
-        from: "f".to_owned(),
-    };
-    let dead = Accusation {
-        incarnation: 3,
-        node: "n".to_owned(),
-        from: "f".to_owned(),
-    };
-    for message in [Message::Suspect(accusation), Message::Dead(dead)] {
-        let packet = decode_packet(&encode_message(&message, "other"), &filter("lab"));
-        assert!(
-            matches!(packet.errors[..], [WireError::ClusterMismatch { .. }]),
-            "{packet:?}"
-        );
+    let foreign = |message| decode(&encode_message(&message, "other"));
+    for message in [suspect("n", 3, "f"), dead("n", 3, "f")] {
+        assert!(error_of(foreign(message)).ends_with("another cluster: \"other\""));
     }
-    for message in [ping(1), user(b"x"), Message::Nack(Nack { seq_no: 1 })] {
-        assert_eq!(
-            decode_packet(&encode_message(&message, "other"), &filter("lab")),
-            good(vec![message])
-        );
+    for message in [ping(1, "n"), user(b"x"), nack(1)] {
+        assert_eq!(foreign(message.clone()), good(vec![message]));
     }
 }

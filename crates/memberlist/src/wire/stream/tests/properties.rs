@@ -5,12 +5,8 @@ use proptest::prelude::*;
 use super::*;
 
 fn any_node() -> impl Strategy<Value = PushNode> {
-    let state = prop_oneof![
-        Just(NodeState::Alive),
-        Just(NodeState::Suspect),
-        Just(NodeState::Dead),
-        Just(NodeState::Left)
-    ];
+    use NodeState::{Alive, Dead, Left, Suspect};
+    let state = prop::sample::select(vec![Alive, Suspect, Dead, Left]);
     let meta = proptest::collection::vec(any::<u8>(), 0..80).prop_map(Bytes::from);
     (state, 1..=u32::MAX, any::<u16>(), "[a-z0-9]{1,40}", meta).prop_map(
         |(state, incarnation, port, name, meta)| PushNode {
@@ -25,20 +21,11 @@ fn any_node() -> impl Strategy<Value = PushNode> {
 }
 
 fn any_stream_message() -> impl Strategy<Value = StreamMessage> {
-    let content = || proptest::collection::vec(any::<u8>(), 0..3000).prop_map(Bytes::from);
+    let content = || proptest::collection::vec(any::<u8>(), 0..1000).prop_map(Bytes::from);
+    let nodes = proptest::collection::vec(any_node(), 0..20);
+    let tables = (any::<bool>(), nodes, content());
     prop_oneof![
-        (
-            any::<bool>(),
-            proptest::collection::vec(any_node(), 0..20),
-            content()
-        )
-            .prop_map(
-                |(join, nodes, user_state)| StreamMessage::PushPull(PushPull {
-                    join,
-                    nodes,
-                    user_state
-                })
-            ),
+        tables.prop_map(|(join, nodes, state)| StreamMessage::PushPull(table(join, nodes, state))),
         content().prop_map(StreamMessage::User),
         "[ -~]{0,300}".prop_map(StreamMessage::Error),
     ]
@@ -70,7 +57,7 @@ proptest! {
     ) {
         let plain = [&[type_id][..], &content].concat();
         for stream in [packet::compress(&plain), plain] {
-            let _ = StreamDecoder::new(filter("")).feed(&stream);
+            let _ = feed(&stream);
         }
     }
 
@@ -85,7 +72,7 @@ proptest! {
         let mut stream = encode_stream(&message, "", compress);
         let at = at.index(stream.len());
         stream[at] = value;
-        let whole = StreamDecoder::new(filter("")).feed(&stream);
+        let whole = feed(&stream);
         let mut decoder = StreamDecoder::new(filter(""));
         let pieces = stream.iter().map(|byte| decoder.feed(&[*byte]));
         let piecewise = pieces.into_iter().find(|progress| *progress != Ok(StreamProgress::NeedMore));

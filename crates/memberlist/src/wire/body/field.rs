@@ -1,0 +1,188 @@
+//! Fields of a received structure, each read as its type in Go and then validated. A value that
+//! fails validation is well-formed but of no use, or of use only to an attacker.
+
+use std::net::Ipv4Addr;
+
+use super::Result;
+use crate::wire::{
+    ClusterFilter,
+    error::{MsgpackProblem, StreamProblem, WireError, quote},
+    limits::NAME_BYTES_MAX,
+    message::{RawIp, Versions},
+    msgpack::{self, Value},
+};
+
+/// One field of a structure. The names are used in errors.
+#[derive(Clone, Copy)]
+pub(super) struct Field<'a> {
+    structure: &'static str,
+    key: &'static str,
+    /// `None` if the key is missing.
+    value: Option<Value<'a>>,
+}
+
+/// Reads the fields with these keys from the structure at the start of `input`. Of a repeated key
+/// the last value counts.
+pub(super) fn fields<'a, const N: usize>(
+    structure: &'static str,
+    input: &'a [u8],
+    keys: [&'static str; N],
+) -> Result<[Field<'a>; N]> {
+    let mut fields = keys.map(|key| Field {
+        structure,
+        key,
+        value: None,
+    });
+    msgpack::read_structure(input, |key, value| {
+        if let Some(field) = fields.iter_mut().find(|field| field.key.as_bytes() == key) {
+            field.value = Some(value);
+        }
+    })
+    .map_err(|problem| WireError::Msgpack { structure, problem })?;
+    Ok(fields)
+}
+
+impl<'a> Field<'a> {
+    pub(super) fn bytes(self) -> Result<&'a [u8]> {
+        match self.value {
+            None | Some(Value::Nil) => Ok(&[]),
+            Some(Value::Raw(bytes)) => Ok(bytes),
+            _ => Err(self.wrong_type("a string")),
+        }
+    }
+
+    pub(super) fn text(self) -> Result<&'a str> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| self.wrong_type("UTF-8 text"))
+    }
+
+    pub(super) fn bool(self) -> Result<bool> {
+        // Go also reads the numbers 0 and 1 as booleans.
+        match self.value {
+            None | Some(Value::Nil | Value::Bool(false) | Value::Unsigned(0)) => Ok(false),
+            Some(Value::Bool(true) | Value::Unsigned(1)) => Ok(true),
+            _ => Err(self.wrong_type("a bool")),
+        }
+    }
+
+    /// Accepts an integer of any width that fits into `T`.
+    pub(super) fn integer<T: TryFrom<u64> + TryFrom<i64> + Default>(self) -> Result<T> {
+        let integer = match self.value {
+            None | Some(Value::Nil) => Some(T::default()),
+            Some(Value::Unsigned(number)) => T::try_from(number).ok(),
+            Some(Value::Negative(number)) => T::try_from(number).ok(),
+            _ => None,
+        };
+        integer.ok_or_else(|| self.wrong_type(std::any::type_name::<T>()))
+    }
+
+    /// Accepts a declared count or length between 0 and `max`.
+    pub(super) fn length(self, max: usize) -> Result<usize> {
+        length(self.key, self.integer()?, max)
+    }
+
+    pub(super) fn bytes_up_to(self, max: usize, expected: &'static str) -> Result<&'a [u8]> {
+        match self.bytes()? {
+            bytes if bytes.len() > max => Err(self.invalid_size(bytes, expected)),
+            bytes => Ok(bytes),
+        }
+    }
+
+    pub(super) fn name(self) -> Result<&'a str> {
+        match self.name_or_empty()? {
+            "" => Err(self.invalid("empty", "a name")),
+            name => Ok(name),
+        }
+    }
+
+    pub(super) fn name_or_empty(self) -> Result<&'a str> {
+        let name = self.text()?;
+        let expected = if name.len() > NAME_BYTES_MAX {
+            "at most 255 bytes"
+        } else if name.chars().any(char::is_control) {
+            "a name without control characters"
+        } else {
+            return Ok(name);
+        };
+        Err(self.invalid(quote(name.as_bytes()), expected))
+    }
+
+    pub(super) fn ip(self) -> Result<RawIp> {
+        let bytes = self.bytes()?;
+        RawIp::from_bytes(bytes).ok_or_else(|| self.invalid_size(bytes, "4 or 16 bytes"))
+    }
+
+    /// Accepts an address that a node can have.
+    pub(super) fn unicast_ip(self) -> Result<RawIp> {
+        let addr = self.ip()?;
+        let ip = addr.ip();
+        if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
+            return Err(self.invalid(ip, "a unicast address"));
+        }
+        Ok(addr)
+    }
+
+    pub(super) fn versions(self) -> Result<Versions> {
+        let bytes = self.bytes()?;
+        let Some(&six @ [minimum, maximum, current, ..]) = bytes.first_chunk::<6>() else {
+            return Err(self.invalid_size(bytes, "6 bytes"));
+        };
+        if minimum == 0 || minimum > current || current > maximum {
+            let expected = "1 <= minimum <= current <= maximum protocol version";
+            return Err(self.invalid(format!("{six:?}"), expected));
+        }
+        Ok(Versions(six))
+    }
+
+    pub(super) fn incarnation(self, is_alive: bool) -> Result<u32> {
+        match self.integer()? {
+            0 if is_alive => Err(self.invalid(0, "at least 1 for a live node")),
+            incarnation => Ok(incarnation),
+        }
+    }
+
+    /// Accepts a cluster name, or its absence, that passes `filter`.
+    pub(super) fn check_cluster(self, filter: &ClusterFilter) -> Result<()> {
+        let name = self.value.and(Some(self.bytes()?));
+        if filter.accepts(name) {
+            return Ok(());
+        }
+        let structure = self.structure;
+        let found = name.map_or_else(|| "no name".to_owned(), quote);
+        Err(WireError::ClusterMismatch { structure, found })
+    }
+
+    /// Builds the error for a value of the right type.
+    pub(super) fn invalid(self, value: impl ToString, expected: &'static str) -> WireError {
+        WireError::FieldInvalid {
+            structure: self.structure,
+            field: self.key,
+            value: value.to_string(),
+            expected,
+        }
+    }
+
+    fn invalid_size(self, bytes: &[u8], expected: &'static str) -> WireError {
+        self.invalid(format!("{} bytes long", bytes.len()), expected)
+    }
+
+    fn wrong_type(self, expected: &'static str) -> WireError {
+        let (structure, field) = (self.structure, self.key);
+        let found = self.value.unwrap_or(Value::Nil).describe();
+        let problem = MsgpackProblem::Type {
+            field,
+            found,
+            expected,
+        };
+        WireError::Msgpack { structure, problem }
+    }
+}
+
+/// Returns a declared count or length, if it is between 0 and `max`.
+pub(in crate::wire) fn length(field: &'static str, value: i64, max: usize) -> Result<usize> {
+    let length = usize::try_from(value).ok().filter(|length| *length <= max);
+    length.ok_or(WireError::Stream(StreamProblem::Length {
+        field,
+        value,
+        max,
+    }))
+}
