@@ -1,55 +1,40 @@
-//! Scenarios with whole clusters on the virtual network, with fixed seeds.
+//! Scenarios with whole clusters on the virtual network, with fixed seeds. Crashes, leaves, pauses
+//! and partitions are fault scenarios of the simulator, see `simulation.rs`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use memberlist::node::{Event, Node};
+use memberlist::node::Event;
 use memberlist::sim::{Faults, HostId, Network};
-use memberlist::wire::message::NodeState;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Creates `count` hosts that all joined the first one and know each other.
-fn cluster(seed: u64, count: usize) -> Network {
+/// Creates `count` hosts that do not know each other.
+fn hosts(seed: u64, count: usize) -> Network {
     let mut network = Network::new(seed, Instant::now());
     for id in 0..count {
-        network
-            .add(Network::config(name(id), id))
-            .expect("valid settings");
-        if id > 0 {
-            network.join(id, 0);
-        }
+        let config = Network::config(name(id), id);
+        network.add(config).expect("valid settings");
     }
-    let took = network.run_while_waiting(SECOND * 60, Network::converged);
-    assert!(
-        took.is_some(),
-        "seed {seed}: {count} hosts do not converge in a minute"
-    );
     network
+}
+
+/// Creates `count` hosts that know each other.
+fn cluster(seed: u64, count: usize) -> Network {
+    let mut network = hosts(seed, count);
+    network.acquaint();
+    network
+}
+
+#[track_caller]
+fn assert_within(network: &mut Network, bound: Duration, done: impl FnMut(&Network) -> bool) {
+    let took = network.run_while_waiting(bound, done);
+    assert!(took.is_some(), "not within {bound:?}: {network:?}");
 }
 
 fn name(id: HostId) -> String {
     format!("node-{id:03}")
-}
-
-fn state(node: &Node, id: HostId) -> Option<NodeState> {
-    node.member(&name(id)).map(|member| member.state)
-}
-
-/// Returns the running hosts that have reported to their application that `id` left.
-fn mourners(network: &Network, id: HostId) -> BTreeSet<HostId> {
-    let name = name(id);
-    let told = |host: &HostId| {
-        network
-            .events(*host)
-            .any(|(_, event)| matches!(event, Event::Left(member) if member.name == name))
-    };
-    network
-        .running()
-        .map(|(host, _)| host)
-        .filter(told)
-        .collect()
 }
 
 fn received(network: &Network, host: HostId, message: &[u8]) -> bool {
@@ -61,42 +46,10 @@ fn received(network: &Network, host: HostId, message: &[u8]) -> bool {
 #[test]
 fn hosts_that_join_one_seed_find_each_other_within_seconds() {
     for seed in 0..5 {
-        let mut network = Network::new(seed, Instant::now());
-        for id in 0..30 {
-            network
-                .add(Network::config(name(id), id))
-                .expect("valid settings");
-            network.join(id, 0);
-        }
-        let took = network.run_while_waiting(SECOND * 10, Network::converged);
-        assert!(
-            took.is_some_and(|took| took < SECOND * 3),
-            "seed {seed}: {took:?}"
-        );
+        let mut network = hosts(seed, 30);
+        (0..30).for_each(|id| network.join(id, 0));
+        assert_within(&mut network, SECOND * 3, Network::converged);
         assert_eq!(network.tally().unreadable, 0);
-    }
-}
-
-#[test]
-fn a_crash_is_known_everywhere_after_the_suspicion() {
-    for seed in 0..5 {
-        let mut network = cluster(seed, 12);
-        let victim = 7;
-        network.crash(victim);
-        let all_know = |network: &Network| {
-            network
-                .running()
-                .all(|(_, node)| state(node, victim) == Some(NodeState::Dead))
-        };
-        let took = network.run_while_waiting(SECOND * 60, all_know);
-        // At most two probe cycles to notice, at least the shortest and at most the longest
-        // suspicion timeout, and the time that gossip takes.
-        let bounds = SECOND * 5..SECOND * (2 * 12 + 33);
-        assert!(
-            took.is_some_and(|took| bounds.contains(&took)),
-            "seed {seed}: {took:?}"
-        );
-        assert_eq!(mourners(&network, victim).len(), 11);
     }
 }
 
@@ -113,72 +66,6 @@ fn a_quiet_network_never_suspects_anyone() {
 }
 
 #[test]
-fn a_leave_is_seen_at_once_and_never_as_a_suspicion() {
-    for seed in 0..5 {
-        let mut network = cluster(seed, 20);
-        let leaver = 3;
-        network.with(leaver, Node::leave);
-        let all_know = |network: &Network| {
-            network
-                .running()
-                .all(|(_, node)| state(node, leaver) == Some(NodeState::Left))
-        };
-        let took = network.run_while_waiting(SECOND * 10, all_know);
-        assert!(
-            took.is_some_and(|took| took < SECOND),
-            "seed {seed}: {took:?}"
-        );
-        let drained = |network: &Network| !network.node(leaver).expect("up").leave_pending();
-        assert!(network.run_while_waiting(SECOND * 10, drained).is_some());
-        network.crash(leaver);
-        network.run_for(SECOND * 120);
-        let suspicions: u64 = network
-            .running()
-            .map(|(_, node)| node.counters().suspicions)
-            .sum();
-        assert_eq!(suspicions, 0, "seed {seed}");
-        assert!(
-            network
-                .running()
-                .all(|(_, node)| state(node, leaver).is_none()),
-            "forgotten"
-        );
-    }
-}
-
-#[test]
-fn a_long_partition_heals_through_the_seeds() {
-    for seed in 0..3 {
-        let mut network = cluster(seed, 8);
-        network.partition(&[&[0, 1, 2, 3], &[4, 5, 6, 7]]);
-        network.run_for(SECOND * 600);
-        for (_, node) in network.running() {
-            assert_eq!(node.members().len(), 4, "each side has forgotten the other");
-        }
-        network.heal();
-        let took = network.run_while_waiting(SECOND * 720, Network::converged);
-        assert!(took.is_some(), "seed {seed}: {network:?}");
-        assert!(network.tally().blocked > 0);
-    }
-}
-
-#[test]
-fn a_short_partition_heals_by_refutation() {
-    let mut network = cluster(3, 8);
-    network.partition(&[&[0, 1, 2, 3], &[4, 5, 6, 7]]);
-    network.run_for(SECOND * 4);
-    network.heal();
-    let took = network.run_while_waiting(SECOND * 30, Network::converged);
-    assert!(took.is_some(), "{network:?}");
-    assert!((0..8).all(|id| mourners(&network, id).is_empty()));
-    let refutations: u64 = network
-        .running()
-        .map(|(_, node)| node.counters().refutations)
-        .sum();
-    assert!(refutations > 0, "somebody was suspected");
-}
-
-#[test]
 fn ten_percent_loss_causes_no_false_death() {
     for seed in 0..3 {
         let mut network = cluster(seed, 10);
@@ -190,17 +77,12 @@ fn ten_percent_loss_causes_no_false_death() {
             ..Faults::default()
         });
         network.run_for(SECOND * 600);
-        assert!(
-            (0..10).all(|id| mourners(&network, id).is_empty()),
-            "seed {seed}"
-        );
+        for (_, event) in (0..10).flat_map(|id| network.events(id)) {
+            assert!(!matches!(event, Event::Left(_)), "seed {seed}: {event:?}");
+        }
         assert!(network.tally().lost > 1000);
         network.set_faults(Faults::default());
-        assert!(
-            network
-                .run_while_waiting(SECOND * 60, Network::converged)
-                .is_some()
-        );
+        assert_within(&mut network, SECOND * 60, Network::converged);
     }
 }
 
@@ -209,7 +91,7 @@ fn a_broadcast_reaches_everyone_within_a_few_gossip_rounds() {
     for seed in 0..5 {
         let mut network = cluster(seed, 50);
         network.with(17, |node, _| {
-            node.broadcast(None, Bytes::from_static(b"hello"));
+            node.broadcast(None, "hello".into());
         });
         let all_have =
             |network: &Network| (0..50).all(|id| id == 17 || received(network, id, b"hello"));
@@ -237,14 +119,10 @@ fn a_broadcast_reaches_everyone_within_a_few_gossip_rounds() {
 fn an_eager_broadcast_does_not_wait_for_the_round() {
     let mut network = cluster(2, 4);
     network.with(0, |node, _| {
-        node.broadcast(None, Bytes::from_static(b"now"));
+        node.broadcast(None, "now".into());
     });
     let all_have = |network: &Network| (1..4).all(|id| received(network, id, b"now"));
-    let took = network.run_while_waiting(SECOND, all_have);
-    assert!(
-        took.is_some_and(|took| took < Duration::from_millis(4)),
-        "{took:?}"
-    );
+    assert_within(&mut network, Duration::from_millis(4), all_have);
 }
 
 #[test]
@@ -253,7 +131,7 @@ fn an_oversized_broadcast_travels_by_stream() {
     let long = Bytes::from(vec![b'x'; 1396]);
     network.with(0, |node, _| node.broadcast(None, long.clone()));
     let all_have = |network: &Network| (1..4).all(|id| received(network, id, &long));
-    assert!(network.run_while_waiting(SECOND, all_have).is_some());
+    assert_within(&mut network, SECOND, all_have);
     let node = network.node(0).expect("up");
     assert_eq!(
         (node.counters().broadcasts_by_stream, node.user_queue_len()),
@@ -270,93 +148,21 @@ fn a_restarted_host_is_accepted_as_alive_at_once() {
         network.run_for(SECOND * 45);
         network.restart(victim).expect("valid settings");
         network.join(victim, 0);
-        let took = network.run_while_waiting(SECOND * 30, Network::converged);
-        assert!(
-            took.is_some_and(|took| took < SECOND * 3),
-            "seed {seed}: {took:?}"
-        );
+        assert_within(&mut network, SECOND * 3, Network::converged);
     }
-}
-
-#[test]
-fn restarted_hosts_learn_their_earlier_incarnations() {
-    // The survivor considers the others dead; no host joins the survivor.
-    let mut network = cluster(9, 4);
-    for id in 1..4 {
-        network.crash(id);
-    }
-    let all_dead = |network: &Network| {
-        let survivor = network.node(0).expect("up");
-        (1..4).all(|id| state(survivor, id) == Some(NodeState::Dead))
-    };
-    assert!(network.run_while_waiting(SECOND * 120, all_dead).is_some());
-    for id in 1..4 {
-        network.restart(id).expect("valid settings");
-        network.join(id, 1);
-    }
-    let took = network.run_while_waiting(SECOND * 60, Network::converged);
-    assert!(took.is_some(), "{network:?}");
-}
-
-#[test]
-fn a_pause_causes_no_false_death() {
-    for seed in 0..5 {
-        let mut network = cluster(seed, 8);
-        network.pause(4, SECOND * 3);
-        network.run_for(SECOND * 60);
-        assert!(network.converged(), "seed {seed}");
-        assert!(
-            (0..8).all(|id| mourners(&network, id).is_empty()),
-            "seed {seed}"
-        );
-        let sleeper = network.node(4).expect("up");
-        assert!(sleeper.counters().late_wakeups > 0);
-    }
-}
-
-#[test]
-fn a_long_suspended_host_declares_no_member_dead() {
-    for seed in 0..5 {
-        let mut network = cluster(seed, 8);
-        network.pause(4, SECOND * 20);
-        network.run_for(SECOND * 120);
-        assert!(network.converged(), "seed {seed}");
-        assert!(
-            (0..8)
-                .filter(|id| *id != 4)
-                .all(|id| mourners(&network, id).is_empty())
-        );
-    }
-}
-
-#[test]
-fn equal_seeds_give_equal_runs() {
-    let run = |seed| {
-        let mut network = cluster(seed, 10);
-        network.crash(3);
-        network.run_for(SECOND * 60);
-        network.tally()
-    };
-    assert_eq!(run(11), run(11));
-    assert_ne!(run(11), run(12));
 }
 
 #[test]
 fn application_state_reaches_both_sides_of_a_join() {
-    let mut network = Network::new(1, Instant::now());
-    for id in 0..2 {
-        network
-            .add(Network::config(name(id), id))
-            .expect("valid settings");
-        network.set_state(id, format!("state of {id}"));
-    }
+    let mut network = hosts(1, 2);
+    (0..2).for_each(|id| network.set_state(id, format!("state of {id}")));
     network.join(1, 0);
     network.run_for(SECOND);
     for (host, expected) in [(0, "state of 1"), (1, "state of 0")] {
-        let heard = network.events(host).any(|(_, event)| {
+        let arrived = network.events(host).any(|(_, event)| {
             matches!(event, Event::RemoteState { state, join: true } if state == expected)
         });
-        assert!(heard, "host {host}");
+        assert!(arrived, "host {host}");
     }
 }
 
@@ -382,11 +188,7 @@ fn a_quiet_cluster_shows_no_tables_and_one_that_differs_heals_by_them() {
             nodes.all(|(_, node)| node.members().len() == count)
         }
     };
-    assert!(
-        network
-            .run_while_waiting(SECOND * 600, everywhere(8))
-            .is_some()
-    );
+    assert_within(&mut network, SECOND * 600, everywhere(8));
     let quiet = |network: &mut Network| {
         network.run_for(SECOND * 60);
         let before = network.tally();
@@ -405,13 +207,9 @@ fn a_quiet_cluster_shows_no_tables_and_one_that_differs_heals_by_them() {
         table.nodes.truncate(1);
         table.nodes[0].name = "newcomer".to_owned();
         table.nodes[0].port = 7777;
-        node.merge(now, table, false).expect("it fits");
+        node.merge(now, table, false).expect("compatible versions");
     });
-    assert!(
-        network
-            .run_while_waiting(SECOND * 600, everywhere(9))
-            .is_some()
-    );
+    assert_within(&mut network, SECOND * 600, everywhere(9));
     assert!(network.tally().tables_exchanged > 0);
     quiet(&mut network);
 }

@@ -1,12 +1,6 @@
-//! Numbered requirements of the protocol that no other test covers separately, and the index of all
-//! requirements: `CONFORMANCE.md` beside the manifest names the test for each.
-//!
-//! These tests use only the public modules: `wire`, `node`, `driver` and `sim`.
+//! Numbered requirements of the protocol that need real sockets, and the index of all requirements:
+//! `CONFORMANCE.md` beside the manifest names the tests for each.
 
-mod detector;
-mod gossip;
 mod index;
-mod membership;
-mod never_emit;
 mod reactions;
 mod streams;

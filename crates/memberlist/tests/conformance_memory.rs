@@ -2,43 +2,26 @@
 //! `CONFORMANCE.md`.
 //!
 //! A separate program with a single test, because the measurement covers the whole process.
-#![cfg(target_os = "linux")]
+#![cfg(all(feature = "driver", target_os = "linux"))]
 
-use std::io::Read as _;
+#[allow(dead_code, unused_imports, reason = "shared with other programs")]
+mod support;
 
-use memberlist::wire::{ClusterFilter, StreamDecoder, decode_packet};
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-const KIB: u64 = 1024;
-const MIB: u64 = 1024 * KIB;
-
-/// Returns a line of the process status, in bytes: `VmPeak` is address space, `VmHWM` memory
-/// touched.
-fn peak(of: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("readable");
-    let line = status.lines().find(|line| line.starts_with(of));
-    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kib.unwrap_or_else(|| panic!("no {of} in:\n{status}")) * KIB
-}
+use crate::support::*;
 
 /// Returns the increase of a peak during `work`.
-fn growth(of: &str, work: impl FnOnce()) -> u64 {
-    let before = peak(of);
+fn growth(field: &str, work: impl FnOnce()) -> usize {
+    let before = peak(field);
     work();
-    peak(of) - before
-}
-
-fn filter() -> ClusterFilter {
-    ClusterFilter {
-        name: String::new(),
-        accept_missing: false,
-    }
+    peak(field) - before
 }
 
 fn read_both(bytes: &[u8]) {
-    decode_packet(bytes, &filter());
-    let mut decoder = StreamDecoder::new(filter());
+    decode_packet(bytes, &filter(""));
+    let mut decoder = StreamDecoder::new(filter(""));
     for piece in bytes.chunks(1000) {
         if decoder.feed(piece).is_err() {
             return;
@@ -46,39 +29,18 @@ fn read_both(bytes: &[u8]) {
     }
 }
 
-/// Returns a compressed user message of `inflated` bytes, created without holding them in memory.
-fn bomb(inflated: u64) -> Vec<u8> {
-    let mut lzw = Vec::new();
-    let mut encoder = weezl::encode::Encoder::new(weezl::BitOrder::Lsb, 8);
-    let zeros = std::io::repeat(8).take(inflated);
-    encoder
-        .into_stream(&mut lzw)
-        .encode_all(std::io::BufReader::new(zeros))
-        .status
-        .expect("encodable");
-    let length = u32::try_from(lzw.len()).expect("a few hundred kilobytes");
-    let head = [&b"\x09\x81\xa3Buf\xdb"[..], &length.to_be_bytes()].concat();
-    [head, lzw].concat()
-}
-
 /// Returns every way to declare a 32-bit length in every structure, without the declared data.
-fn huge_declarations() -> impl Iterator<Item = Vec<u8>> {
-    let lengths = [1 << 31, u32::MAX];
-    let forms = [0xdb, 0xc6, 0xc9, 0xdd, 0xdf];
-    (0..=13_u8).flat_map(move |type_id| {
-        lengths.into_iter().flat_map(move |length| {
-            forms.into_iter().flat_map(move |form| {
-                let value = [&[form][..], &length.to_be_bytes(), b"abc"].concat();
-                let keys = ["Node", "Buf", "Meta", "Payload", "Unknown", "Nodes"];
-                let fields = keys.into_iter().map(move |key| {
-                    let head = [&[type_id, 0x81, 0xa0 | key.len() as u8], key.as_bytes()].concat();
-                    [head, value.clone()].concat()
-                });
-                let bare = [&[type_id, form][..], &length.to_be_bytes()].concat();
-                fields.chain([bare])
-            })
-        })
-    })
+fn huge_declarations(type_id: u8) -> Vec<Vec<u8>> {
+    let mut messages = Vec::new();
+    for length in [1 << 31, u32::MAX] {
+        for marker in [0xdb, 0xc6, 0xc9, 0xdd, 0xdf] {
+            let value = [&[marker][..], &length.to_be_bytes(), b"abc"].concat();
+            let keys = ["Node", "Buf", "Meta", "Payload", "Unknown", "Nodes"];
+            messages.extend(keys.map(|key| structure(type_id, &[(key, &value)])));
+            messages.push([&[type_id], &value[..5]].concat());
+        }
+    }
+    messages
 }
 
 fn fuzz(rounds: usize) {
@@ -102,7 +64,7 @@ fn fuzz(rounds: usize) {
 fn item_07_09_14_memory_stays_within_the_caps() {
     // 7: no memory is reserved for a declared length. Two gigabytes would be visible as address
     // space.
-    let declarations: Vec<_> = huge_declarations().collect();
+    let declarations: Vec<_> = (0..=13).flat_map(huge_declarations).collect();
     assert_eq!(declarations.len(), 14 * 2 * 5 * 7);
     let grown = growth("VmPeak", || declarations.iter().for_each(|b| read_both(b)));
     assert!(grown < 256 * MIB, "{grown} bytes reserved");
@@ -116,7 +78,7 @@ fn item_07_09_14_memory_stays_within_the_caps() {
     assert!(bomb.len() < 400_000, "{} bytes", bomb.len());
     let grown = growth("VmHWM", || {
         for _ in 0..20 {
-            let packet = decode_packet(&bomb, &filter());
+            let packet = decode_packet(&bomb, &filter(""));
             assert_eq!((packet.messages.len(), packet.errors.len()), (0, 1));
         }
     });
@@ -126,7 +88,7 @@ fn item_07_09_14_memory_stays_within_the_caps() {
     // for a moment.
     let grown = growth("VmHWM", || {
         for _ in 0..2 {
-            let mut decoder = StreamDecoder::new(filter());
+            let mut decoder = StreamDecoder::new(filter(""));
             assert!(decoder.feed(&bomb).is_err());
         }
     });

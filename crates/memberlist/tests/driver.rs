@@ -1,108 +1,33 @@
 //! Tests with real sockets on loopback addresses. They always wait for an event, with a generous
 //! timeout.
 
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use memberlist::{Member, StartError};
 
-use bytes::Bytes;
-use memberlist::wire::message::{
-    Accusation, Alive, Message, PushNode, PushPull, RawIp, StreamMessage,
-};
-use memberlist::wire::{
-    ClusterFilter, StreamDecoder, StreamProgress, encode_message, encode_stream,
-};
-use memberlist::{Config, Delegate, Event, Handle, Member, NodeState, StartError, Versions};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::mpsc::Receiver;
+use crate::support::*;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
-struct State(&'static str);
-
-impl Delegate for State {
-    fn local_state(&self, _join: bool) -> Bytes {
-        Bytes::from_static(self.0.as_bytes())
-    }
-}
-
-fn loopback(last: u8) -> IpAddr {
-    IpAddr::from([127, 0, 0, last])
-}
-
-/// The LAN profile at ten times the pace, on any free port.
-fn config(name: &str) -> Config {
-    let mut config = Config::lan(name, loopback(1));
-    config.bind = SocketAddr::new(loopback(1), 0);
-    config.gossip_interval = Duration::from_millis(20);
-    config.probe_interval = Duration::from_millis(100);
-    config.probe_timeout = Duration::from_millis(50);
-    config
-}
-
-async fn start(config: Config) -> (Handle, Receiver<Event>) {
-    memberlist::start(config, Arc::new(State("some state")))
-        .await
-        .expect("loopback is free")
-}
-
-/// Returns the first event that `wanted` maps to a value.
-async fn event<T>(events_rx: &mut Receiver<Event>, wanted: impl Fn(Event) -> Option<T>) -> T {
-    let search = async {
-        loop {
-            let event = events_rx.recv().await.expect("the member runs");
-            if let Some(found) = wanted(event) {
-                return found;
-            }
-        }
+/// Returns the name and state of the next member that leaves or fails.
+async fn next_departure(events_rx: &mut Events) -> (String, NodeState) {
+    let select = |event| match event {
+        Event::Left(member) => Some((member.name, member.state)),
+        _ => None,
     };
-    tokio::time::timeout(PATIENCE, search)
-        .await
-        .expect("the event comes in time")
-}
-
-async fn sees(handle: &Handle, names: &[&str]) {
-    let mut members = handle.members_changed();
-    let seen = members.wait_for(|members| {
-        members
-            .iter()
-            .map(|member| &*member.name)
-            .eq(names.iter().copied())
-    });
-    tokio::time::timeout(PATIENCE, seen)
-        .await
-        .expect("the members change in time")
-        .expect("the member runs");
-}
-
-fn joined(name: &'static str) -> impl Fn(Event) -> Option<()> {
-    move |event| matches!(event, Event::Joined(member) if member.name == name).then_some(())
+    event(events_rx, select).await
 }
 
 #[tokio::test]
 async fn members_find_each_other_and_one_leaves_at_once() {
-    let (a, mut a_events_rx) = start(config("a")).await;
-    let (b, mut b_events_rx) = start(config("b")).await;
-    let outcome = a.join(&[b.local_addr()]).await;
-    assert_eq!((outcome.contacted, outcome.errors.len()), (1, 0));
-    sees(&a, &["a", "b"]).await;
-    sees(&b, &["a", "b"]).await;
+    let (a, mut a_events_rx) = start(loopback("a")).await;
+    let (b, mut b_events_rx) = start(loopback("b")).await;
+    join(&a, &b).await;
+    see(&[&a, &b], &["a", "b"]).await;
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
-        let (state, join) = event(events_rx, |event| match event {
-            Event::RemoteState { state, join } => Some((state, join)),
-            _ => None,
-        })
-        .await;
-        assert_eq!((&state[..], join), (&b"some state"[..], true));
+        assert_eq!(next_state(events_rx).await, ("our state".into(), true));
     }
     b.leave(PATIENCE).await;
-    let gone = event(&mut a_events_rx, |event| match event {
-        Event::Left(member) => Some(member),
-        _ => None,
-    })
-    .await;
-    assert_eq!((gone.name.as_str(), gone.state), ("b", NodeState::Left));
+    assert_eq!(
+        next_departure(&mut a_events_rx).await,
+        ("b".into(), NodeState::Left)
+    );
     let addr = b.local_addr();
     b.shutdown().await;
     std::net::TcpListener::bind(addr).expect("the tcp port is free after a shutdown");
@@ -111,233 +36,136 @@ async fn members_find_each_other_and_one_leaves_at_once() {
 
 #[tokio::test]
 async fn datagrams_come_from_the_bound_address_and_one_port_serves_many_addresses() {
-    let (a, _a_events_rx) = start(config("a")).await;
-    let mut other = config("b");
-    other.advertise = loopback(2);
-    other.bind = SocketAddr::new(loopback(2), a.local_addr().port());
+    let (a, _a_events_rx) = start(loopback("a")).await;
+    let mut other = config_at("b", "127.0.0.2");
+    other.bind.set_port(a.local_addr().port());
     let (b, _b_events_rx) = start(other).await;
-    assert_eq!(b.join(&[a.local_addr()]).await.contacted, 1);
-    sees(&a, &["a", "b"]).await;
-    let b_seen = a.members().into_iter().find(|member| member.name == "b");
-    assert_eq!(b_seen.expect("listed").addr, b.local_addr());
+    join(&b, &a).await;
+    see(&[&a], &["a", "b"]).await;
+    assert_eq!(a.members()[1].addr, b.local_addr());
     // Probes succeed only with acks from and to the bound addresses.
-    let probed = async {
-        while a.stats().node.probes_succeeded < 3 || b.stats().node.probes_succeeded < 3 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, probed)
-        .await
-        .expect("probes succeed");
+    probed(&[&a, &b]).await;
     assert_eq!(a.stats().node.probes_failed, 0);
 }
 
 #[tokio::test]
 async fn an_occupied_port_is_reported() {
-    let (a, _events_rx) = start(config("a")).await;
-    let mut second = config("b");
+    let (a, _events_rx) = start(loopback("a")).await;
+    let mut second = loopback("b");
     second.bind = a.local_addr();
-    let refused = memberlist::start(second, Arc::new(State(""))).await;
+    let refused = memberlist::start(second, Arc::new(State(Bytes::new()))).await;
     let error = refused.expect_err("the port is taken");
     assert!(matches!(error, StartError::Tcp { .. }));
-    assert!(
-        error.to_string().contains(&a.local_addr().to_string()),
-        "{error}"
-    );
+    let addr = a.local_addr().to_string();
+    assert!(error.to_string().contains(&addr), "{error}");
 }
 
 #[tokio::test]
 async fn broadcasts_arrive_short_by_datagram_and_long_by_stream() {
-    let (a, _a_events_rx) = start(config("a")).await;
-    let (b, mut b_events_rx) = start(config("b")).await;
-    assert_eq!(a.join(&[b.local_addr()]).await.contacted, 1);
-    sees(&a, &["a", "b"]).await;
+    let every_byte = |length| Bytes::from_iter((0..=255).cycle().take(length));
+    let (a, _a_events_rx) = start_a(|config| config.meta = every_byte(512)).await;
+    let (b, mut b_events_rx) = start(loopback("b")).await;
+    join(&a, &b).await;
+    see(&[&a, &b], &["a", "b"]).await;
+    assert_eq!(b.members()[0].meta, every_byte(512));
     for length in [1, 1395, 1396, 100_000] {
-        let message = Bytes::from(vec![b'm'; length]);
-        a.broadcast(None, message.clone());
-        event(&mut b_events_rx, |event| {
-            matches!(event, Event::Message(bytes) if bytes == message).then_some(())
-        })
-        .await;
+        deliver(&a, &mut b_events_rx, every_byte(length)).await;
     }
     assert_eq!(a.stats().node.broadcasts_by_stream, 2);
-    assert_eq!(b.stats().malformed.len(), 0);
+    counted(&b, &[]).await;
+}
+
+#[tokio::test]
+async fn item_47_a_leave_ends_at_its_timeout() {
+    // Gossip is off, so the leave message is never used up.
+    let (a, _a_events_rx) = start_a(|config| {
+        config.gossip_interval = Duration::ZERO;
+        config.probe_interval = Duration::ZERO;
+    })
+    .await;
+    let (b, mut b_events_rx) = start(loopback("b")).await;
+    join(&a, &b).await;
+    see(&[&a, &b], &["a", "b"]).await;
+    let begun = std::time::Instant::now();
+    a.leave(300 * MS).await;
+    assert!((300 * MS..3000 * MS).contains(&begun.elapsed()));
+    // The message was also sent directly.
+    assert_eq!(next_departure(&mut b_events_rx).await.1, NodeState::Left);
+}
+
+#[tokio::test]
+async fn item_61_two_clusters_with_common_seeds_stay_separate() {
+    let cluster = |name: &str| Config {
+        cluster_name: name.to_owned(),
+        // As many retries in a second as otherwise in an hour.
+        rejoin_interval: 10 * MS,
+        ..loopback(name)
+    };
+    let (red, _red_events_rx) = start(cluster("red")).await;
+    let (blue, _blue_events_rx) = start(cluster("blue")).await;
+    let seeds = [red.local_addr(), blue.local_addr()];
+    for member in [&red, &blue] {
+        assert_eq!(member.join(&seeds).await.contacted, 0);
+    }
+    for member in [&red, &blue] {
+        until("a hundred attempts", || count(member, "cluster") > 100).await;
+        assert!(member.stats().node.rejoin_attempts > 50);
+        assert_eq!((member.members().len(), member.stats().node.merges), (1, 0));
+    }
 }
 
 #[tokio::test]
 async fn a_silent_member_is_declared_dead() {
-    let (a, mut a_events_rx) = start(config("a")).await;
-    let (b, b_events_rx) = start(config("b")).await;
-    assert_eq!(a.join(&[b.local_addr()]).await.contacted, 1);
-    event(&mut a_events_rx, joined("b")).await;
+    let (a, mut a_events_rx) = start(loopback("a")).await;
+    let (b, b_events_rx) = start(loopback("b")).await;
+    join(&a, &b).await;
+    see(&[&a], &["a", "b"]).await;
     drop((b, b_events_rx));
-    let gone = event(&mut a_events_rx, |event| match event {
-        Event::Left(member) => Some(member),
-        _ => None,
-    })
-    .await;
-    assert_eq!((gone.name.as_str(), gone.state), ("b", NodeState::Dead));
-    sees(&a, &["a"]).await;
+    assert_eq!(
+        next_departure(&mut a_events_rx).await,
+        ("b".into(), NodeState::Dead)
+    );
+    see(&[&a], &["a"]).await;
 }
 
 #[tokio::test]
 async fn a_seed_that_comes_up_later_is_found() {
-    let (b, _b_events_rx) = start(config("b")).await;
+    let (b, _b_events_rx) = start(loopback("b")).await;
     let addr = b.local_addr();
     b.shutdown().await;
-    let mut early = config("a");
-    early.rejoin_interval = Duration::from_millis(50);
-    let (a, _a_events_rx) = start(early).await;
-    let outcome = a.join(&[addr]).await;
-    assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
-    let mut late = config("b");
+    let (a, _a_events_rx) = start_a(|config| config.rejoin_interval = 50 * MS).await;
+    join_fails(&a, addr).await;
+    let mut late = loopback("b");
     late.bind = addr;
     let (b, _b_events_rx) = start(late).await;
-    sees(&a, &["a", "b"]).await;
-    sees(&b, &["a", "b"]).await;
+    see(&[&a, &b], &["a", "b"]).await;
 }
 
 #[tokio::test]
 async fn a_member_does_not_join_itself() {
-    let (a, _events_rx) = start(config("a")).await;
-    let outcome = a.join(&[a.local_addr()]).await;
-    assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
-}
-
-#[tokio::test]
-async fn malformed_input_is_counted_and_has_no_effect() {
-    let (a, mut a_events_rx) = start(config("a")).await;
-    let stranger = UdpSocket::bind("127.0.0.1:0")
-        .await
-        .expect("loopback is free");
-    for garbage in [
-        &b""[..],
-        b"\x63",
-        b"\x07\x09",
-        b"\x0c\x01\x02\x03\x04\x05",
-        b"\x00\xc1",
-    ] {
-        stranger
-            .send_to(garbage, a.local_addr())
-            .await
-            .expect("sent");
-    }
-    let mut stream = TcpStream::connect(a.local_addr()).await.expect("accepted");
-    stream
-        .write_all(b"GET / HTTP/1.1\r\n\r\n")
-        .await
-        .expect("written");
-    // Closed without a reply; unread input decides between an end and a reset.
-    let mut reply = Vec::new();
-    let _ = stream.read_to_end(&mut reply).await;
-    assert!(reply.is_empty());
-    // A valid message after the garbage must still be processed.
-    stranger
-        .send_to(b"\x08hello", a.local_addr())
-        .await
-        .expect("sent");
-    event(&mut a_events_rx, |event| {
-        matches!(event, Event::Message(bytes) if bytes == "hello").then_some(())
-    })
-    .await;
-    let counted = async {
-        while a.stats().malformed.values().sum::<u64>() < 6 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, counted)
-        .await
-        .expect("all six are counted");
-}
-
-#[tokio::test]
-async fn a_slow_application_loses_messages_but_no_membership_and_no_acks() {
-    let mut small = config("a");
-    small.handoff_queue_depth = 4;
-    let (a, mut a_events_rx) = start(small).await;
-    let stranger = UdpSocket::bind("127.0.0.1:0")
-        .await
-        .expect("loopback is free");
-    // The test does not read `a_events_rx` for now.
-    let flooded = async {
-        while a.stats().messages_dropped == 0 {
-            stranger
-                .send_to(b"\x08flood", a.local_addr())
-                .await
-                .expect("sent");
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, flooded)
-        .await
-        .expect("the queue runs over");
-    let (b, _b_events_rx) = start(config("b")).await;
-    assert_eq!(b.join(&[a.local_addr()]).await.contacted, 1);
-    let answered = async {
-        while b.stats().node.probes_succeeded < 3 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, answered)
-        .await
-        .expect("acks do not wait");
-    assert_eq!(b.stats().node.probes_failed, 0);
-    event(&mut a_events_rx, joined("b")).await;
-}
-
-#[tokio::test]
-async fn a_slow_stream_is_closed_and_delays_no_other() {
-    let mut impatient = config("a");
-    impatient.tcp_timeout = Duration::from_millis(300);
-    let (a, _a_events_rx) = start(impatient).await;
-    let begin = Instant::now();
-    let mut slow = TcpStream::connect(a.local_addr()).await.expect("accepted");
-    slow.write_all(&[6, 0x84]).await.expect("written");
-    let (b, _b_events_rx) = start(config("b")).await;
-    assert_eq!(b.join(&[a.local_addr()]).await.contacted, 1);
-    // Both an end and a reset are fine, as long as one of them arrives.
-    let cut = tokio::time::timeout(PATIENCE, slow.read(&mut [0; 16])).await;
-    assert!(matches!(cut, Ok(Ok(0) | Err(_))), "{cut:?}");
-    assert!(begin.elapsed() >= Duration::from_millis(300));
-    assert_eq!(a.stats().malformed.get("stream_timeout"), Some(&1));
+    let (a, _events_rx) = start(loopback("a")).await;
+    join_fails(&a, a.local_addr()).await;
 }
 
 #[tokio::test]
 async fn one_address_gets_sixteen_connections() {
-    let (a, _a_events_rx) = start(config("a")).await;
-    let mut open = Vec::new();
+    let (a, _a_events_rx) = start(loopback("a")).await;
+    let mut streams = Vec::new();
     for _ in 0..16 {
-        open.push(TcpStream::connect(a.local_addr()).await.expect("connected"));
+        streams.push(open(1, &a, b"").await);
     }
-    let mut refused = TcpStream::connect(a.local_addr()).await.expect("connected");
-    let closed = tokio::time::timeout(PATIENCE, refused.read(&mut [0; 16])).await;
-    assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
+    assert_eq!(ask(1, &a, b"").await, b"");
     assert_eq!(a.stats().streams_refused, 1);
-    drop(open);
-    let (b, _b_events_rx) = start(config("b")).await;
-    let let_in = async { while b.join(&[a.local_addr()]).await.contacted == 0 {} };
-    tokio::time::timeout(PATIENCE, let_in)
-        .await
-        .expect("the places are free again");
-}
-
-#[tokio::test]
-async fn different_clusters_stay_apart() {
-    let (a, _a_events_rx) = start(config("a")).await;
-    let mut other = config("b");
-    other.cluster_name = "other".to_owned();
-    let (b, _b_events_rx) = start(other).await;
-    let outcome = b.join(&[a.local_addr()]).await;
-    assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
-    assert_eq!((a.members().len(), b.members().len()), (1, 1));
-    assert_eq!(a.stats().malformed.get("cluster"), Some(&1));
+    drop(streams);
+    let served = async { while ask(1, &a, &stream_ping("a")).await.is_empty() {} };
+    in_time("room again", served).await;
 }
 
 /// Delegate that exchanges no tables with known members and returns the digest that it received.
 struct Brief;
 
-fn with_digest(what: &str, members: u64) -> Bytes {
-    format!("{what} {members:016x}").into()
+fn with_digest(role: &str, members: u64) -> Bytes {
+    format!("{role} {members:016x}").into()
 }
 
 impl Delegate for Brief {
@@ -358,157 +186,76 @@ impl Delegate for Brief {
     }
 }
 
-async fn start_brief(name: &str) -> (Handle, Receiver<Event>) {
-    let mut config = config(name);
+async fn start_brief(name: &str) -> (Handle, Events) {
+    let mut config = loopback(name);
     // No member is suspected meanwhile.
     config.probe_interval = Duration::ZERO;
-    memberlist::start(config, Arc::new(Brief))
-        .await
-        .expect("loopback is free")
-}
-
-/// Plays the member at `listener` in an exchange that `a` initiates. Returns the request.
-async fn scripted(listener: &TcpListener, reply: &StreamMessage) -> PushPull {
-    let (mut stream, _) = listener.accept().await.expect("dialled");
-    let mut decoder = StreamDecoder::new(ClusterFilter {
-        name: "default".to_owned(),
-        accept_missing: false,
-    });
-    let mut buffer = [0; 4096];
-    let request = loop {
-        let length = stream.read(&mut buffer).await.expect("readable");
-        assert_ne!(length, 0, "cut off");
-        if let StreamProgress::Complete(StreamMessage::PushPull(request)) =
-            decoder.feed(&buffer[..length]).expect("well formed")
-        {
-            break request;
-        }
-    };
-    let reply = encode_stream(reply, "default", false);
-    stream.write_all(&reply).await.expect("writable");
-    request
-}
-
-fn state_only(state: &'static str) -> StreamMessage {
-    StreamMessage::PushPull(PushPull {
-        join: false,
-        nodes: Vec::new(),
-        user_state: Bytes::from_static(state.as_bytes()),
-    })
-}
-
-fn a_state(event: Event) -> Option<Bytes> {
-    match event {
-        Event::RemoteState { state, .. } => Some(state),
-        _ => None,
-    }
+    start_with(config, Arc::new(Brief)).await
 }
 
 #[tokio::test]
 async fn tables_are_omitted_if_both_sides_support_it() {
     let (a, mut a_events_rx) = start_brief("brief-a").await;
     let (b, mut b_events_rx) = start_brief("brief-b").await;
-    assert_eq!(a.join(&[b.local_addr()]).await.contacted, 1);
-    sees(&a, &["brief-a", "brief-b"]).await;
-    sees(&b, &["brief-a", "brief-b"]).await;
+    join(&a, &b).await;
+    see(&[&a, &b], &["brief-a", "brief-b"]).await;
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
-        assert_eq!(
-            event(events_rx, a_state).await,
-            "everything",
-            "a join is whole"
-        );
+        assert_eq!(next_state(events_rx).await.0, "everything");
     }
     a.exchange(b.local_addr());
-    let opening = event(&mut b_events_rx, a_state).await;
-    let reply = event(&mut a_events_rx, a_state).await;
+    let opening = next_state(&mut b_events_rx).await.0;
+    let reply = next_state(&mut a_events_rx).await.0;
     let digest = opening.strip_prefix(b"opening ").expect("brief");
-    assert_eq!(reply.strip_prefix(b"reply "), Some(digest), "they agree");
+    assert_eq!(reply.strip_prefix(b"reply "), Some(digest), "equal digests");
     a.exchange_tables(b.local_addr());
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
-        assert_eq!(event(events_rx, a_state).await, "everything");
+        assert_eq!(next_state(events_rx).await.0, "everything");
     }
     assert_eq!(a.stats().malformed.len() + b.stats().malformed.len(), 0);
 }
 
 #[tokio::test]
 async fn an_exchange_without_tables_has_none_on_the_wire() {
-    let (a, mut a_events_rx) = start_brief("a").await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("free");
-    let addr = listener.local_addr().expect("bound");
-    for (name, brief) in [("brief", true), ("other", false)] {
-        let met = Message::Alive(Alive {
-            incarnation: 1,
-            node: name.to_owned(),
-            addr: RawIp::from(addr.ip()),
-            port: addr.port(),
-            meta: Bytes::new(),
-            versions: Versions::OURS,
-        });
-        let gone = Message::Dead(Accusation {
-            incarnation: 1,
-            node: name.to_owned(),
-            from: name.to_owned(),
-        });
-        let stranger = UdpSocket::bind("127.0.0.1:0").await.expect("free");
-        let say = async |message: &Message| {
-            let bytes = encode_message(message, "default");
-            let sent = stranger.send_to(&bytes, a.local_addr()).await;
-            assert_eq!(sent.expect("sent"), bytes.len());
-        };
-        say(&met).await;
-        sees(&a, &["a", name]).await;
+    let (a, mut events_rx) = start_brief("a").await;
+    let (listener, socket, addr) = listen().await;
+    let next_request = async || match respond(&listener, |_| exchange(false, vec![], "reply")).await
+    {
+        StreamMessage::PushPull(request) => request,
+        other => panic!("{other:?}"),
+    };
+    for (name, is_brief) in [("brief", true), ("other", false)] {
+        let announcement = Message::Alive(alive_at(name, addr, 1));
+        send(&socket, &a, &encode(&announcement)).await;
+        see(&[&a], &["a", name]).await;
         a.exchange(addr);
-        let request = scripted(&listener, &state_only("reply")).await;
-        assert_eq!(request.nodes.is_empty(), brief, "{name}");
-        assert_eq!(request.user_state.starts_with(b"opening "), brief);
-        assert_eq!(event(&mut a_events_rx, a_state).await, "reply");
+        let request = next_request().await;
+        assert_eq!(request.nodes.is_empty(), is_brief, "{name}");
+        assert_eq!(request.user_state.starts_with(b"opening "), is_brief);
+        assert_eq!(next_state(&mut events_rx).await.0, "reply");
         a.exchange_tables(addr);
-        let request = scripted(&listener, &state_only("reply")).await;
+        let request = next_request().await;
         assert!(!request.nodes.is_empty(), "{name}");
         assert_eq!(request.user_state, "everything");
-        say(&gone).await;
-        sees(&a, &["a"]).await;
+        send(&socket, &a, &encode(&dead(name, 1, name))).await;
+        see(&[&a], &["a"]).await;
     }
 }
 
 #[tokio::test]
 async fn a_request_with_a_table_gets_a_table() {
     let (a, _events_rx) = start_brief("a").await;
-    let ours = PushNode {
-        name: "b".to_owned(),
-        addr: RawIp::from(loopback(9)),
-        port: 9,
-        meta: Bytes::new(),
-        incarnation: 1,
-        state: NodeState::Alive,
-        versions: Versions::OURS,
-    };
-    let ask = async |nodes: Vec<PushNode>, join: bool, state: &'static str| {
-        let mut stream = TcpStream::connect(a.local_addr()).await.expect("accepted");
-        let request = StreamMessage::PushPull(PushPull {
-            join,
-            nodes,
-            user_state: Bytes::from_static(state.as_bytes()),
-        });
-        let request = encode_stream(&request, "default", false);
-        stream.write_all(&request).await.expect("writable");
-        let mut reply = Vec::new();
-        stream.read_to_end(&mut reply).await.expect("readable");
-        let mut decoder = StreamDecoder::new(ClusterFilter {
-            name: "default".to_owned(),
-            accept_missing: false,
-        });
-        match decoder.feed(&reply) {
-            Ok(StreamProgress::Complete(StreamMessage::PushPull(reply))) => {
-                (reply.nodes.is_empty(), reply.user_state)
-            }
-            other => panic!("{other:?}"),
-        }
-    };
-    let whole = (false, Bytes::from_static(b"everything"));
-    assert_eq!(ask(vec![ours.clone()], false, "opening").await, whole);
-    assert_eq!(ask(vec![], true, "opening").await, whole);
-    assert_eq!(ask(vec![], false, "anything").await, whole);
-    let (brief, state) = ask(vec![], false, "opening").await;
-    assert!(brief && state.starts_with(b"reply "), "{state:?}");
+    for (join, nodes, state, is_brief) in [
+        (false, vec![entry("b", 1, 1)], "opening", false),
+        (true, vec![], "opening", false),
+        (false, vec![], "anything", false),
+        (false, vec![], "opening", true),
+    ] {
+        let reply = read_table(&ask(1, &a, &exchange(join, nodes, state)).await);
+        let expected = if is_brief { "reply " } else { "everything" };
+        assert_eq!(reply.nodes.is_empty(), is_brief, "{reply:?}");
+        assert!(
+            reply.user_state.starts_with(expected.as_bytes()),
+            "{reply:?}"
+        );
+    }
 }

@@ -1,25 +1,19 @@
 //! Traffic between members with keys, recorded and manipulated by a relay between them.
 
 use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use bytes::Bytes;
-use memberlist::wire::{ClusterFilter, StreamDecoder, StreamMessage, StreamProgress, StreamSide};
-use memberlist::{Config, Handle};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::members::{config, nobody_left, probed, ring, see, start, until};
+use crate::support::*;
 
-const LOOPBACK: &str = "127.0.0.1";
 /// Size of version, nonce and tag.
 const SEALED: usize = 29;
 
 /// Recorded traffic.
 #[derive(Default)]
-struct Overheard {
+struct Recording {
     datagrams: Vec<Vec<u8>>,
     /// Both directions of each connection.
     streams: Vec<(Vec<u8>, Vec<u8>)>,
@@ -27,48 +21,30 @@ struct Overheard {
 
 /// Relay at the address that a member advertises to its peers; it forwards all traffic to that
 /// member.
+#[derive(Default)]
 struct Relay {
-    addr: SocketAddr,
-    deaf: AtomicBool,
-    overheard: Mutex<Overheard>,
+    drops_datagrams: AtomicBool,
+    recording: Mutex<Recording>,
 }
 
 impl Relay {
-    /// Binds a relay to a free port of the loopback address.
-    async fn bind() -> (Arc<Self>, UdpSocket, TcpListener) {
-        let tcp = TcpListener::bind((LOOPBACK, 0)).await.expect("free");
-        let addr = tcp.local_addr().expect("bound");
-        let udp = UdpSocket::bind(addr).await.expect("free");
-        let relay = Self {
-            addr,
-            deaf: AtomicBool::new(false),
-            overheard: Mutex::default(),
-        };
-        (Arc::new(relay), udp, tcp)
+    fn recording<T>(&self, access: impl FnOnce(&mut Recording) -> T) -> T {
+        access(&mut self.recording.lock().expect("not poisoned"))
     }
 
-    fn overheard<T>(&self, look: impl FnOnce(&mut Overheard) -> T) -> T {
-        look(
-            &mut self
-                .overheard
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
-    }
-
-    /// Forwards datagrams between `to` and its peer. They are lost while the relay is deaf.
+    /// Forwards datagrams between `to` and its peer. They are lost while the relay is drops_datagrams.
     async fn datagrams(self: Arc<Self>, socket: UdpSocket, to: SocketAddr) {
         let mut buffer = vec![0; 65_536];
         let mut other = None;
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let datagram = &buffer[..length];
-            self.overheard(|overheard| overheard.datagrams.push(datagram.to_vec()));
+            self.recording(|recording| recording.datagrams.push(datagram.to_vec()));
             if from != to {
                 other = Some(from);
             }
             let target = if from == to { other } else { Some(to) };
             if let Some(target) = target
-                && !self.deaf.load(Ordering::SeqCst)
+                && !self.drops_datagrams.load(Ordering::SeqCst)
             {
                 // Members tolerate a lost datagram.
                 let _ = socket.send_to(datagram, target).await;
@@ -86,7 +62,7 @@ impl Relay {
                 let (from_client, to_client) = client.into_split();
                 let (from_server, to_server) = server.into_split();
                 let both = tokio::join!(copy(from_client, to_server), copy(from_server, to_client));
-                relay.overheard(|overheard| overheard.streams.push(both));
+                relay.recording(|recording| recording.streams.push(both));
             });
         }
     }
@@ -107,12 +83,10 @@ async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin)
 }
 
 /// Allows enough time for a ping by stream through the relay, also on a busy machine.
-fn keyed(name: &str, label: &str) -> Config {
+fn patient(name: &str, label: &str) -> Config {
     Config {
-        keyring: ring(&[1]),
-        label: label.to_owned(),
-        probe_interval: Duration::from_millis(500),
-        ..config(name, LOOPBACK)
+        probe_interval: 500 * MS,
+        ..keyed(name, label, &[1])
     }
 }
 
@@ -120,22 +94,23 @@ fn keyed(name: &str, label: &str) -> Config {
 struct Pair {
     a: Handle,
     b: Handle,
-    a_events_rx: tokio::sync::mpsc::Receiver<memberlist::Event>,
-    _b_events_rx: tokio::sync::mpsc::Receiver<memberlist::Event>,
+    a_events_rx: Events,
+    _b_events_rx: Events,
     relay: Arc<Relay>,
 }
 
 async fn pair(label: &str) -> Pair {
-    let (relay, udp, tcp) = Relay::bind().await;
-    let (a, a_events_rx) = start(keyed("a", label)).await;
+    let (tcp, udp, addr) = listen().await;
+    let relay = Arc::<Relay>::default();
+    let (a, a_events_rx) = start(patient("a", label)).await;
     let behind = Config {
-        advertise_port: Some(relay.addr.port()),
-        ..keyed("b", label)
+        advertise_port: Some(addr.port()),
+        ..patient("b", label)
     };
     let (b, b_events_rx) = start(behind).await;
     tokio::spawn(relay.clone().datagrams(udp, b.local_addr()));
     tokio::spawn(relay.clone().streams(tcp, b.local_addr()));
-    let joined = a.join(&[relay.addr]).await;
+    let joined = a.join(&[addr]).await;
     assert_eq!(joined.contacted, 1, "{joined:?}");
     see(&[&a, &b], &["a", "b"]).await;
     Pair {
@@ -156,35 +131,31 @@ async fn a_sealed_ping_by_stream_is_an_answer_as_long_as_the_keys_fit() {
     for label in ["", "blue"] {
         let mut pair = pair(label).await;
         probed(&[&pair.a, &pair.b]).await;
-        pair.relay.deaf.store(true, Ordering::SeqCst);
+        pair.relay.drops_datagrams.store(true, Ordering::SeqCst);
         let begin = by_stream_only(&pair.a);
         until("answered by stream alone", || {
             by_stream_only(&pair.a) > begin + 3
         })
         .await;
-        nobody_left(&mut pair.a_events_rx);
+        assert_no_member_left(&mut pair.a_events_rx);
         // All data on these streams was encrypted.
-        let pings = pair.relay.overheard(|overheard| {
-            let label = label.to_owned();
-            let sealed = move |stream: &[u8], header: &[u8]| {
-                stream.is_empty() || stream.starts_with(&[header, b"\x0a"].concat())
-            };
-            let header = match label.as_str() {
-                "" => Vec::new(),
-                label => [b"\xf4\x04", label.as_bytes()].concat(),
-            };
-            for (request, answer) in &overheard.streams {
-                assert!(sealed(request, &header), "{request:02x?}");
-                assert!(sealed(answer, b""), "{answer:02x?}");
-            }
-            overheard.streams.len()
-        });
-        assert!(pings > 3, "{pings} streams");
+        let streams = pair.relay.recording(|recording| recording.streams.clone());
+        let header: &[u8] = if label.is_empty() {
+            b"\x0a"
+        } else {
+            b"\xf4\x04blue\x0a"
+        };
+        for (request, reply) in &streams {
+            assert!(
+                request.is_empty() || request.starts_with(header),
+                "{request:02x?}"
+            );
+            assert!(reply.is_empty() || reply[0] == 10, "{reply:02x?}");
+        }
+        assert!(streams.len() > 3, "{} streams", streams.len());
 
         // With another key there is no valid answer: the same silence now causes a suspicion.
-        pair.b
-            .replace_keyring(ring(&[2]).expect("a key"))
-            .expect("it has keys");
+        pair.b.replace_keyring(ring(&[2]).unwrap()).unwrap();
         let begin = pair.a.stats().node.suspicions;
         until("suspected", || pair.a.stats().node.suspicions > begin).await;
     }
@@ -199,18 +170,16 @@ async fn what_members_with_a_key_send_is_neither_labelled_nor_padded_nor_empty()
         pair.b.broadcast(None, Bytes::from(vec![b'y'; length]));
     }
     probed(&[&pair.a, &pair.b]).await;
-    pair.relay.deaf.store(true, Ordering::SeqCst);
+    pair.relay.drops_datagrams.store(true, Ordering::SeqCst);
     until("a ping by stream", || by_stream_only(&pair.a) > 0).await;
     until("a state and a ping were exchanged", || {
         pair.relay
-            .overheard(|overheard| overheard.streams.len() > 1)
+            .recording(|recording| recording.streams.len() > 1)
     })
     .await;
 
-    let envelope = keyed("", "").envelope();
-    let datagrams = pair
-        .relay
-        .overheard(|overheard| std::mem::take(&mut overheard.datagrams));
+    let envelope = keyed("", "", &[1]).envelope();
+    let Recording { datagrams, streams } = pair.relay.recording(std::mem::take);
     assert!(datagrams.len() > 10, "{} datagrams", datagrams.len());
     for datagram in datagrams {
         // Version 1 and never 0, which is padded; nor 244, which starts a label.
@@ -220,13 +189,11 @@ async fn what_members_with_a_key_send_is_neither_labelled_nor_padded_nor_empty()
         assert_eq!(datagram.len(), plain.len() + SEALED, "N10");
         assert!(datagram.len() <= 1407, "N11: {}", datagram.len());
     }
-    let streams = pair
-        .relay
-        .overheard(|overheard| std::mem::take(&mut overheard.streams));
-    for (request, answer) in streams {
+
+    for (request, reply) in streams {
         for (bytes, side) in [
             (request, StreamSide::Dialling),
-            (answer, StreamSide::Accepting),
+            (reply, StreamSide::Accepting),
         ] {
             // The dialling side may have given up before it sent any data.
             let Some((head, _)) = bytes.split_at_checked(6) else {
@@ -234,7 +201,7 @@ async fn what_members_with_a_key_send_is_neither_labelled_nor_padded_nor_empty()
                 continue;
             };
             assert_eq!((head[0], head[5]), (10, 1), "N9, N10: {bytes:02x?}");
-            let mut decoder = StreamDecoder::enveloped(filter(), envelope.clone(), side);
+            let mut decoder = StreamDecoder::enveloped(filter("default"), envelope.clone(), side);
             let read = decoder.feed(&bytes);
             let whole = matches!(
                 read,
@@ -245,8 +212,4 @@ async fn what_members_with_a_key_send_is_neither_labelled_nor_padded_nor_empty()
             assert!(whole, "{read:?}");
         }
     }
-}
-
-fn filter() -> ClusterFilter {
-    config("", LOOPBACK).cluster_filter()
 }

@@ -8,10 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use memberlist::{Config, Event, Handle, Key, Keyring};
-use tokio::sync::mpsc::Receiver;
-
-use crate::members::{PATIENCE, config, key, nobody_left, probed, ring, see, start};
+use crate::support::*;
 
 const INSTALL: &str = "this test needs the serf program: apt-get install serf";
 
@@ -57,9 +54,9 @@ impl Serf {
         }
     }
 
-    /// Returns the output of a command that queries the agent. `None` while the agent does not
+    /// Returns the output of a command that queries the agent. It is empty while the agent does not
     /// answer.
-    async fn ask(&self, arguments: &[&str]) -> Option<String> {
+    async fn ask(&self, arguments: &[&str]) -> String {
         let mut command = Command::new("serf");
         let (first, rest) = arguments.split_first().expect("a command");
         command
@@ -70,19 +67,18 @@ impl Serf {
             .await
             .expect("no panic")
             .expect(INSTALL);
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        (!text.is_empty()).then_some(text)
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Waits until the agent lists these members as alive, and no others in any state.
     async fn lists(&self, names: &[&str]) {
         let search = async {
             loop {
-                let members = self.ask(&["members"]).await.unwrap_or_default();
+                let members = self.ask(&["members"]).await;
                 let alive = |name: &&str| {
                     members.lines().any(|line| {
-                        let mut words = line.split_whitespace();
-                        words.next() == Some(*name) && words.any(|word| word == "alive")
+                        let mut columns = line.split_whitespace();
+                        columns.next() == Some(*name) && columns.any(|column| column == "alive")
                     })
                 };
                 if members.lines().count() == names.len() && names.iter().all(alive) {
@@ -90,8 +86,7 @@ impl Serf {
                 }
             }
         };
-        let found = tokio::time::timeout(PATIENCE, search).await;
-        found.unwrap_or_else(|_| panic!("{} lists {names:?} in time", self.rpc));
+        in_time(&format!("{} lists {names:?}", self.rpc), search).await;
     }
 
     /// Changes the keys. Serf sends all members a query of its own, which this crate does not
@@ -99,20 +94,13 @@ impl Serf {
     async fn change_keys(&self, option: &str, expected: &[&str]) {
         // Serf reports that this crate's member did not answer, and it is busy until it has waited
         // for that answer.
-        let _ = self.ask(&["keys", option]).await;
+        self.ask(&["keys", option]).await;
         let quoted: Vec<String> = expected.iter().map(|key| format!("{key:?}")).collect();
-        let search = async {
-            loop {
-                let content = fs::read_to_string(&self.keyring).unwrap_or_default();
-                let content: String = content.split_whitespace().collect();
-                if content == format!("[{}]", quoted.join(",")) {
-                    return;
-                }
-                tokio::task::yield_now().await;
-            }
-        };
-        let found = tokio::time::timeout(PATIENCE, search).await;
-        found.unwrap_or_else(|_| panic!("{option} takes effect in time"));
+        until(option, || {
+            let content = fs::read_to_string(&self.keyring).unwrap_or_default();
+            String::from_iter(content.split_whitespace()) == format!("[{}]", quoted.join(","))
+        })
+        .await;
     }
 }
 
@@ -129,19 +117,22 @@ fn ours(name: &str, ip: &str, keyring: Option<Keyring>) -> Config {
         keyring,
         accept_missing_cluster_name: true,
         delegate_versions: [2, 5, 5],
-        ..config(name, ip)
+        ..config_at(name, ip)
     }
 }
 
 /// Joins the agent, which may still be starting.
-async fn join(handle: &Handle, serf: &Serf) {
-    let joining = async { while handle.join(&[serf.addr]).await.contacted == 0 {} };
-    let joined = tokio::time::timeout(PATIENCE, joining).await;
-    joined.unwrap_or_else(|_| panic!("{} is joined in time", serf.addr));
+async fn join_serf(handle: &Handle, serf: &Serf) {
+    let joining = async {
+        while handle.join(&[serf.addr]).await.contacted == 0 {
+            tokio::time::sleep(20 * MS).await;
+        }
+    };
+    in_time("joining Serf", joining).await;
 }
 
-fn nobody_was_lost_or_unreadable(handle: &Handle, events_rx: &mut Receiver<Event>) {
-    nobody_left(events_rx);
+fn assert_undisturbed(handle: &Handle, events_rx: &mut Events) {
+    assert_no_member_left(events_rx);
     let malformed = handle.stats().malformed;
     // Dialling before the agent listens is not an error of the agent.
     assert!(malformed.is_empty(), "{malformed:?}");
@@ -150,17 +141,17 @@ fn nobody_was_lost_or_unreadable(handle: &Handle, events_rx: &mut Receiver<Event
 #[tokio::test]
 async fn a_member_and_a_serf_agent_with_the_same_key_list_each_other() {
     let short = Key::new(&[3; 16]).expect("16 bytes");
-    for (text, keyring, ip) in [
+    for (encoded, keyring, ip) in [
         (KEY_1, ring(&[1]), "127.0.0.60"),
         (KEY_3_OF_16_BYTES, Some(Keyring::new(short)), "127.0.0.61"),
     ] {
-        let serf = Serf::start(ip, "serf", text);
+        let serf = Serf::start(ip, "serf", encoded);
         let (a, mut events_rx) = start(ours("a", ip, keyring)).await;
-        join(&a, &serf).await;
+        join_serf(&a, &serf).await;
         see(&[&a], &["a", "serf"]).await;
         serf.lists(&["a", "serf"]).await;
         probed(&[&a]).await;
-        nobody_was_lost_or_unreadable(&a, &mut events_rx);
+        assert_undisturbed(&a, &mut events_rx);
     }
 }
 
@@ -168,13 +159,11 @@ async fn a_member_and_a_serf_agent_with_the_same_key_list_each_other() {
 async fn a_serf_agent_with_another_key_or_none_is_not_joined() {
     let serf = Serf::start("127.0.0.62", "serf", KEY_1);
     let (a, _a_events_rx) = start(ours("a", "127.0.0.62", ring(&[1]))).await;
-    join(&a, &serf).await;
+    join_serf(&a, &serf).await;
     for keyring in [ring(&[2]), None] {
         let (stranger, _events_rx) = start(ours("stranger", "127.0.0.62", keyring)).await;
-        let outcome = stranger.join(&[serf.addr]).await;
-        assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
-        let outcome = a.join(&[stranger.local_addr()]).await;
-        assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
+        join_fails(&stranger, serf.addr).await;
+        join_fails(&a, stranger.local_addr()).await;
     }
     serf.lists(&["a", "serf"]).await;
     see(&[&a], &["a", "serf"]).await;
@@ -186,8 +175,8 @@ async fn keys_rotate_together_with_a_serf_agent() {
     let serf = Serf::start("127.0.0.63", "serf", &keys);
     let (a, mut a_events_rx) = start(ours("a", "127.0.0.63", ring(&[1]))).await;
     let (b, mut b_events_rx) = start(ours("b", "127.0.0.64", ring(&[1]))).await;
-    join(&a, &serf).await;
-    join(&b, &serf).await;
+    join_serf(&a, &serf).await;
+    join_serf(&b, &serf).await;
     let all = [&a, &b];
     let names = ["a", "b", "serf"];
     see(&all, &names).await;
@@ -219,8 +208,8 @@ async fn keys_rotate_together_with_a_serf_agent() {
     probed(&all).await;
     see(&all, &names).await;
     serf.lists(&names).await;
-    nobody_was_lost_or_unreadable(&a, &mut a_events_rx);
-    nobody_was_lost_or_unreadable(&b, &mut b_events_rx);
+    assert_undisturbed(&a, &mut a_events_rx);
+    assert_undisturbed(&b, &mut b_events_rx);
     // Serf's log of the same period: no member failed, no member came back.
     let log =
         fs::read_to_string(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("serf-127.0.0.63.log"))

@@ -21,7 +21,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-fn complain(report: &Report) -> String {
+fn describe_failure(report: &Report) -> String {
     let Report {
         seed, violation, ..
     } = report;
@@ -41,7 +41,10 @@ fn reports(seeds: Range<u64>) -> impl Iterator<Item = Report> {
             let (report_tx, report_rx) = sync_channel(1);
             thread::spawn(move || {
                 let mut reports = own.map(|seed| Scenario::new(seed).run());
-                while reports.next().is_some_and(|it| report_tx.send(it).is_ok()) {}
+                while reports
+                    .next()
+                    .is_some_and(|report| report_tx.send(report).is_ok())
+                {}
             });
             report_rx
         })
@@ -70,7 +73,7 @@ fn band() {
                 seed - first + 1,
                 violation.invariant
             );
-            failures.push(complain(&report));
+            failures.push(describe_failure(&report));
             if number("SIM_ALL").is_none() {
                 break;
             }
@@ -94,7 +97,7 @@ fn band() {
             .collect();
         if !vacuous.is_empty() {
             println!("SIM-VIOLATION seeds={seeds} invariant=non-vacuity: {vacuous:?}");
-            panic!("the band never saw {vacuous:?}");
+            panic!("counters that stayed zero: {vacuous:?}");
         }
     }
 }
@@ -112,7 +115,7 @@ fn replay() {
         println!("{name:>30} {count}");
     }
     println!("trace {:016x}", report.trace_hash);
-    assert!(report.violation.is_none(), "{}", complain(&report));
+    assert!(report.violation.is_none(), "{}", describe_failure(&report));
 }
 
 #[test]

@@ -95,10 +95,10 @@ const SERF_KEY16: Sender = Sender::new("serf-key16", false);
 const SERF_KEY32: Sender = Sender::new("serf-key32", false);
 const HASHICORP: Sender = Sender::new("memberlist-0.2.2", false);
 
-fn unhex(text: &Value) -> Vec<u8> {
-    let text = text.as_str().unwrap();
-    let byte = |index| u8::from_str_radix(&text[index..index + 2], 16).unwrap();
-    (0..text.len()).step_by(2).map(byte).collect()
+fn unhex(hex: &Value) -> Vec<u8> {
+    let hex = hex.as_str().unwrap();
+    let byte = |index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte).collect()
 }
 
 /// Returns the messages in a tree of layers, in order.
@@ -139,12 +139,9 @@ fn check_datagram(sender: Sender, name: &str, envelope: &Envelope, vector: &Valu
 fn check_plain_datagram(sender: Sender, name: &str, datagram: &[u8], decoded: &Value) {
     let packet = decode_packet(datagram, &sender.filter());
     assert_eq!(packet.errors, [], "{name}");
-    let found: Vec<_> = packet
-        .messages
-        .iter()
-        .map(|m| readable::message(m, sender.cluster()))
-        .collect();
-    assert_eq!(found, leaves(decoded), "{name}");
+    let convert = |message| readable::message(message, sender.cluster());
+    let messages: Vec<_> = packet.messages.iter().map(convert).collect();
+    assert_eq!(messages, leaves(decoded), "{name}");
 
     let mut builder = PacketBuilder::new();
     for message in &packet.messages {
@@ -202,15 +199,21 @@ fn check_stream(
     check_plain_stream(sender, name, &plain, &decoded["inner"]);
 
     let expected = StreamDecoder::new(sender.filter()).feed(&plain).unwrap();
-    let mut decoder = StreamDecoder::enveloped(sender.filter(), envelope.clone(), side);
+    let decoder = StreamDecoder::enveloped(sender.filter(), envelope.clone(), side);
+    assert_eq!(feed_bytewise(decoder, name, bytes), expected, "{name}");
+    let mut without_key = StreamDecoder::new(sender.filter());
+    assert!(without_key.feed(bytes).is_err(), "{name}");
+}
+
+/// Returns the result of the last byte. The stream must be incomplete before it.
+fn feed_bytewise(mut decoder: StreamDecoder, name: &str, bytes: &[u8]) -> StreamProgress {
     let (last, before) = bytes.split_last().unwrap();
     for byte in before {
         let progress = decoder.feed(&[*byte]);
         assert_eq!(progress, Ok(StreamProgress::NeedMore), "{name}");
+        assert!(decoder.finish_at_eof().is_err(), "{name}");
     }
-    assert_eq!(decoder.feed(&[*last]), Ok(expected), "{name}");
-    let mut without_key = StreamDecoder::new(sender.filter());
-    assert!(without_key.feed(bytes).is_err(), "{name}");
+    decoder.feed(&[*last]).unwrap()
 }
 
 fn check_plain_stream(sender: Sender, name: &str, bytes: &[u8], decoded: &Value) {
@@ -232,21 +235,9 @@ fn check_plain_stream(sender: Sender, name: &str, bytes: &[u8], decoded: &Value)
         "{name}"
     );
 
-    let mut decoder = StreamDecoder::new(sender.filter());
-    let (last, before) = bytes.split_last().unwrap();
-    for byte in before {
-        assert_eq!(
-            decoder.feed(&[*byte]),
-            Ok(StreamProgress::NeedMore),
-            "{name}"
-        );
-        assert!(decoder.finish_at_eof().is_err(), "{name}");
-    }
-    assert_eq!(
-        decoder.feed(&[*last]),
-        Ok(StreamProgress::Complete(message.clone())),
-        "{name}"
-    );
+    let complete = StreamProgress::Complete(message.clone());
+    let decoder = StreamDecoder::new(sender.filter());
+    assert_eq!(feed_bytewise(decoder, name, bytes), complete, "{name}");
 
     let again = encode_stream(&message, CLUSTER, compressed);
     if sender.names_cluster || !matches!(message, StreamMessage::PushPull(_)) {
@@ -262,7 +253,7 @@ fn check_plain_stream(sender: Sender, name: &str, bytes: &[u8], decoded: &Value)
         }
     }
     let progress = StreamDecoder::new(sender.filter()).feed(&again);
-    assert_eq!(progress, Ok(StreamProgress::Complete(message)), "{name}");
+    assert_eq!(progress, Ok(complete), "{name}");
 }
 
 /// Checks a folder. Returns the number of datagrams and of sides of connections in it.

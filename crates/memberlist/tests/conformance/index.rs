@@ -38,8 +38,11 @@ fn the_table_has_every_item_and_each_has_a_test_or_a_reason() {
     let rows = rows();
     let numbers: Vec<usize> = rows.iter().map(|row| row.0).collect();
     assert_eq!(numbers, (1..=ITEMS).collect::<Vec<_>>());
-    for (number, what, evidence) in rows {
-        assert!(!what.trim().is_empty(), "item {number} says nothing");
+    for (number, requirement, evidence) in rows {
+        assert!(
+            !requirement.trim().is_empty(),
+            "item {number} has no requirement"
+        );
         let open = evidence.contains("open (");
         assert!(
             open || tests_named(evidence).count() > 0,
@@ -51,13 +54,13 @@ fn the_table_has_every_item_and_each_has_a_test_or_a_reason() {
 /// Each of R1 to R25 has at least one test.
 #[test]
 fn every_reaction_has_a_test() {
-    let shown: Vec<&str> = TABLE
+    let covered: Vec<&str> = TABLE
         .lines()
         .filter(|line| line.starts_with("| R") && tests_named(line).count() > 0)
         .filter_map(|line| line.split(' ').nth(1))
         .collect();
     let all: Vec<String> = (1..=25).map(|number| format!("R{number}")).collect();
-    assert_eq!(shown, all);
+    assert_eq!(covered, all);
 }
 
 #[test]
@@ -68,11 +71,11 @@ fn every_test_that_is_named_exists() {
         for (file, test) in tests_named(line) {
             let path = format!("{file}.rs");
             let source = sources.entry(path.clone()).or_insert_with(|| {
-                let found = [
+                let candidates = [
                     Path::new(env!("CARGO_MANIFEST_DIR")).join(&path),
                     workspace().join(&path),
                 ];
-                found
+                candidates
                     .iter()
                     .find_map(|path| fs::read_to_string(path).ok())
                     .unwrap_or_else(|| panic!("line {number}: there is no file {path}"))

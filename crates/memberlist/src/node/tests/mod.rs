@@ -1,27 +1,32 @@
 //! Protocol rules, tested on a single node by its inputs and outputs.
 
 mod conflicts;
+mod contradictions;
+mod datagrams;
+mod forgery;
+mod go_safety;
 mod gossiping;
-mod hearsay;
 mod lazy;
+mod limits;
+mod ordering;
 mod probing;
 mod rejoining;
 mod silence;
 mod syncing;
 mod transitions;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Config, Event, Node, StreamRequest};
-use crate::wire::message::{
-    Accusation, Alive, Message, NodeState, PushNode, PushPull, RawIp, Versions,
-};
-use crate::wire::{ClusterFilter, decode_packet, encode_message};
+use super::timers::Timer;
+use super::{Config, Event, Node, Priority, StreamRequest, TcpOutcome, Transmit};
+use crate::wire::{decode_packet, message::*, testing::*};
 
-const MS: Duration = Duration::from_millis(1);
+/// Receivers and messages of datagrams.
+type Sent = Vec<(SocketAddr, Vec<Message>)>;
 
 /// A node called `us` at 10.0.0.1, and the current time.
 struct Bench {
@@ -30,10 +35,6 @@ struct Bench {
 }
 
 impl Bench {
-    fn new() -> Self {
-        Self::with(|_| {})
-    }
-
     fn with(change: impl FnOnce(&mut Config)) -> Self {
         let mut config = Config::lan("us", address(1).ip());
         change(&mut config);
@@ -43,51 +44,66 @@ impl Bench {
         Self { node, now }
     }
 
-    /// A node without periodic activity.
+    /// A node without periodic activity and eager datagrams.
     fn quiet() -> Self {
+        Self::only(|_| {})
+    }
+
+    /// A node with only the activities that `enable` turns on.
+    fn only(enable: impl FnOnce(&mut Config)) -> Self {
         Self::with(|config| {
             config.gossip_interval = Duration::ZERO;
             config.probe_interval = Duration::ZERO;
             config.push_pull_interval = Duration::ZERO;
             config.rejoin_interval = Duration::ZERO;
             config.eager_bytes_per_interval = 0;
+            enable(config);
         })
+    }
+
+    /// A node that gossips at the default pace, with `count` members including itself. Their
+    /// announcements have been sent.
+    fn gossiping(count: u8, change: impl FnOnce(&mut Config)) -> Self {
+        let mut bench = Self::only(|config| {
+            config.gossip_interval = MS * 200;
+            config.eager_bytes_per_interval = 64 * 1024;
+            change(config);
+        });
+        bench.fill(count);
+        bench.sent_within(SECOND * 5);
+        bench
     }
 
     /// Passes a message to the node as a datagram from 10.0.0.99.
     fn receive(&mut self, message: &Message) {
-        // The encoder refuses to write an irrefutable accusation.
-        let irrefutable = match message {
-            Message::Suspect(it) if it.incarnation == u32::MAX => {
-                Some(Message::Suspect(Accusation {
-                    incarnation: it.incarnation,
-                    node: it.node.as_str(),
-                    from: it.from.as_str(),
-                }))
-            }
-            Message::Dead(it) if it.incarnation == u32::MAX => Some(Message::Dead(Accusation {
-                incarnation: it.incarnation,
-                node: it.node.as_str(),
-                from: it.from.as_str(),
-            })),
-            _ => None,
-        };
-        if let Some(message) = irrefutable {
-            self.node.handle_message(self.now, address(99), message);
-            return;
-        }
-        let bytes = encode_message(message, &self.node.config.cluster_name);
-        let errors = self.node.handle_datagram(self.now, address(99), &bytes);
-        assert_eq!(errors, []);
+        self.receive_from(address(99), &encode(message));
+    }
+
+    fn receive_from(&mut self, sender: SocketAddr, datagram: &[u8]) {
+        assert_eq!(self.node.handle_datagram(self.now, sender, datagram), []);
+    }
+
+    fn announce(&mut self, alive: Alive) {
+        self.receive(&Message::Alive(alive));
     }
 
     /// Announces members `n2`, `n3`, … until the table has `count` entries, `us` included, and
     /// discards the resulting datagrams.
     fn fill(&mut self, count: u8) {
         for id in 2..=count {
-            self.receive(&Message::Alive(alive(id, 1)));
+            self.announce(alive(id, 1));
         }
         self.transmits();
+    }
+
+    /// Merges the table of a peer.
+    fn merge(&mut self, nodes: Vec<PushNode>) {
+        let merged = self.node.merge(self.now, table(false, nodes, ""), false);
+        merged.expect("compatible versions");
+    }
+
+    fn broadcast(&mut self, content: impl Into<Bytes>) {
+        self.node.broadcast(None, content.into());
     }
 
     fn events(&mut self) -> Vec<Event> {
@@ -98,24 +114,36 @@ impl Bench {
         std::iter::from_fn(|| self.node.poll_stream_request()).collect()
     }
 
+    fn datagrams(&mut self) -> Vec<Transmit> {
+        std::iter::from_fn(|| self.node.poll_transmit()).collect()
+    }
+
+    fn decode(&self, transmit: &Transmit) -> Vec<Message> {
+        let packet = decode_packet(&transmit.bytes, &self.node.filter);
+        assert_eq!(packet.errors, []);
+        packet.messages
+    }
+
     /// Sent datagrams, decoded.
-    fn transmits(&mut self) -> Vec<(SocketAddr, Vec<Message>)> {
-        let filter = ClusterFilter {
-            name: self.node.config.cluster_name.clone(),
-            accept_missing: false,
-        };
-        std::iter::from_fn(|| self.node.poll_transmit())
-            .map(|transmit| {
-                let decoded = decode_packet(&transmit.bytes, &filter);
-                assert_eq!(decoded.errors, []);
-                (transmit.to, decoded.messages)
-            })
+    fn transmits(&mut self) -> Sent {
+        let datagrams = self.datagrams().into_iter();
+        datagrams
+            .map(|sent| (sent.to, self.decode(&sent)))
             .collect()
+    }
+
+    /// Receivers of the sent pings, and the pings.
+    fn pings(&mut self) -> Vec<(SocketAddr, Ping)> {
+        let ping = |(to, mut parts): (_, Vec<_>)| match parts.remove(0) {
+            Message::Ping(ping) => Some((to, ping)),
+            _ => None,
+        };
+        self.transmits().into_iter().filter_map(ping).collect()
     }
 
     /// Advances to the next deadline.
     fn step(&mut self) {
-        let next = self.node.poll_timeout().expect("something is due");
+        let next = self.node.poll_timeout().expect("a deadline");
         self.now = self.now.max(next);
         self.node.handle_timeout(self.now);
     }
@@ -130,6 +158,35 @@ impl Bench {
         self.node.note_time(end);
     }
 
+    /// Lets `time` pass. Returns the datagrams that were waiting or are sent meanwhile.
+    fn sent_within(&mut self, time: Duration) -> Sent {
+        self.pass(time);
+        self.transmits()
+    }
+
+    /// Lets `time` pass while the pings to addresses that are `live` are answered.
+    fn pass_answered(&mut self, time: Duration, live: impl Fn(SocketAddr) -> bool) {
+        let end = self.now + time;
+        while self.now < end {
+            for (_, ping) in self.pings().iter().filter(|(to, _)| live(*to)) {
+                self.receive(&ack(ping.seq_no));
+            }
+            self.pass(MS * 50);
+        }
+    }
+
+    /// Advances to the next ping. Returns its receiver, its sequence number and its datagram.
+    fn next_ping(&mut self) -> (SocketAddr, u32, Vec<Message>) {
+        loop {
+            self.step();
+            for (to, parts) in self.transmits() {
+                if let Message::Ping(ping) = &parts[0] {
+                    return (to, ping.seq_no, parts);
+                }
+            }
+        }
+    }
+
     fn state(&self, name: &str) -> Option<(NodeState, u32)> {
         let member = self.node.member(name)?;
         Some((member.state, member.incarnation))
@@ -141,54 +198,32 @@ impl Bench {
     }
 }
 
-fn address(last: u8) -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), 7946)
-}
-
-fn alive(id: u8, incarnation: u32) -> Alive {
-    Alive {
-        incarnation,
-        node: format!("n{id}"),
-        addr: RawIp::from(address(id).ip()),
-        port: 7946,
-        meta: Bytes::new(),
-        versions: Versions::OURS,
-    }
-}
-
-fn suspect(node: &str, incarnation: u32, from: &str) -> Message {
-    Message::Suspect(Accusation {
-        incarnation,
-        node: node.to_owned(),
-        from: from.to_owned(),
-    })
-}
-
-fn dead(node: &str, incarnation: u32, from: &str) -> Message {
-    Message::Dead(Accusation {
-        incarnation,
-        node: node.to_owned(),
-        from: from.to_owned(),
-    })
+/// Announcement of `us` at 10.0.0.`last`.
+fn us_at(last: u8, incarnation: u32) -> Alive {
+    alive_at("us", address(last), incarnation)
 }
 
 fn push_node(id: u8, incarnation: u32, state: NodeState) -> PushNode {
-    let alive = alive(id, incarnation);
-    PushNode {
-        name: alive.node,
-        addr: alive.addr,
-        port: alive.port,
-        meta: alive.meta,
-        incarnation,
-        state,
-        versions: alive.versions,
-    }
+    table_entry(alive(id, incarnation), state)
 }
 
-fn push_pull(nodes: Vec<PushNode>) -> PushPull {
-    PushPull {
-        join: false,
-        nodes,
-        user_state: Bytes::new(),
+/// Request for a state exchange with `n{id}`.
+fn exchange(id: u8, join: bool, full: bool) -> StreamRequest {
+    let to = address(id);
+    StreamRequest::PushPull { to, join, full }
+}
+
+/// Returns the receivers of `message`, once for each copy.
+fn receivers(sent: &Sent, message: &Message) -> Vec<SocketAddr> {
+    let carrying = sent.iter().filter(|(_, parts)| parts.contains(message));
+    carrying.map(|(to, _)| *to).collect()
+}
+
+/// Returns the number of datagrams, and asserts that each consists of `message` alone.
+#[track_caller]
+fn count_bare(sent: &Sent, message: &Message) -> usize {
+    for (_, parts) in sent {
+        assert_eq!(parts, std::slice::from_ref(message));
     }
+    sent.len()
 }

@@ -1,15 +1,12 @@
 //! Contact with failed members and seeds: selection, frequency and expiry.
 
-use std::collections::BTreeMap;
-
-use super::super::{Lost, TcpOutcome};
+use super::super::Lost;
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A node that only contacts lost members and reaps dead ones.
-fn looking() -> Bench {
+fn reaping() -> Bench {
     Bench::with(|config| {
         config.gossip_interval = Duration::ZERO;
         config.push_pull_interval = Duration::ZERO;
@@ -21,18 +18,12 @@ fn looking() -> Bench {
 
 /// A node that only contacts lost members.
 fn remembering() -> Bench {
-    Bench::with(|config| {
-        config.probe_interval = Duration::ZERO;
-        config.gossip_interval = Duration::ZERO;
-        config.push_pull_interval = Duration::ZERO;
-        config.eager_bytes_per_interval = 0;
-    })
+    Bench::only(|config| config.rejoin_interval = SECOND * 30)
 }
 
 /// Number of contacts per address in this time.
 fn contacts(bench: &mut Bench, time: Duration) -> BTreeMap<SocketAddr, u32> {
-    bench.pass(time);
-    bench.transmits();
+    bench.sent_within(time);
     let mut contacts = BTreeMap::new();
     for request in bench.requests() {
         let (StreamRequest::Ping { to, .. } | StreamRequest::PushPull { to, .. }) = request else {
@@ -61,9 +52,9 @@ fn a_failed_member_is_contacted_each_interval_for_days_whatever_else_is_missing(
     bench.node.add_seeds(bench.now, &[address(9)]);
     contacts(&mut bench, SECOND * 600);
     for hour in 0..70 {
-        let found = contacts(&mut bench, SECOND * 360);
-        assert!(found[&address(2)] >= 9, "{found:?} in hour {hour}");
-        assert!(found[&address(9)] >= 9, "{found:?}");
+        let counts = contacts(&mut bench, SECOND * 360);
+        assert!(counts[&address(2)] >= 9, "{counts:?} in hour {hour}");
+        assert!(counts[&address(9)] >= 9, "{counts:?}");
         bench.pass(SECOND * 3240);
         bench.requests();
     }
@@ -74,15 +65,13 @@ fn repeated_seeds_do_not_delay_attempts() {
     let mut bench = remembering();
     bench.fill(3);
     bench.receive(&dead("n2", 1, "n3"));
-    let mut found = 0;
+    let mut count = 0;
     for _ in 0..60 {
         bench.node.add_seeds(bench.now, &[address(9)]);
-        found += contacts(&mut bench, SECOND * 10)
-            .get(&address(2))
-            .copied()
-            .unwrap_or(0);
+        let counts = contacts(&mut bench, SECOND * 10);
+        count += counts.get(&address(2)).unwrap_or(&0);
     }
-    assert!(found >= 16, "{found} contacts in 10 min");
+    assert!(count >= 16, "{count} contacts in 10 min");
 }
 
 #[test]
@@ -96,31 +85,23 @@ fn states_are_exchanged_only_with_a_node_of_the_same_name() {
     };
     assert_eq!((*to, ping.node.as_str()), (address(2), "n2"));
     bench.node.handle_tcp_ping(ping.seq_no, TcpOutcome::Reached);
-    assert_eq!(bench.requests(), [], "somebody is there");
-    bench
-        .node
-        .handle_tcp_ping(ping.seq_no, TcpOutcome::Answered);
-    bench
-        .node
-        .handle_tcp_ping(ping.seq_no, TcpOutcome::Answered);
-    let exchange = StreamRequest::PushPull {
-        to: address(2),
-        join: false,
-        full: true,
-    };
-    assert_eq!(bench.requests(), [exchange]);
+    assert_eq!(bench.requests(), [], "another node");
+    for outcome in [TcpOutcome::Answered; 2] {
+        bench.node.handle_tcp_ping(ping.seq_no, outcome);
+    }
+    assert_eq!(bench.requests(), [exchange(2, false, true)]);
     assert_eq!(bench.node.lost(bench.now).len(), 1);
-    bench.receive(&Message::Alive(alive(2, 1)));
-    assert_eq!(bench.node.lost(bench.now), [], "it is back");
+    bench.announce(alive(2, 1));
+    assert_eq!(bench.node.lost(bench.now), [], "returned");
 }
 
 #[test]
 fn members_that_left_are_remembered_but_not_contacted() {
-    let mut bench = looking();
+    let mut bench = reaping();
     bench.fill(3);
     let lost = |bench: &Bench| {
         let lost = bench.node.lost(bench.now).into_iter();
-        Vec::from_iter(lost.map(|it| (it.name, it.has_left)))
+        Vec::from_iter(lost.map(|member| (member.name, member.has_left)))
     };
     bench.receive(&dead("n2", 1, "n2"));
     assert_eq!(lost(&bench), [("n2".to_owned(), true)]);
@@ -134,17 +115,13 @@ fn members_that_left_are_remembered_but_not_contacted() {
     let mut next = remembering();
     next.node.add_lost(next.now, before);
     for bench in [&mut bench, &mut next] {
-        let found = contacts(bench, SECOND * 600);
-        assert!(found.contains_key(&address(3)), "{found:?}");
-        assert!(!found.contains_key(&address(2)), "{found:?}");
+        let counts = contacts(bench, SECOND * 600);
+        assert!(counts.contains_key(&address(3)), "{counts:?}");
+        assert!(!counts.contains_key(&address(2)), "{counts:?}");
     }
     assert_eq!(lost(&next).len(), 2);
     bench.pass(DAY * 3);
-    assert_eq!(
-        bench.node.lost(bench.now),
-        [],
-        "nobody is looked for for ever"
-    );
+    assert_eq!(bench.node.lost(bench.now), [], "expired");
 }
 
 #[test]
@@ -152,10 +129,10 @@ fn a_node_without_peers_contacts_members_of_an_earlier_run_at_once() {
     let mut bench = remembering();
     let before = vec![lost(2, None), lost(3, Some(DAY)), lost(4, Some(DAY * 4))];
     bench.node.add_lost(bench.now, before);
-    let found = contacts(&mut bench, Duration::ZERO);
-    assert_eq!(Vec::from_iter(found.keys().copied()), [2, 3].map(address));
+    let counts = contacts(&mut bench, Duration::ZERO);
+    assert_eq!(Vec::from_iter(counts.keys().copied()), [2, 3].map(address));
     // n2 may have left before this node was back: other members know.
-    bench.receive(&Message::Alive(alive(5, 1)));
+    bench.announce(alive(5, 1));
     contacts(&mut bench, SECOND * 700);
     assert_eq!(bench.node.lost(bench.now).len(), 1);
 }
@@ -165,8 +142,8 @@ fn contacts_are_shared_among_the_members_of_a_large_cluster() {
     let mut bench = remembering();
     bench.fill(100);
     bench.receive(&dead("n2", 1, "n3"));
-    let found = contacts(&mut bench, SECOND * 30 * 1000);
-    let count = found[&address(2)];
+    let counts = contacts(&mut bench, SECOND * 30 * 1000);
+    let count = counts[&address(2)];
     assert!(
         (15..=50).contains(&count),
         "{count} contacts, three of a hundred"

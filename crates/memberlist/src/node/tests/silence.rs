@@ -1,19 +1,10 @@
 //! Hosts that are silent by TCP or by UDP, as distinct from hosts without an agent.
 
-use super::super::TcpOutcome;
 use super::*;
-use crate::wire::message::Ack;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// A node that only probes.
 fn probing(members: u8) -> Bench {
-    let mut bench = Bench::with(|config| {
-        config.gossip_interval = Duration::ZERO;
-        config.push_pull_interval = Duration::ZERO;
-        config.rejoin_interval = Duration::ZERO;
-        config.eager_bytes_per_interval = 0;
-    });
+    let mut bench = Bench::only(|config| config.probe_interval = SECOND);
     bench.fill(members);
     bench
 }
@@ -23,16 +14,9 @@ fn pass(bench: &mut Bench, time: Duration, silent: &[u8], outcome: Option<TcpOut
     let end = bench.now + time;
     while bench.now < end {
         bench.pass(MS * 5);
-        for (to, parts) in bench.transmits() {
-            if let Message::Ping(ping) = &parts[0]
-                && !silent.iter().any(|id| address(*id) == to)
-            {
-                let ack = Message::Ack(Ack {
-                    seq_no: ping.seq_no,
-                    payload: Bytes::new(),
-                });
-                let bytes = encode_message(&ack, "default");
-                bench.node.handle_datagram(bench.now, to, &bytes);
+        for (to, ping) in bench.pings() {
+            if !silent.iter().any(|id| address(*id) == to) {
+                bench.receive_from(to, &encode(&ack(ping.seq_no)));
             }
         }
         for request in bench.requests() {
@@ -44,7 +28,7 @@ fn pass(bench: &mut Bench, time: Duration, silent: &[u8], outcome: Option<TcpOut
 }
 
 /// Time from the first accusation of `n2` to its death, with three more accusers 1.1 s later.
-fn life(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Duration {
+fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Duration {
     let mut bench = probing(members);
     let begin = bench.now;
     let accuse = |bench: &mut Bench, by: &str| {
@@ -69,15 +53,15 @@ fn life(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Duration {
 #[test]
 fn a_silent_host_is_declared_dead_earlier_than_one_without_an_agent() {
     let regular = MS * 5000..MS * 5100;
-    assert!((MS * 2000..MS * 2200).contains(&life(10, &[2], None)));
-    assert!(regular.contains(&life(10, &[2], Some(TcpOutcome::Reached))));
+    assert!((MS * 2000..MS * 2200).contains(&time_to_death(10, &[2], None)));
+    assert!(regular.contains(&time_to_death(10, &[2], Some(TcpOutcome::Reached))));
     // In a tiny cluster there are too few members to confirm it.
-    assert!(regular.contains(&life(4, &[2], None)));
+    assert!(regular.contains(&time_to_death(4, &[2], None)));
 }
 
 #[test]
 fn many_silent_hosts_are_a_network_partition() {
-    let took = life(10, &[2, 3, 4], None);
+    let took = time_to_death(10, &[2, 3, 4], None);
     assert!(took >= SECOND * 5, "{took:?}");
 }
 
@@ -87,16 +71,10 @@ fn the_neighbour_is_probed_every_interval() {
     let mut pings = 0;
     for _ in 0..1000 {
         bench.pass(MS * 10);
-        for (to, parts) in bench.transmits() {
-            if let Message::Ping(ping) = &parts[0] {
-                // The first name in order follows `us`.
-                pings += u32::from(to == address(10));
-                let ack = Message::Ack(Ack {
-                    seq_no: ping.seq_no,
-                    payload: Bytes::new(),
-                });
-                bench.receive(&ack);
-            }
+        for (to, ping) in bench.pings() {
+            // The first name in order follows `us`.
+            pings += u32::from(to == address(10));
+            bench.receive(&ack(ping.seq_no));
         }
     }
     assert!((10..=12).contains(&pings), "{pings} in 10 s");
@@ -115,7 +93,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
     assert_eq!((closed[0].name.as_str(), closed[0].is_heard), ("n2", false));
     assert_eq!(bench.node.counters().udp_closed, 1);
 
-    bench.node.broadcast(None, Bytes::from_static(b"news"));
+    bench.broadcast("news");
     let mut exchanges = 0;
     for _ in 0..90 {
         bench.pass(MS * 10);
@@ -124,25 +102,14 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
             assert!(matches!(parts[0], Message::Ping(_)), "{parts:?}");
             assert!(parts.iter().all(is_probing), "{parts:?}");
         }
-        let exchange = StreamRequest::PushPull {
-            to: address(2),
-            join: false,
-            full: false,
-        };
-        exchanges += bench
-            .requests()
-            .iter()
-            .filter(|it| **it == exchange)
-            .count();
+        let mut requests = bench.requests();
+        requests.retain(|request| *request == exchange(2, false, false));
+        exchanges += requests.len();
     }
     assert_eq!(exchanges, 2, "one in half a second");
 
-    let word = encode_message(&Message::Alive(alive(2, 1)), "default");
-    bench.node.handle_datagram(bench.now, address(2), &word);
-    assert!(
-        bench.node.udp_closed()[0].is_heard,
-        "only our side is closed"
-    );
+    bench.receive_from(address(2), &encode(&Message::Alive(alive(2, 1))));
+    assert!(bench.node.udp_closed()[0].is_heard, "one direction only");
 }
 
 #[test]
@@ -156,13 +123,12 @@ fn news_shortly_after_a_state_exchange_cause_another_one() {
     pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
     // Returns whether a state exchange follows within 0.6 seconds.
     let mut is_followed = || {
-        bench.node.broadcast(None, Bytes::from_static(b"news"));
+        bench.broadcast("news");
         (0..60).any(|_| {
-            bench.pass(MS * 10);
-            bench.transmits();
+            bench.sent_within(MS * 10);
             let requests = bench.requests();
             let mut requests = requests.iter();
-            requests.any(|it| matches!(it, StreamRequest::PushPull { .. }))
+            requests.any(|request| matches!(request, StreamRequest::PushPull { .. }))
         })
     };
     assert!(is_followed());

@@ -5,13 +5,7 @@ use super::*;
 
 /// A node that only exchanges states.
 fn exchanging(seed: u64) -> Bench {
-    Bench::with(|config| {
-        config.gossip_interval = Duration::ZERO;
-        config.probe_interval = Duration::ZERO;
-        config.rejoin_interval = Duration::ZERO;
-        config.eager_bytes_per_interval = 0;
-        config.seed = seed;
-    })
+    Bench::only(|config| (config.push_pull_interval, config.seed) = (SECOND * 20, seed))
 }
 
 /// Time until the next exchange, in intervals.
@@ -74,9 +68,9 @@ fn acquainted_nodes_have_equal_tables() {
     other.fill(50);
     let rows = SharedTable::new(other.node.shared_rows());
     // For a node that starts alone, and for one that starts with a table.
-    for known in [1, 7] {
+    for members in [1, 7] {
         let mut bench = exchanging(1);
-        bench.fill(known);
+        bench.fill(members);
         bench.node.acquaint(bench.now, &rows);
         assert_eq!(bench.node.members(), other.node.members());
         assert_eq!(bench.node.table_digest(), other.node.table_digest());
@@ -109,10 +103,10 @@ fn equal_tables_have_equal_digests_in_any_order() {
     let news: Vec<Message> = (2..=40).map(|id| Message::Alive(alive(id, 1))).collect();
     let backwards: Vec<Message> = news.iter().rev().cloned().collect();
     assert_eq!(digest_of(&news), digest_of(&backwards));
-    let mut mapped = alive(2, 1);
-    mapped.addr = RawIp::V16([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 2]);
+    let mut long_form = alive(2, 1);
+    long_form.addr = mapped(2);
     assert_eq!(
-        digest_of(&[Message::Alive(mapped)]),
+        digest_of(&[Message::Alive(long_form)]),
         digest_of(&news[..1]),
         "the same address written differently"
     );
@@ -120,29 +114,29 @@ fn equal_tables_have_equal_digests_in_any_order() {
 
 #[test]
 fn the_digest_covers_all_fields_of_live_members() {
-    let told = |change: &dyn Fn(&mut Alive)| {
-        let mut it = alive(2, 5);
-        change(&mut it);
-        Message::Alive(it)
+    let changed = |change: &dyn Fn(&mut Alive)| {
+        let mut announcement = alive(2, 5);
+        change(&mut announcement);
+        Message::Alive(announcement)
     };
-    let plain = told(&|_| {});
+    let plain = changed(&|_| {});
     let others = [
         vec![],
-        vec![told(&|it| it.node = "n3".to_owned())],
-        vec![told(&|it| it.addr = RawIp::from(address(3).ip()))],
-        vec![told(&|it| it.port = 7947)],
-        vec![told(&|it| it.incarnation = 6)],
-        vec![told(&|it| it.meta = Bytes::from_static(b"x"))],
-        vec![told(&|it| it.versions.0[5] = 4)],
-        vec![told(&|it| {
+        vec![changed(&|alive| alive.node = "n3".to_owned())],
+        vec![changed(&|alive| alive.addr = RawIp::from(address(3).ip()))],
+        vec![changed(&|alive| alive.port = 7947)],
+        vec![changed(&|alive| alive.incarnation = 6)],
+        vec![changed(&|alive| alive.meta = Bytes::from_static(b"x"))],
+        vec![changed(&|alive| alive.versions.0[5] = 4)],
+        vec![changed(&|alive| {
             // Where one text ends and the next begins.
-            it.node = "n".to_owned();
-            it.meta = Bytes::from_static(b"2");
+            alive.node = "n".to_owned();
+            alive.meta = Bytes::from_static(b"2");
         })],
         vec![plain.clone(), suspect("n2", 5, "n9")],
         vec![plain.clone(), Message::Alive(alive(3, 1))],
     ];
-    let mut digests: Vec<u64> = others.iter().map(|it| digest_of(it)).collect();
+    let mut digests: Vec<u64> = others.iter().map(|messages| digest_of(messages)).collect();
     digests.push(digest_of(std::slice::from_ref(&plain)));
     let count = digests.len();
     digests.sort_unstable();
@@ -178,9 +172,9 @@ fn the_digest_follows_every_change() {
     changed(&mut bench, &dead("n2", 2, "n9"));
     let before = bench.node.table_digest();
     // The local suspicion expires.
-    bench.receive(&Message::Alive(alive(3, 1)));
+    bench.announce(alive(3, 1));
     bench.receive(&suspect("n3", 1, "n9"));
-    bench.pass(Duration::from_secs(60));
+    bench.pass(SECOND * 60);
     assert_eq!(bench.state("n3"), Some((NodeState::Dead, 1)));
     assert_eq!(bench.node.table_digest(), before);
 }
@@ -191,13 +185,12 @@ fn an_exchange_without_a_table_brings_only_the_state() {
     // One that fits no exchange of tables.
     let mut odd = alive(2, 1);
     odd.versions.0[..3].copy_from_slice(&[1, 1, 1]);
-    bench.receive(&Message::Alive(odd));
+    bench.announce(odd);
     bench.events();
-    let shown = bench.node.push_pull(false);
-    assert!(bench.node.merge(bench.now, shown, false).is_err());
+    let own_table = bench.node.push_pull(false);
+    assert!(bench.node.merge(bench.now, own_table, false).is_err());
     let before = bench.node.table_digest();
-    let mut brief = push_pull(Vec::new());
-    brief.user_state = Bytes::from_static(b"state");
+    let brief = table(false, Vec::new(), "state");
     let merged = bench.node.merge(bench.now, brief, false);
     assert_eq!(merged, Ok(()));
     let state = Event::RemoteState {
@@ -212,7 +205,7 @@ fn an_exchange_without_a_table_brings_only_the_state() {
 fn the_partner_of_an_exchange_is_found_by_its_address() {
     let mut bench = exchanging(3);
     bench.fill(9);
-    bench.pass(Duration::from_secs(120));
+    bench.pass(SECOND * 120);
     let requests = bench.requests();
     assert!(requests.len() > 1);
     for request in requests {
@@ -222,14 +215,10 @@ fn the_partner_of_an_exchange_is_found_by_its_address() {
         let peer = bench.node.member_at(to).expect("a member");
         assert_eq!(peer.addr, to);
     }
-    let last = bench
-        .node
-        .push_pull_partner
-        .clone()
-        .expect("there was an exchange");
+    let last = bench.node.push_pull_partner.clone().unwrap();
     let addr = bench.node.member(&last).expect("a member").addr;
     bench.receive(&dead(&last, 1, "n99"));
-    assert_eq!(bench.node.member_at(addr), None, "it is dead");
-    let known = bench.node.known_at(addr).expect("it is remembered");
-    assert_eq!((known.name, known.state), (last, NodeState::Dead));
+    assert_eq!(bench.node.member_at(addr), None, "dead");
+    let member = bench.node.known_at(addr).expect("remembered");
+    assert_eq!((member.name, member.state), (last, NodeState::Dead));
 }
