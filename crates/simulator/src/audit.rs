@@ -39,7 +39,7 @@ impl Cluster {
         let mut audit = Audit::default();
         for (snapshot, hosts) in kinds.into_values() {
             let mut right = 0;
-            for service in snapshot.services().filter(|shown| !shown.is_tombstone()) {
+            for service in snapshot.services().filter(|record| !record.is_tombstone()) {
                 match truth.get(&(&*service.hostname, &*service.id)) {
                     Some(status) => right += usize::from(*status == service.status),
                     None => audit.zombies += hosts,
@@ -63,18 +63,18 @@ impl Cluster {
                 snapshot.members.size(),
                 host.core().counters(),
             ));
-            for shown in snapshot.services() {
-                let is = truth.get(&(&*shown.hostname, &*shown.id)).copied();
-                if is.unwrap_or(Status::Tombstone) != shown.status {
+            for record in snapshot.services() {
+                let is = truth.get(&(&*record.hostname, &*record.id)).copied();
+                if is.unwrap_or(Status::Tombstone) != record.status {
                     let Service {
                         hostname,
                         id: instance,
                         status,
                         updated,
                         ..
-                    } = &**shown;
+                    } = &**record;
                     lines.push(format!(
-                        "host {id}: {hostname}/{instance} of {updated} is shown as {status:?} and \
+                        "host {id}: {hostname}/{instance} of {updated} is listed as {status:?} and \
                          is {is:?}"
                     ));
                 }

@@ -102,22 +102,22 @@ impl Cluster {
             wall: epoch,
             monotonic: start,
         };
-        let mut known = State::new("", CLUSTER_NAME);
+        let mut state = State::new("", CLUSTER_NAME);
         for id in 0..hosts {
-            known.member_up(&name(id), Upkeep::Membership, now);
+            state.member_up(&name(id), Upkeep::Membership, now);
             for service in 0..services {
                 let record = instance(id, service, epoch);
-                known.apply(record, Author::Own, now)?;
+                state.apply(record, Author::Own, now)?;
             }
         }
-        let known = parts.iter().map(|part| {
-            let mut known = known.clone();
+        let states = parts.iter().map(|part| {
+            let mut state = state.clone();
             for id in (0..hosts).filter(|id| !part.contains(id)) {
-                known.member_down(&name(id), now);
+                state.member_down(&name(id), now);
             }
-            known
+            state
         });
-        let known: Vec<State> = known.collect();
+        let states: Vec<State> = states.collect();
         let seeds: Rc<[SocketAddr]> = (0..SEEDS.min(hosts)).map(|id| network.addr(id)).collect();
         let watch = Rc::new(RefCell::new(SpreadWatch::new(u32::try_from(hosts - 1)?)));
         for id in 0..hosts {
@@ -132,8 +132,8 @@ impl Cluster {
                 seeds: seeds.clone(),
                 watch: watch.clone(),
             };
-            let known = &known[usize::from(id >= first)];
-            let replica = Replica::resumed(known.seen_from(&name(id)), now);
+            let state = &states[usize::from(id >= first)];
+            let replica = Replica::resumed(state.seen_from(&name(id)), now);
             let own = (0..services)
                 .map(|service| instance(id, service, epoch))
                 .collect();

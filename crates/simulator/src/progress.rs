@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_gets_one_line_five_times_a_second_and_an_empty_one_at_the_end() {
+    fn terminal_line_is_rate_limited_and_cleared() {
         let output = output(true);
         assert!(!output.contains('\n'));
         let lines = output.split(LINE_START).skip(1);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gets_one_line_per_phase() {
+    fn file_gets_one_line_per_phase() {
         expect![[r#"
             before: 0 ms of 100 s of virtual time
             restart: 50 s of 100 s of virtual time
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_error_ends_the_output() {
+    fn write_error_ends_the_output() {
         let mut full = [0_u8; 0];
         let mut progress = Progress::new(&mut full[..], true, SECOND);
         progress.update("idle", SECOND, SECOND);

@@ -162,7 +162,7 @@ mod tests {
     use crate::report::tests::sample;
 
     #[test]
-    fn the_whole_table() {
+    fn full_report_is_formatted() {
         expect![[r#"
             1,000 hosts, 10 services each
             scenario change for 120 s, network lan, seed 42
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_a_run_in_which_nothing_happened() {
+    fn empty_report_is_formatted() {
         let report = Report {
             spread: None,
             phases: Vec::new(),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_add_nothing_but_colours() {
+    fn colours_do_not_change_the_text() {
         let plain = text(&sample(), false);
         assert!(!plain.contains('\x1b'));
         let mut coloured = text(&sample(), true);

@@ -1,10 +1,10 @@
 //! Randomised tests: a small cluster goes through a time of random faults, then a quiet time, after
-//! which every host must list exactly the services that run. `STORY_SEEDS` (default 20) sets the
+//! which every host must list exactly the services that run. `STORY_SEEDS` (default 5, and 20 for two clusters) sets the
 //! number of runs, `STORY_FIRST` (default 1) the first seed.
 
 mod two_clusters;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
@@ -16,34 +16,24 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Time to recover after the last fault: seeds are retried every 60 s.
 const CALM: Duration = Duration::from_secs(150);
 /// Number of failed runs with a complete log.
-const TOLD_IN_FULL: usize = 3;
+const FULL_LOGS_MAX: usize = 3;
 
-/// Counters of the faults and changes, to detect runs without any.
-#[derive(Debug, Default)]
-struct Deeds {
-    flips: usize,
-    replacements: usize,
-    crashes: usize,
-    restarts: usize,
-    leaves: usize,
-    partitions: usize,
-    pauses: usize,
-    deploys: usize,
-}
-
-struct Trouble {
+struct FaultRun {
     cluster: Cluster,
     rng: Pcg64Mcg,
     /// Stopped hosts.
     down: Vec<HostId>,
     services: usize,
     fresh: usize,
-    deeds: Deeds,
+    /// Kinds of the faults and changes so far, to detect runs without one of them.
+    kinds: BTreeSet<&'static str>,
+    /// End of the latest pause.
+    paused_until: Duration,
     /// Log of all faults and changes, with their times.
-    told: Vec<String>,
+    log: Vec<String>,
 }
 
-impl Trouble {
+impl FaultRun {
     fn new(seed: u64) -> Self {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let hosts = rng.random_range(2..=9);
@@ -60,38 +50,31 @@ impl Trouble {
         };
         // Clock errors of up to ten years in some of the runs.
         let skew_s: i64 = *pick(&mut rng, &[0, 0, 2, 500, 100_000, 315_000_000]);
-        let skews: Vec<i128> = (0..hosts)
-            .map(|_| i128::from(rng.random_range(-skew_s..=skew_s)) * 1_000_000_000)
+        let skews_s: Vec<i64> = (0..hosts)
+            .map(|_| rng.random_range(-skew_s..=skew_s))
             .collect();
-        let ahead = |host: HostId| skews[host];
-        let formation = ClusterSettings {
-            hosts,
-            partitioned: 0,
-            services,
-            seed,
+        let ahead = |host: HostId| i128::from(skews_s[host]) * 1_000_000_000;
+        let settings = ClusterSettings {
             faults,
+            ..settings(hosts, services, seed)
         };
-        let cluster = Cluster::with_settings(&formation, ahead).expect("valid settings");
+        let cluster = Cluster::with_settings(&settings, ahead).expect("valid settings");
         Self {
             cluster,
             rng,
             down: Vec::new(),
             services,
             fresh: 0,
-            deeds: Deeds::default(),
-            told: vec![format!(
-                "ahead by {:?} s, {faults:?}",
-                skews
-                    .iter()
-                    .map(|ns| ns / 1_000_000_000)
-                    .collect::<Vec<_>>()
-            )],
+            kinds: BTreeSet::new(),
+            paused_until: Duration::ZERO,
+            log: vec![format!("ahead by {skews_s:?} s, {faults:?}")],
         }
     }
 
-    fn tell(&mut self, deed: &str, host: HostId) {
+    fn record(&mut self, kind: &'static str, detail: impl std::fmt::Debug) {
         let at = self.cluster.elapsed();
-        self.told.push(format!("{at:.1?} {deed} {host}"));
+        self.kinds.insert(kind);
+        self.log.push(format!("{at:.1?} {kind} {detail:?}"));
     }
 
     fn running(&mut self) -> Option<HostId> {
@@ -99,19 +82,18 @@ impl Trouble {
         (!up.is_empty()).then(|| *pick(&mut self.rng, &up))
     }
 
-    fn one_deed(&mut self) {
+    fn inject(&mut self) {
         let Some(host) = self.running() else {
             return self.restart();
         };
         match self.rng.random_range(0..15) {
             0..5 => {
                 let service = self.rng.random_range(0..self.services);
-                self.tell("flip", host);
+                self.record("flip", host);
                 self.cluster.change_health(host, service, false);
-                self.deeds.flips += 1;
             }
             5..8 => {
-                self.tell("replace", host);
+                self.record("replace", host);
                 self.fresh += 1;
                 let id = instance_id(host, 0xa0_0000 + self.fresh);
                 let replace = |own: &mut Vec<catalog::Service>| {
@@ -124,51 +106,47 @@ impl Trouble {
                 };
                 self.cluster
                     .change_services(host, &id.clone(), false, replace);
-                self.deeds.replacements += 1;
             }
             8 => {
-                self.tell("crash", host);
+                self.record("crash", host);
                 self.cluster.network.crash(host);
                 self.down.push(host);
-                self.deeds.crashes += 1;
             }
             9..11 => self.restart(),
             11 => {
-                self.tell("leave", host);
+                self.record("leave", host);
                 self.cluster.leave(host);
                 self.cluster.network.run_for(2 * SECOND);
                 self.cluster.network.crash(host);
                 self.down.push(host);
-                self.deeds.leaves += 1;
             }
             12 => {
                 let hosts = self.cluster.hosts();
                 let sides: Vec<_> = (0..hosts).map(|_| self.rng.random_range(0..2)).collect();
-                self.tell(&format!("partition {sides:?}"), host);
+                self.record("partition", &sides);
                 self.cluster.network.split(sides, Vec::new());
-                self.deeds.partitions += 1;
             }
             13 => {
                 // More than the tombstones that a host keeps.
-                self.tell("deploys", host);
+                self.record("deploys", host);
                 deploy(&mut self.cluster, host, 0xb0_0000 + 300 * self.fresh, 300);
                 self.fresh += 1;
-                self.deeds.deploys += 1;
             }
             _ => {
                 let time = *pick(&mut self.rng, &[2, 20, 4000]);
-                self.tell(&format!("pause of {time} s"), host);
+                self.record("pause", (host, time * SECOND));
+                self.paused_until = self
+                    .paused_until
+                    .max(self.cluster.elapsed() + time * SECOND);
                 self.cluster.network.pause(host, time * SECOND);
-                self.deeds.pauses += 1;
             }
         }
     }
 
     fn restart(&mut self) {
         if let Some(host) = self.down.pop() {
-            self.tell("restart", host);
+            self.record("restart", host);
             self.cluster.network.restart(host).expect("valid settings");
-            self.deeds.restarts += 1;
         }
     }
 
@@ -179,15 +157,34 @@ impl Trouble {
         while !self.down.is_empty() {
             self.restart();
         }
-        // Longer than any pause that may still be active.
-        let begin = self.cluster.elapsed();
-        self.cluster.network.run_for(4000 * SECOND);
-        while !self.cluster.has_converged() && self.cluster.elapsed() < begin + 4000 * SECOND + CALM
+        let paused = self.paused_until.saturating_sub(self.cluster.elapsed());
+        self.cluster.network.run_for(paused + CALM);
+        let outcome = |cluster: &Cluster| (cluster.has_converged(), cluster.audit());
+        let deadline = self.cluster.elapsed() + 4000 * SECOND - paused;
+        while outcome(&self.cluster) != (true, Audit::default())
+            && self.cluster.elapsed() < deadline
         {
-            self.cluster.network.run_for(SECOND);
+            self.cluster.network.run_for(10 * SECOND);
         }
-        (self.cluster.has_converged(), self.cluster.audit())
+        outcome(&self.cluster)
     }
+}
+
+fn settings(hosts: usize, services: usize, seed: u64) -> ClusterSettings {
+    ClusterSettings {
+        hosts,
+        partitioned: 0,
+        services,
+        seed,
+        faults: Faults::default(),
+    }
+}
+
+/// A cluster without faults, with two services on each host.
+fn calm_cluster(hosts: usize) -> Cluster {
+    let mut cluster = Cluster::with_settings(&settings(hosts, 2, 1), |_| 0).unwrap();
+    cluster.network.run_for(SECOND);
+    cluster
 }
 
 fn pick<'a, T>(rng: &mut Pcg64Mcg, of: &'a [T]) -> &'a T {
@@ -195,71 +192,41 @@ fn pick<'a, T>(rng: &mut Pcg64Mcg, of: &'a [T]) -> &'a T {
 }
 
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
 }
 
 #[test]
-fn all_hosts_show_the_running_services_after_any_fault() {
-    let mut sum = Deeds::default();
+fn all_hosts_list_running_services_after_any_fault() {
+    let mut kinds = BTreeSet::new();
     let first = number("STORY_FIRST", 1);
     let mut bad = Vec::new();
-    let mut accounts = String::new();
+    let mut logs = String::new();
     for seed in first..first + number("STORY_SEEDS", 5) {
-        let mut trouble = Trouble::new(seed);
-        let deeds = trouble.rng.random_range(5..40);
-        for _ in 0..deeds {
-            trouble.one_deed();
-            let pause = Duration::from_millis(*pick(&mut trouble.rng, &[10, 300, 3000, 20_000]));
-            trouble.cluster.network.run_for(pause);
-            if trouble.rng.random_bool(0.1) {
-                trouble.tell("heal", 0);
-                trouble.cluster.network.heal();
+        let mut run = FaultRun::new(seed);
+        let steps = run.rng.random_range(5..40);
+        for _ in 0..steps {
+            run.inject();
+            let pause = Duration::from_millis(*pick(&mut run.rng, &[10, 300, 3000, 20_000]));
+            run.cluster.network.run_for(pause);
+            if run.rng.random_bool(0.1) {
+                run.record("heal", ());
+                run.cluster.network.heal();
             }
         }
-        let (has_converged, audit) = trouble.end();
+        let (has_converged, audit) = run.end();
         if !has_converged || audit != Audit::default() {
             bad.push((seed, has_converged, audit));
-            if bad.len() <= TOLD_IN_FULL {
-                let told = trouble.told.join("\n");
-                let errors = trouble.cluster.errors();
-                accounts.push_str(&format!("\nSeed {seed}:\n{told}\n{errors}"));
+            if bad.len() <= FULL_LOGS_MAX {
+                let log = run.log.join("\n");
+                let errors = run.cluster.errors();
+                logs.push_str(&format!("\nSeed {seed}:\n{log}\n{errors}"));
             }
         }
-        let Deeds {
-            flips,
-            replacements,
-            crashes,
-            restarts,
-            leaves,
-            partitions,
-            pauses,
-            deploys,
-        } = trouble.deeds;
-        sum.flips += flips;
-        sum.replacements += replacements;
-        sum.crashes += crashes;
-        sum.restarts += restarts;
-        sum.leaves += leaves;
-        sum.partitions += partitions;
-        sum.pauses += pauses;
-        sum.deploys += deploys;
+        kinds.extend(run.kinds);
     }
-    assert_eq!(bad, [], "seed, all agree, what is wrong{accounts}");
-    assert!(
-        [
-            sum.flips,
-            sum.replacements,
-            sum.crashes,
-            sum.restarts,
-            sum.leaves,
-            sum.partitions,
-            sum.pauses,
-            sum.deploys
-        ]
-        .iter()
-        .all(|deeds| *deeds > 0),
-        "{sum:?}"
-    );
+    assert_eq!(bad, [], "seed, converged, audit{logs}");
+    kinds.remove("heal");
+    assert_eq!(kinds.len(), 8, "{kinds:?}");
 }
 
 /// Parses a command line.
@@ -275,7 +242,7 @@ fn options(line: &str) -> Options {
 
 /// Runs a simulation and removes the values that depend on the machine.
 fn report(line: &str) -> Report {
-    let mut report = simulate(&options(line), &mut |_, _| {}).expect("it can be simulated");
+    let mut report = simulate(&options(line), &mut |_, _| {}).expect("valid options");
     report.totals.cpu_s = 0.0;
     report.totals.wall_s = 0.0;
     report.totals.peak_memory_mib = None;
@@ -283,7 +250,7 @@ fn report(line: &str) -> Report {
 }
 
 #[test]
-fn every_scenario_ends_well_on_every_network() {
+fn every_scenario_completes_on_every_network() {
     for network in ["lan", "wan", "lossy", "partition"] {
         for scenario in [
             "idle --duration 5",
@@ -334,7 +301,7 @@ fn equal_seeds_give_equal_reports() {
 
 /// The traffic of an idle host does not depend on its number of services.
 #[test]
-fn idle_hosts_send_the_same_with_few_services_and_with_many() {
+fn idle_traffic_is_independent_of_the_service_count() {
     let rate = |services: usize| {
         let line = format!("--hosts 30 --services {services} --scenario idle --duration 120");
         report(&line).totals.mean_bytes_per_host_per_s
@@ -348,16 +315,8 @@ fn idle_hosts_send_the_same_with_few_services_and_with_many() {
 
 /// A host that announces hundreds of services does not delay a single change of another host.
 #[test]
-fn a_burst_does_not_delay_the_change_of_another_host() {
-    let formation = ClusterSettings {
-        hosts: 20,
-        partitioned: 0,
-        services: 2,
-        seed: 1,
-        faults: Faults::default(),
-    };
-    let mut cluster = Cluster::with_settings(&formation, |_| 0).expect("valid settings");
-    cluster.network.run_for(SECOND);
+fn burst_does_not_delay_the_change_of_another_host() {
+    let mut cluster = calm_cluster(20);
     cluster.change_services(3, "", false, |own| {
         let first = own[0].clone();
         own.extend((0..500).map(|at| catalog::Service {
@@ -385,19 +344,19 @@ fn a_burst_does_not_delay_the_change_of_another_host() {
 
 #[test]
 fn equal_seeds_give_equal_scenarios() {
-    let tell = |seed| {
-        let mut trouble = Trouble::new(seed);
+    let run = |seed| {
+        let mut run = FaultRun::new(seed);
         for _ in 0..20 {
-            trouble.one_deed();
-            trouble.cluster.network.run_for(SECOND);
+            run.inject();
+            run.cluster.network.run_for(SECOND);
         }
         (
-            trouble.cluster.network.trace_hash(),
-            trouble.cluster.take_sent_bytes(),
+            run.cluster.network.trace_hash(),
+            run.cluster.take_sent_bytes(),
         )
     };
-    assert_eq!(tell(3), tell(3));
-    assert_ne!(tell(3).0, tell(4).0);
+    assert_eq!(run(3), run(3));
+    assert_ne!(run(3).0, run(4).0);
 }
 
 /// Starts and stops this many instances on a host.
@@ -419,27 +378,19 @@ fn deploy(cluster: &mut Cluster, host: HostId, first: usize, count: usize) {
 
 /// A host misses the end of an instance, and all others drop its tombstone.
 #[test]
-fn a_dropped_tombstone_does_not_let_an_older_record_return() {
+fn dropped_tombstone_does_not_let_an_older_record_return() {
     const HOSTS: usize = 6;
-    let formation = ClusterSettings {
-        hosts: HOSTS,
-        partitioned: 0,
-        services: 2,
-        seed: 1,
-        faults: Faults::default(),
-    };
-    let mut cluster = Cluster::with_settings(&formation, |_| 0).expect("valid settings");
-    cluster.network.run_for(SECOND);
-    let buried = instance_id(0, 1);
+    let mut cluster = calm_cluster(HOSTS);
+    let stopped = instance_id(0, 1);
     let status = |cluster: &Cluster, host: HostId| {
         let (_, host) = cluster.running().nth(host).expect("all run");
-        let shown = host.snapshot().service(&name(0), &buried);
-        shown.map(|it| it.status)
+        let record = host.snapshot().service(&name(0), &stopped);
+        record.map(|record| record.status)
     };
     let mut sides = vec![0; HOSTS];
     sides[HOSTS - 1] = 1;
     cluster.network.split(sides, Vec::new());
-    cluster.change_services(0, "", false, |own| own.retain(|own| own.id != buried));
+    cluster.change_services(0, "", false, |own| own.retain(|own| own.id != stopped));
     cluster.network.run_for(SECOND);
     for round in 0..4 {
         deploy(&mut cluster, 0, 0xa0_0000 + round * 100, 100);
@@ -459,7 +410,7 @@ fn a_dropped_tombstone_does_not_let_an_older_record_return() {
         }
         assert!(
             cluster.elapsed() - begin < CALM,
-            "the host that missed it hears of it\n{}",
+            "the tombstone did not reach the last host\n{}",
             cluster.errors()
         );
     }

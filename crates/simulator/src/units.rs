@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn lengths_of_time_have_a_fitting_unit() {
-        for (value, text) in [
+        for (value, expected) in [
             (0.0, "0 ms"),
             (0.000_34, "0.34 ms"),
             (0.2123, "212 ms"),
@@ -83,13 +83,13 @@ mod tests {
             (630.0, "10.5 min"),
             (7500.0, "2.08 h"),
         ] {
-            assert_eq!(seconds(value), text);
+            assert_eq!(seconds(value), expected);
         }
     }
 
     #[test]
     fn bytes_have_a_fitting_unit() {
-        for (value, text) in [
+        for (value, expected) in [
             (0.0, "0 B"),
             (812.4, "812 B"),
             (999.6, "1 kB"),
@@ -98,7 +98,7 @@ mod tests {
             (999_600.0, "1 MB"),
             (7.0e15, "7000 TB"),
         ] {
-            assert_eq!(bytes(value), text);
+            assert_eq!(bytes(value), expected);
         }
     }
 }

@@ -65,7 +65,7 @@ mod tests {
     use crate::units::millis;
 
     #[test]
-    fn a_linear_axis_has_round_ticks_and_ends_at_one() {
+    fn linear_axis_has_round_ticks_and_ends_at_one() {
         let axis = Axis::linear(7_300.0, millis);
         assert_eq!(axis.ticks, [0.0, 2_000.0, 4_000.0, 6_000.0, 8_000.0]);
         let positions = [4_000.0, 1e9, -1.0].map(|value| axis.position(value));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_logarithmic_axis_has_equal_decades() {
+    fn logarithmic_axis_has_equal_decades() {
         let axis = Axis::logarithmic(25.0, 150.0, millis);
         assert_eq!(axis.ticks, [10.0, 100.0, 1_000.0]);
         let positions = [0.0, 100.0, 1_000.0].map(|value| axis.position(value));

@@ -116,7 +116,7 @@ fn has(texts: &[String], wanted: &str) -> bool {
 }
 
 #[test]
-fn the_check_itself_finds_what_is_wrong() {
+fn xml_parser_rejects_malformed_documents() {
     for wrong in [
         "<a>",
         "<a></b>",
@@ -140,7 +140,7 @@ fn the_check_itself_finds_what_is_wrong() {
 }
 
 #[test]
-fn a_whole_report_makes_two_panels_with_marks_and_ticks() {
+fn full_report_has_two_panels_with_marks_and_ticks() {
     let texts = texts(&sample());
     for wanted in [
         "How changes spread among 1,000 hosts, 10 services each",
@@ -160,7 +160,7 @@ fn a_whole_report_makes_two_panels_with_marks_and_ticks() {
 }
 
 #[test]
-fn a_share_that_is_never_reached_has_no_mark() {
+fn share_that_is_never_reached_has_no_mark() {
     let mut recorder = SpreadRecorder::new(100);
     recorder.changed(Duration::ZERO).unwrap();
     for _ in 0..60 {
@@ -179,24 +179,24 @@ fn a_share_that_is_never_reached_has_no_mark() {
 }
 
 #[test]
-fn empty_panels_say_why() {
+fn empty_panels_show_the_reason() {
     let mut report = sample();
     report.spread = None;
     report.traffic.clear();
     report.settings.virtual_s = 0.0;
-    let told = texts(&report);
-    assert!(has(&told, "no change was made"), "{told:?}");
-    assert!(has(&told, "no traffic was sampled"), "{told:?}");
+    let labels = texts(&report);
+    assert!(has(&labels, "no change was made"), "{labels:?}");
+    assert!(has(&labels, "no traffic was sampled"), "{labels:?}");
 
     let mut recorder = SpreadRecorder::new(3);
     recorder.changed(Duration::ZERO).unwrap();
     report.spread = recorder.spread();
-    let told = texts(&report);
-    assert!(has(&told, "no host heard of a change"), "{told:?}");
+    let labels = texts(&report);
+    assert!(has(&labels, "no host heard of a change"), "{labels:?}");
 }
 
 #[test]
-fn the_traffic_axis_covers_the_mean_and_a_host_that_sends_far_more() {
+fn traffic_axis_covers_mean_and_maximum() {
     let mut report = sample();
     assert!(!has(&texts(&report), "1 MB/s"));
     report.traffic[50].bytes_per_host_per_s.max = 2e6;
@@ -207,7 +207,7 @@ fn the_traffic_axis_covers_the_mean_and_a_host_that_sends_far_more() {
 }
 
 #[test]
-fn a_long_run_is_drawn_with_bounded_points_that_keep_every_peak() {
+fn long_run_is_drawn_with_bounded_points_that_keep_every_peak() {
     let mut report = sample();
     let quiet = report.traffic[100];
     report.traffic = (0..100_000)

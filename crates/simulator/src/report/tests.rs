@@ -124,7 +124,7 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
 }
 
 #[test]
-fn the_slowest_change_is_by_its_median_not_its_last_host() {
+fn slowest_change_is_chosen_by_median() {
     let mut recorder = SpreadRecorder::new(2);
     for delays in [[1, 90], [5, 6], [2, 3]] {
         let change = recorder.changed(MS).unwrap();
@@ -147,7 +147,7 @@ fn no_records_give_no_spread() {
 }
 
 #[test]
-fn a_change_that_no_host_received_has_no_quantiles() {
+fn change_that_no_host_received_has_no_quantiles() {
     let mut recorder = SpreadRecorder::new(5);
     recorder.changed(MS).unwrap();
     let spread = recorder.spread().unwrap();
@@ -159,7 +159,7 @@ fn a_change_that_no_host_received_has_no_quantiles() {
 
 #[test]
 #[should_panic(expected = "invariant")]
-fn an_arrival_before_its_change_is_a_miscount() {
+fn arrival_before_its_change_is_a_miscount() {
     let mut recorder = SpreadRecorder::new(1);
     recorder.changed(MS * 5).unwrap();
     recorder.heard(0, MS);
@@ -184,7 +184,7 @@ fn changes_are_bounded() {
 }
 
 #[test]
-fn a_delay_of_any_length_is_recorded() {
+fn delay_of_any_length_is_recorded() {
     let mut recorder = SpreadRecorder::new(2);
     recorder.changed(Duration::ZERO).unwrap();
     recorder.heard(0, Duration::ZERO);
@@ -195,7 +195,7 @@ fn a_delay_of_any_length_is_recorded() {
 }
 
 #[test]
-fn a_sample_has_mean_and_nearest_rank_over_hosts() {
+fn sample_has_mean_and_nearest_rank_over_hosts() {
     let mut bytes: Vec<u64> = (1..=200).rev().collect();
     let second = Duration::from_secs(1);
     let sample = TrafficSample::of_window(second * 3, second * 2, &mut bytes).unwrap();
@@ -324,27 +324,27 @@ proptest! {
         let exact = |thousandths: usize| {
             sorted[(sorted.len() * thousandths).div_ceil(1_000) - 1] as f64 / 1e6
         };
-        let told = spread.quantiles_ms.unwrap();
-        prop_assert_eq!(told.max, exact(1_000));
-        for (told, exact) in [
-            (told.p50, exact(500)),
-            (told.p90, exact(900)),
-            (told.p99, exact(990)),
-            (told.p99_9, exact(999)),
+        let quantiles = spread.quantiles_ms.unwrap();
+        prop_assert_eq!(quantiles.max, exact(1_000));
+        for (estimate, exact) in [
+            (quantiles.p50, exact(500)),
+            (quantiles.p90, exact(900)),
+            (quantiles.p99, exact(990)),
+            (quantiles.p99_9, exact(999)),
         ] {
             let coarse = if exact <= 100.0 { exact + 0.1 } else { exact * 1.01 };
-            prop_assert!(told >= exact && told <= coarse + 1e-6, "{told} for {exact}");
+            prop_assert!(estimate >= exact && estimate <= coarse + 1e-6, "{estimate} for {exact}");
         }
         prop_assert_eq!(spread.missing, u64::from(silent));
 
         let rises = |pair: &[CurvePoint]| pair[0].ms < pair[1].ms && pair[0].share < pair[1].share;
         prop_assert!(spread.curve.windows(2).all(rises), "{:?}", spread.curve);
         for point in &spread.curve {
-            let known = sorted.iter().filter(|delay| **delay as f64 / 1e6 <= point.ms).count();
-            prop_assert!((point.share - known as f64 / f64::from(hosts)).abs() < 1e-9);
+            let arrived = sorted.iter().filter(|delay| **delay as f64 / 1e6 <= point.ms).count();
+            prop_assert!((point.share - arrived as f64 / f64::from(hosts)).abs() < 1e-9);
         }
         if silent == 0 {
-            for (mark, quantile) in [(0.5, told.p50), (0.99, told.p99), (0.999, told.p99_9)] {
+            for (mark, quantile) in [(0.5, quantiles.p50), (0.99, quantiles.p99), (0.999, quantiles.p99_9)] {
                 let reached = spread.curve.iter().find(|point| point.share >= mark);
                 prop_assert_eq!(reached.unwrap().ms, quantile);
             }

@@ -12,14 +12,17 @@ use std::{
 
 use catalog::{Locality, Now, Status, Timestamp};
 use cluster::{known_members::KnownMembers, metadata, replica::Replica, seeds::Seed};
-use memberlist::sim::{Faults, HostId, Network};
+use memberlist::{
+    NodeState,
+    sim::{Faults, HostId, Network},
+};
 use rand::{
     RngExt, SeedableRng,
     seq::{IndexedRandom, SliceRandom},
 };
 use rand_pcg::Pcg64Mcg;
 
-use super::{CALM, SECOND};
+use super::{CALM, SECOND, number};
 use crate::{
     formation::{instance, name},
     host::{Host, HostSettings, WallClock},
@@ -158,19 +161,19 @@ impl Site {
             host: seed.ip().to_string(),
             port: seed.port(),
         });
-        let mut known = KnownMembers::new(
+        let mut members = KnownMembers::new(
             "default",
             &Vec::from_iter(setting),
             &name(id),
             self.network.addr(id).ip(),
         );
         if let Some(previous) = &self.stored[id] {
-            known.inherit(previous);
+            members.inherit(previous);
         }
         let meta = metadata::write("default", &Locality::default()).unwrap();
         let config = self.network.config_mut(id);
-        config.meta = metadata::with_membership(meta.as_bytes(), known.membership());
-        config.outsiders.clone_from(&known.outsiders);
+        config.meta = metadata::with_membership(meta.as_bytes(), members.membership());
+        config.outsiders.clone_from(&members.outsiders);
         let clock = self.clock;
         let watch = Rc::new(RefCell::new(SpreadWatch::new(1)));
         let settings = HostSettings {
@@ -198,9 +201,9 @@ impl Site {
         self.network.restart(id).unwrap();
         self.network.with(id, |node, now| {
             node.set_seeds(now, &seeds);
-            node.add_lost(now, known.lost());
+            node.add_lost(now, members.lost());
         });
-        self.stored[id] = Some(known);
+        self.stored[id] = Some(members);
     }
 
     /// Names of the members, and of the hosts with live services, as a running host sees them.
@@ -222,15 +225,29 @@ impl Site {
     /// Lets time pass. Fails if the clusters mix.
     fn pass(&mut self, time: Duration) -> Result<(), String> {
         let end = self.network.elapsed() + time;
+        let residents = || (0..HOSTS).filter(|id| Some(*id) != self.traveller);
+        let foreign = [0, 1]
+            .map(|home| Vec::from_iter(residents().filter(|id| self.home[*id] != home).map(name)));
         while self.network.elapsed() < end {
             self.network
                 .run_for(SECOND.min(end - self.network.elapsed()));
-            let residents = || (0..HOSTS).filter(|id| Some(*id) != self.traveller);
             for id in residents() {
-                let view = self.view(id).unwrap_or_default();
-                let mut foreign = residents().filter(|other| self.home[*other] != self.home[id]);
-                if foreign.any(|other| view.iter().any(|names| names.contains(&name(other)))) {
-                    return Err(format!("mixed: host {id} lists {view:?}"));
+                let (Some(node), Some(host)) =
+                    (self.network.node(id), self.network.application(id))
+                else {
+                    continue;
+                };
+                let foreign = &foreign[self.home[id]];
+                let mut services = host.snapshot().services();
+                if foreign
+                    .iter()
+                    .filter_map(|name| node.member(name))
+                    .any(|member| matches!(member.state, NodeState::Alive | NodeState::Suspect))
+                    || services.any(|service| {
+                        !service.is_tombstone() && foreign.contains(&service.hostname)
+                    })
+                {
+                    return Err(format!("mixed: host {id} lists {:?}", self.view(id)));
                 }
             }
         }
@@ -394,8 +411,6 @@ fn run(seed: u64, has_identities: bool) -> Result<Vec<Fault>, String> {
 
 #[test]
 fn clusters_stay_apart_and_partitions_heal() {
-    let number =
-        |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let (first, count) = (number("STORY_FIRST", 1), number("STORY_SEEDS", 20));
     let (mut faults, mut failures) = (BTreeSet::new(), Vec::new());
     for seed in first..first + count {
