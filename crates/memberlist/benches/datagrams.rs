@@ -94,8 +94,8 @@ fn measure(kind: &str, messages: &dyn Fn(u32) -> Vec<Message>, compress: bool) {
 /// Returns the processor time of this thread, which excludes other load on the machine. Falls back to
 /// wall time if the system does not report it.
 fn processor_time(begin: Instant) -> Duration {
-    let told = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
-    let nanos = told.and_then(|line| line.split(' ').next()?.parse().ok());
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
+    let nanos = schedstat.and_then(|line| line.split(' ').next()?.parse().ok());
     nanos.map_or_else(|| begin.elapsed(), Duration::from_nanos)
 }
 

@@ -133,8 +133,8 @@ fn acquainted(seed: u64, hosts: usize) -> Network {
 /// Returns the processor time of this thread, which excludes other load on the machine. Falls back to wall time
 /// if the system does not report it.
 fn processor_time(begin: Instant) -> Duration {
-    let told = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
-    let nanos = told.and_then(|line| line.split(' ').next()?.parse().ok());
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
+    let nanos = schedstat.and_then(|line| line.split(' ').next()?.parse().ok());
     nanos.map_or_else(|| begin.elapsed(), Duration::from_nanos)
 }
 
@@ -171,7 +171,7 @@ fn losses(minutes: f64, hours: Option<f64>) {
         tally.probes_succeeded - before.probes_succeeded
     );
     println!(
-        "rounds without answer {}",
+        "unanswered rounds {}",
         tally.probes_failed - before.probes_failed
     );
     println!(
@@ -264,13 +264,15 @@ fn detection() {
             network.crash(victim);
             let begin = network.elapsed();
             let name = name(victim);
-            let state = |node: &memberlist::node::Node| node.member(&name).map(|held| held.state);
+            let state =
+                |node: &memberlist::node::Node| node.member(&name).map(|member| member.state);
             let doubted = |network: &Network| {
                 network
                     .running()
                     .any(|(_, node)| state(node) != Some(NodeState::Alive))
             };
-            let dead = |held: Option<NodeState>| held.is_none_or(|held| held == NodeState::Dead);
+            let dead =
+                |state: Option<NodeState>| state.is_none_or(|state| state == NodeState::Dead);
             let first = |network: &Network| network.running().any(|(_, node)| dead(state(node)));
             let everywhere =
                 |network: &Network| network.running().all(|(_, node)| dead(state(node)));
@@ -313,7 +315,7 @@ fn power() {
                 let begin = network.elapsed();
                 network.run_while_waiting(5 * MINUTE, |network| {
                     network.running().all(|(_, node)| {
-                        let state = node.member(&name).map(|held| held.state);
+                        let state = node.member(&name).map(|member| member.state);
                         state.is_none_or(|state| state == NodeState::Dead)
                     })
                 });

@@ -44,7 +44,7 @@ fn received(network: &Network, host: HostId, message: &[u8]) -> bool {
 }
 
 #[test]
-fn hosts_that_join_one_seed_find_each_other_within_seconds() {
+fn hosts_of_one_seed_converge_within_seconds() {
     for seed in 0..5 {
         let mut network = hosts(seed, 30);
         (0..30).for_each(|id| network.join(id, 0));
@@ -54,7 +54,7 @@ fn hosts_that_join_one_seed_find_each_other_within_seconds() {
 }
 
 #[test]
-fn a_quiet_network_never_suspects_anyone() {
+fn healthy_network_causes_no_suspicion() {
     let mut network = cluster(1, 20);
     network.run_for(SECOND * 600);
     assert!(network.converged());
@@ -87,7 +87,7 @@ fn ten_percent_loss_causes_no_false_death() {
 }
 
 #[test]
-fn a_broadcast_reaches_everyone_within_a_few_gossip_rounds() {
+fn broadcast_reaches_all_hosts_within_a_few_rounds() {
     for seed in 0..5 {
         let mut network = cluster(seed, 50);
         network.with(17, |node, _| {
@@ -116,7 +116,7 @@ fn a_broadcast_reaches_everyone_within_a_few_gossip_rounds() {
 }
 
 #[test]
-fn an_eager_broadcast_does_not_wait_for_the_round() {
+fn eager_broadcast_does_not_wait_for_the_round() {
     let mut network = cluster(2, 4);
     network.with(0, |node, _| {
         node.broadcast(None, "now".into());
@@ -126,7 +126,7 @@ fn an_eager_broadcast_does_not_wait_for_the_round() {
 }
 
 #[test]
-fn an_oversized_broadcast_travels_by_stream() {
+fn oversized_broadcast_travels_by_stream() {
     let mut network = cluster(2, 4);
     let long = Bytes::from(vec![b'x'; 1396]);
     network.with(0, |node, _| node.broadcast(None, long.clone()));
@@ -140,7 +140,7 @@ fn an_oversized_broadcast_travels_by_stream() {
 }
 
 #[test]
-fn a_restarted_host_is_accepted_as_alive_at_once() {
+fn restarted_host_is_accepted_as_alive_at_once() {
     for seed in 0..5 {
         let mut network = cluster(seed, 6);
         let victim = 2;
@@ -167,7 +167,7 @@ fn application_state_reaches_both_sides_of_a_join() {
 }
 
 #[test]
-fn a_quiet_cluster_shows_no_tables_and_one_that_differs_heals_by_them() {
+fn tables_are_exchanged_only_if_digests_differ() {
     let mut network = Network::new(8, Instant::now());
     network.set_brief(true);
     for id in 0..8 {

@@ -61,7 +61,7 @@ fn fuzz(rounds: usize) {
 }
 
 #[test]
-fn item_07_09_14_memory_stays_within_the_caps() {
+fn memory_stays_within_the_caps() {
     // 7: no memory is reserved for a declared length. Two gigabytes would be visible as address
     // space.
     let declarations: Vec<_> = (0..=13).flat_map(huge_declarations).collect();

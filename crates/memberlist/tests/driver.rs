@@ -35,7 +35,7 @@ async fn members_find_each_other_and_one_leaves_at_once() {
 }
 
 #[tokio::test]
-async fn datagrams_come_from_the_bound_address_and_one_port_serves_many_addresses() {
+async fn members_share_a_port_on_different_addresses() {
     let (a, _a_events_rx) = start(loopback("a")).await;
     let mut other = config_at("b", "127.0.0.2");
     other.bind.set_port(a.local_addr().port());
@@ -49,7 +49,7 @@ async fn datagrams_come_from_the_bound_address_and_one_port_serves_many_addresse
 }
 
 #[tokio::test]
-async fn an_occupied_port_is_reported() {
+async fn occupied_port_is_reported() {
     let (a, _events_rx) = start(loopback("a")).await;
     let mut second = loopback("b");
     second.bind = a.local_addr();
@@ -61,7 +61,7 @@ async fn an_occupied_port_is_reported() {
 }
 
 #[tokio::test]
-async fn broadcasts_arrive_short_by_datagram_and_long_by_stream() {
+async fn metadata_and_broadcasts_arrive_unchanged() {
     let every_byte = |length| Bytes::from_iter((0..=255).cycle().take(length));
     let (a, _a_events_rx) = start_a(|config| config.meta = every_byte(512)).await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
@@ -76,7 +76,7 @@ async fn broadcasts_arrive_short_by_datagram_and_long_by_stream() {
 }
 
 #[tokio::test]
-async fn item_47_a_leave_ends_at_its_timeout() {
+async fn leave_ends_at_its_timeout() {
     // Gossip is off, so the leave message is never used up.
     let (a, _a_events_rx) = start_a(|config| {
         config.gossip_interval = Duration::ZERO;
@@ -94,7 +94,7 @@ async fn item_47_a_leave_ends_at_its_timeout() {
 }
 
 #[tokio::test]
-async fn item_61_two_clusters_with_common_seeds_stay_separate() {
+async fn two_clusters_with_common_seeds_stay_separate() {
     let cluster = |name: &str| Config {
         cluster_name: name.to_owned(),
         // As many retries in a second as otherwise in an hour.
@@ -115,7 +115,7 @@ async fn item_61_two_clusters_with_common_seeds_stay_separate() {
 }
 
 #[tokio::test]
-async fn a_silent_member_is_declared_dead() {
+async fn silent_member_is_declared_dead() {
     let (a, mut a_events_rx) = start(loopback("a")).await;
     let (b, b_events_rx) = start(loopback("b")).await;
     join(&a, &b).await;
@@ -129,7 +129,7 @@ async fn a_silent_member_is_declared_dead() {
 }
 
 #[tokio::test]
-async fn a_seed_that_comes_up_later_is_found() {
+async fn late_seed_is_joined() {
     let (b, _b_events_rx) = start(loopback("b")).await;
     let addr = b.local_addr();
     b.shutdown().await;
@@ -142,7 +142,7 @@ async fn a_seed_that_comes_up_later_is_found() {
 }
 
 #[tokio::test]
-async fn a_member_does_not_join_itself() {
+async fn member_does_not_join_itself() {
     let (a, _events_rx) = start(loopback("a")).await;
     join_fails(&a, a.local_addr()).await;
 }
@@ -215,7 +215,7 @@ async fn tables_are_omitted_if_both_sides_support_it() {
 }
 
 #[tokio::test]
-async fn an_exchange_without_tables_has_none_on_the_wire() {
+async fn exchange_without_tables_has_none_on_the_wire() {
     let (a, mut events_rx) = start_brief("a").await;
     let (listener, socket, addr) = listen().await;
     let next_request = async || match respond(&listener, |_| exchange(false, vec![], "reply")).await
@@ -242,7 +242,7 @@ async fn an_exchange_without_tables_has_none_on_the_wire() {
 }
 
 #[tokio::test]
-async fn a_request_with_a_table_gets_a_table() {
+async fn request_with_a_table_gets_a_table() {
     let (a, _events_rx) = start_brief("a").await;
     for (join, nodes, state, is_brief) in [
         (false, vec![entry("b", 1, 1)], "opening", false),

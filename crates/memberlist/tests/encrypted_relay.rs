@@ -127,7 +127,7 @@ fn by_stream_only(handle: &Handle) -> u64 {
 }
 
 #[tokio::test]
-async fn a_sealed_ping_by_stream_is_an_answer_as_long_as_the_keys_fit() {
+async fn encrypted_stream_ping_needs_a_common_key() {
     for label in ["", "blue"] {
         let mut pair = pair(label).await;
         probed(&[&pair.a, &pair.b]).await;
@@ -162,7 +162,7 @@ async fn a_sealed_ping_by_stream_is_an_answer_as_long_as_the_keys_fit() {
 }
 
 #[tokio::test]
-async fn what_members_with_a_key_send_is_neither_labelled_nor_padded_nor_empty() {
+async fn encrypted_traffic_is_safe_for_go_peers() {
     let pair = pair("").await;
     // Every length for which padding could make a difference.
     for length in 0..64 {

@@ -104,7 +104,7 @@ fn decoded(envelope: &Envelope, side: StreamSide, bytes: &[u8]) -> StreamMessage
 }
 
 #[tokio::test]
-async fn an_unreadable_envelope_gets_an_error_reply() {
+async fn unreadable_envelope_gets_an_error_reply() {
     let seal = |fills: &[u8], message| {
         let envelope = keyed("", "", fills).envelope();
         let sealed = envelope.seal_stream(message, StreamSide::Dialling, || Some([5; 12]));
@@ -275,7 +275,7 @@ impl Delegate for Secretive {
 }
 
 #[tokio::test]
-async fn secrets_are_exchanged_only_between_members_with_a_common_key() {
+async fn secret_queries_need_a_common_key() {
     let (a, _a_events_rx) = start_with(permissive("a", &[1, 2]), Arc::new(Secretive)).await;
     assert!(!a.is_encrypting());
     for (fills, is_answered) in [(&[2][..], true), (&[1], true), (&[3], false), (&[], false)] {
@@ -289,7 +289,7 @@ async fn secrets_are_exchanged_only_between_members_with_a_common_key() {
 }
 
 #[tokio::test]
-async fn a_member_that_missed_a_new_key_still_joins_and_encryption_can_be_switched() {
+async fn join_works_with_an_old_key_and_after_a_switch() {
     let (a, _a_events_rx) = start(keyed("a", "", &[2, 1])).await;
     let (b, _b_events_rx) = start(keyed("b", "", &[1])).await;
     join(&b, &a).await;
@@ -304,7 +304,7 @@ async fn a_member_that_missed_a_new_key_still_joins_and_encryption_can_be_switch
 }
 
 #[tokio::test]
-async fn a_secret_question_of_a_member_is_no_malformed_input() {
+async fn secret_query_of_a_member_is_not_counted_as_invalid() {
     let (plain, _plain_events_rx) = start(loopback("plain")).await;
     let (member, _member_events_rx) = start(permissive("member", &[1])).await;
     join(&member, &plain).await;

@@ -17,7 +17,7 @@ const BUDGET: usize = 128 * MIB;
 /// Memory for everything except streams: threads, sockets, buffers of data being written.
 const ELSEWHERE: usize = 16 * MIB;
 
-const NAME: &str = "a_hundred_compression_bombs_stay_within_the_budget";
+const NAME: &str = "concurrent_bombs_stay_within_the_budget";
 /// Settings of glibc; other allocators ignore them.
 const GIVE_BACK_AT_ONCE: [(&str, &str); 3] = [
     ("MALLOC_ARENA_MAX", "1"),
@@ -26,7 +26,7 @@ const GIVE_BACK_AT_ONCE: [(&str, &str); 3] = [
 ];
 
 #[test]
-fn a_hundred_compression_bombs_stay_within_the_budget() {
+fn concurrent_bombs_stay_within_the_budget() {
     if GIVE_BACK_AT_ONCE
         .iter()
         .any(|(name, _)| std::env::var_os(name).is_none())

@@ -139,7 +139,7 @@ fn assert_undisturbed(handle: &Handle, events_rx: &mut Events) {
 }
 
 #[tokio::test]
-async fn a_member_and_a_serf_agent_with_the_same_key_list_each_other() {
+async fn member_joins_serf_with_the_same_key() {
     let short = Key::new(&[3; 16]).expect("16 bytes");
     for (encoded, keyring, ip) in [
         (KEY_1, ring(&[1]), "127.0.0.60"),
@@ -156,7 +156,7 @@ async fn a_member_and_a_serf_agent_with_the_same_key_list_each_other() {
 }
 
 #[tokio::test]
-async fn a_serf_agent_with_another_key_or_none_is_not_joined() {
+async fn serf_agent_with_another_key_or_none_is_not_joined() {
     let serf = Serf::start("127.0.0.62", "serf", KEY_1);
     let (a, _a_events_rx) = start(ours("a", "127.0.0.62", ring(&[1]))).await;
     join_serf(&a, &serf).await;

@@ -119,7 +119,7 @@ fn replay() {
 }
 
 #[test]
-fn a_seed_replays_the_same_run() {
+fn seed_replays_the_same_run() {
     let [one, two, other] = [2, 2, 3].map(|seed| Scenario::new(seed).run());
     assert_eq!(one.trace_hash, two.trace_hash);
     assert_ne!(one.trace_hash, other.trace_hash);

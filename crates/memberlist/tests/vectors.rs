@@ -289,22 +289,22 @@ fn go_sidecar_is_read_and_written_byte_for_byte() {
 }
 
 #[test]
-fn the_fork_is_read_and_written_byte_for_byte() {
+fn fork_is_read_and_written_byte_for_byte() {
     assert_eq!(check(FORK), (30, 18));
 }
 
 #[test]
-fn serf_is_read_and_written_but_for_the_cluster_name() {
+fn serf_round_trips_except_for_the_cluster_name() {
     assert_eq!(check(SERF), (108, 18));
 }
 
 #[test]
-fn hashicorp_memberlist_is_read_and_written_but_for_the_cluster_name() {
+fn hashicorp_round_trips_except_for_the_cluster_name() {
     assert_eq!(check(HASHICORP), (30, 18));
 }
 
 #[test]
-fn encrypted_serf_is_read_and_written_but_for_the_cluster_name() {
+fn encrypted_serf_round_trips_except_for_cluster_name() {
     assert_eq!(check(SERF_KEY16), (116, 18));
     assert_eq!(check(SERF_KEY32), (112, 18));
 }

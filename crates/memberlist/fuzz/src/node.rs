@@ -120,12 +120,20 @@ impl Bench {
     fn carry_out(&mut self, operation: Operation) {
         match operation {
             Operation::Datagram { from, bytes } => self.receive(from, &bytes),
-            Operation::Say { from, said, wrap } => {
-                let datagram = operation::datagram(&said, wrap, &self.node);
+            Operation::Send {
+                from,
+                messages,
+                wrap,
+            } => {
+                let datagram = operation::datagram(&messages, wrap, &self.node);
                 self.receive(from, &datagram);
             }
-            Operation::Merge { join, known, state } => {
-                let table = operation::table(join, &known, state, &self.node);
+            Operation::Merge {
+                join,
+                entries,
+                state,
+            } => {
+                let table = operation::table(join, &entries, state, &self.node);
                 self.check_our_side(join);
                 // The versions in the input may be incompatible.
                 let _ = self.node.merge(self.now, table, join);
@@ -263,7 +271,7 @@ impl Bench {
         assert!(transmit.bytes.len() <= config.udp_buffer_size + BUDGET_EXCESS);
         assert_ne!(transmit.to.port(), 0);
         if let Err(problem) = check_datagram(&transmit.bytes, CLUSTER) {
-            panic!("the fork would not take {:?}: {problem}", transmit.bytes);
+            panic!("the fork would reject {:?}: {problem}", transmit.bytes);
         }
         let decoded = decode_packet(&transmit.bytes, &config.cluster_filter());
         assert_eq!(decoded.errors, []);
@@ -277,7 +285,7 @@ impl Bench {
                 Message::Dead(dead) => {
                     // If the node is not leaving, this is a change of address, and the new address
                     // follows.
-                    let is_ours = |it: &Message| matches!(it, Message::Alive(it) if it.node == US);
+                    let is_ours = |message: &Message| matches!(message, Message::Alive(alive) if alive.node == US);
                     let moves = decoded.messages.iter().any(is_ours);
                     assert!(dead.node != US || dead.from == US && (self.leaving || moves));
                     assert_ne!(dead.incarnation, 0);
@@ -329,7 +337,7 @@ impl Bench {
         assert_eq!(late, self.pauses, "there was no pause");
         let next = node.poll_timeout().expect("timers are armed");
         let queued = node.membership_queue_len() + node.user_queue_len() > 0;
-        let is_alone = node.members().iter().all(|it| it.name == US);
+        let is_alone = node.members().iter().all(|member| member.name == US);
         let longest = if queued && !is_alone {
             config.gossip_interval
         } else {
@@ -353,7 +361,7 @@ impl Bench {
         let message = StreamMessage::PushPull(ours);
         let stream = memberlist::wire::encode_stream(&message, CLUSTER, false);
         if let Err(problem) = fork::check_stream(&stream, CLUSTER) {
-            panic!("the fork would not take {message:?}: {problem}");
+            panic!("the fork would reject {message:?}: {problem}");
         }
         let mut decoder = StreamDecoder::new(filter);
         assert!(decoder.feed(&stream).is_ok());

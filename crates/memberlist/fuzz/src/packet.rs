@@ -33,9 +33,9 @@ pub fn run(input: &[u8]) {
 
 /// A log line must stay one line of bounded length.
 fn check_error(error: &WireError) {
-    let text = error.to_string();
-    assert!(text.len() < 2048, "{text}");
-    assert!(!text.chars().any(char::is_control), "{text:?}");
+    let line = error.to_string();
+    assert!(line.len() < 2048, "{line}");
+    assert!(!line.chars().any(char::is_control), "{line:?}");
 }
 
 /// Encodes messages as one datagram in every way, and decodes the result.
@@ -47,7 +47,7 @@ fn reads_back(messages: &[&Message], filter: &ClusterFilter) {
     for (compress, crc) in [(false, false), (true, false), (true, true)] {
         let datagram = builder.clone().finish(compress, crc);
         if let Err(problem) = check_datagram(&datagram, &filter.name) {
-            panic!("the fork would not take {messages:?}: {problem}");
+            panic!("the fork would reject {messages:?}: {problem}");
         }
         let again = decode_packet(&datagram, filter);
         assert_eq!(again.errors, []);

@@ -47,8 +47,8 @@ pub fn run(input: &[u8]) {
     match whole.message {
         Some(Ok(message)) => reads_back(&message, &filter),
         Some(Err(error)) => {
-            let text = error.to_string();
-            assert!(text.len() < 2048 && !text.chars().any(char::is_control));
+            let line = error.to_string();
+            assert!(line.len() < 2048 && !line.chars().any(char::is_control));
         }
         None => assert_eq!(whole.at_eof.is_ok(), stream.is_empty()),
     }
@@ -88,7 +88,7 @@ fn reads_back(message: &StreamMessage, filter: &ClusterFilter) {
     for compress in [false, true] {
         let stream = encode_stream(message, &filter.name, compress);
         if let Err(problem) = fork::check_stream(&stream, &filter.name) {
-            panic!("the fork would not take {message:?}: {problem}");
+            panic!("the fork would reject {message:?}: {problem}");
         }
         let again = read([&stream[..]], filter);
         assert_eq!(again.message, Some(Ok(expected.clone())));

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_peers_costs_bounded_memory() {
+    fn flood_of_peers_costs_bounded_memory() {
         let mut history = ErrorHistory::default();
         let begin = Instant::now();
         for peer in 0..5000_u32 {

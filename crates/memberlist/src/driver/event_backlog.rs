@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_member_has_at_most_two_events() {
+    fn flapping_member_has_at_most_two_events() {
         let flaps = (1..1000).flat_map(|n| [Event::Left(member(n)), Event::Joined(member(n + 1))]);
         let merged = merged(flaps);
         assert_eq!(

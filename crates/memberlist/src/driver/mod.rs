@@ -301,8 +301,8 @@ impl Handle {
     /// Exchanges states with all seeds concurrently and remembers them: seeds that are down now, or all of them
     /// if the cluster is lost, are retried from time to time.
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
-        let known = seeds.to_vec();
-        let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &known);
+        let addresses = seeds.to_vec();
+        let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &addresses);
         // The core is gone only after a shutdown; the exchanges below then report it.
         let _ = self.inner.core.send(remember).await;
         let exchanges: Vec<_> = seeds
@@ -375,8 +375,8 @@ impl Handle {
     /// # Errors
     /// No connection, or no answer. Nothing has changed.
     pub async fn ask(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
-        let answer = self.inner.streams.query(to, question, false).await;
-        answer.map_err(|error| (&error).into())
+        let reply = self.inner.streams.query(to, question, false).await;
+        reply.map_err(|error| (&error).into())
     }
 
     /// Like [`Handle::ask`], for secrets: question and answer are encrypted even if other messages are not. The answer is
@@ -385,8 +385,8 @@ impl Handle {
     /// # Errors
     /// No keys, no connection, or no answer. Nothing has changed.
     pub async fn ask_secret(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
-        let answer = self.inner.streams.query(to, question, true).await;
-        answer.map_err(|error| (&error).into())
+        let reply = self.inner.streams.query(to, question, true).await;
+        reply.map_err(|error| (&error).into())
     }
 
     /// Sends messages to one member by stream, sequentially and in the background. Messages that cannot be

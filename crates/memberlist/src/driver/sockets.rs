@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_ipv6_socket_exchanges_datagrams_with_ipv4_peers() {
+    async fn ipv6_socket_exchanges_datagrams_with_ipv4_peers() {
         let (ours, _) = bind("[::]:0".parse().expect("an address"), None).expect("a free port");
         let (peer, _) =
             bind("127.0.0.1:0".parse().expect("an address"), None).expect("a free port");

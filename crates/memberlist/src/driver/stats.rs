@@ -100,8 +100,8 @@ impl SharedStats {
     }
 
     pub(super) fn publish_udp_closed(&self, closed: Vec<UdpClosed>) {
-        let shown = self.udp_closed.lock();
-        *shown.unwrap_or_else(PoisonError::into_inner) = Arc::new(closed);
+        let published = self.udp_closed.lock();
+        *published.unwrap_or_else(PoisonError::into_inner) = Arc::new(closed);
     }
 
     /// Copies the statistics of the node, after every turn of the core.

@@ -232,19 +232,20 @@ impl Streams {
                 };
                 return Some(encode(&StreamMessage::PushPull(ours), side)).transpose();
             }
-            let said = match (theirs, peer) {
+            let state = match (theirs, peer) {
                 (Some(theirs), _) => delegate.brief_reply(&theirs, members),
                 (None, Some(peer)) => delegate.brief_opening(&peer, members),
                 (None, None) => None,
             };
-            said.map(|user_state| {
-                let ours = PushPull {
-                    user_state,
-                    ..PushPull::default()
-                };
-                encode(&StreamMessage::PushPull(ours), side)
-            })
-            .transpose()
+            state
+                .map(|user_state| {
+                    let ours = PushPull {
+                        user_state,
+                        ..PushPull::default()
+                    };
+                    encode(&StreamMessage::PushPull(ours), side)
+                })
+                .transpose()
         });
         Ok(sealed.await.map_err(|_| StreamError::Stopped)??)
     }

@@ -142,11 +142,11 @@ impl Node {
         let is_common_member = |row: &PushNode| match self.table.find(&row.name) {
             _ if row.name == self.config.name => false,
             Some(entry) => match (seeds_of(&entry.meta), seeds_of(&row.meta)) {
-                (Some(known), Some(listed)) => known == listed,
+                (Some(ours), Some(listed)) => ours == listed,
                 _ => entry.addr() == address_of(row),
             },
-            None => self.rejoin.address_of(&row.name).is_some_and(|known| {
-                known == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
+            None => self.rejoin.address_of(&row.name).is_some_and(|address| {
+                address == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
             }),
         };
         // After a restart without stored state, only the settings are left to compare.
@@ -178,17 +178,17 @@ impl Node {
             self.identity.outsiders.remove(&address);
             return true;
         }
-        let known = self.table.find(&alive.node);
-        let known =
-            known.filter(|entry| entry.addr() == address && entry.incarnation < alive.incarnation);
+        let existing = self.table.find(&alive.node);
+        let existing = existing
+            .filter(|entry| entry.addr() == address && entry.incarnation < alive.incarnation);
         if self.cluster().is_some() {
-            if known.is_some() {
+            if existing.is_some() {
                 self.evict(now, &alive.node, address);
             }
             return false;
         }
         // A member with other seeds than before may have moved.
-        let before = known.and_then(|entry| self.membership_in(&entry.meta));
+        let before = existing.and_then(|entry| self.membership_in(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
             self.set_cluster(cluster);

@@ -83,18 +83,18 @@ impl Node {
             return;
         };
         let limits = self.rate_limits.get(&alive.node);
-        let reported = limits.and_then(|it| it.last_conflict_event);
+        let reported = limits.and_then(|limits| limits.last_conflict_event);
         if reported.is_some_and(|at| now - at < CONFLICT_EVENT_INTERVAL_MIN)
             || self.address_conflicts.len() >= CONFLICTS_MAX
         {
             return;
         }
-        let (known, claimed) = (entry.addr(), socket_addr(alive.addr, alive.port));
+        let (existing, claimed) = (entry.addr(), socket_addr(alive.addr, alive.port));
         let is_own = alive.node == self.config.name;
         let is_live = entry.is_live();
         let conflict = AddressConflict {
             claim: alive.clone(),
-            old: self.new_disputed_addr(if is_own { claimed } else { known }),
+            old: self.new_disputed_addr(if is_own { claimed } else { existing }),
             new: (!is_own).then(|| self.new_disputed_addr(claimed)),
             pings: 0,
         };
@@ -106,7 +106,7 @@ impl Node {
             // gossiped, so it is forwarded to the owner here, before the owner takes the newcomer's
             // records for its own old ones.
             let claim = self.encode(&Message::Alive(alive.clone()));
-            self.send(known, &[claim], false);
+            self.send(existing, &[claim], false);
         }
         self.probe_disputed_addrs(now, &alive.node);
     }
@@ -145,7 +145,9 @@ impl Node {
         let pings = conflict.pings;
         let is_silent = |address: &&mut DisputedAddr| !address.is_answered;
         let silent = conflict.addresses().filter(is_silent);
-        let silent: Vec<_> = silent.map(|it| (it.addr, it.seq_no)).collect();
+        let silent: Vec<_> = silent
+            .map(|disputed| (disputed.addr, disputed.seq_no))
+            .collect();
         self.timers
             .arm(Timer::AddressConflict(name.to_owned()), now + pause);
         for (to, seq_no) in silent {

@@ -157,14 +157,15 @@ impl Node {
     /// Suspects the accused members that have not answered in time.
     pub(super) fn expire_conflict_checks(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
-        let (unanswered, pending): (BTreeMap<_, _>, _) =
-            pending.into_iter().partition(|(_, it)| it.until <= now);
+        let (unanswered, pending): (BTreeMap<_, _>, _) = pending
+            .into_iter()
+            .partition(|(_, check)| check.until <= now);
         self.conflict_checks.pending = pending;
         let next = self
             .conflict_checks
             .pending
             .values()
-            .map(|it| it.until)
+            .map(|check| check.until)
             .min();
         for (node, PendingCheck { incarnation, .. }) in unanswered {
             let entry = self.table.find(&node);

@@ -47,9 +47,9 @@ pub(super) fn announcement_hash(
     versions: Versions,
 ) -> u64 {
     let mut bytes = Vec::with_capacity(40 + name.len() + meta.len());
-    for text in [name.as_bytes(), meta] {
-        bytes.extend((text.len() as u64).to_le_bytes());
-        bytes.extend_from_slice(text);
+    for field in [name.as_bytes(), meta] {
+        bytes.extend((field.len() as u64).to_le_bytes());
+        bytes.extend_from_slice(field);
     }
     // Hash the IP address itself: its bytes have two possible encodings.
     match addr.ip() {

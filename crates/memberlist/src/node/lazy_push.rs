@@ -212,9 +212,9 @@ impl Node {
         }
         if lazy_push.requested.len() + missing.len() > REQUESTED_MAX {
             let room = REQUESTED_MAX.saturating_sub(lazy_push.requested.len());
-            let known = |message_id: &u32| lazy_push.requested.contains_key(message_id);
+            let is_requested = |message_id: &u32| lazy_push.requested.contains_key(message_id);
             let (mut repeated, mut new): (Vec<u32>, Vec<u32>) =
-                missing.into_iter().partition(known);
+                missing.into_iter().partition(is_requested);
             new.truncate(room);
             repeated.extend(new);
             missing = repeated;
@@ -312,8 +312,8 @@ impl Node {
             return;
         }
         let budget = self.config.eager_bytes_per_interval;
-        let found = self.user.reset_transmits(&requested);
-        for content in found {
+        let contents = self.user.reset_transmits(&requested);
+        for content in contents {
             let size = COMPOUND_BYTES + PART_BYTES + content.len();
             if self.lazy_push.bytes_served + size > budget {
                 break;
@@ -335,7 +335,7 @@ impl Node {
     pub(super) fn advertise_ids(&mut self, targets: &[GossipTarget]) {
         let targets: Vec<GossipTarget> = targets
             .iter()
-            .filter(|it| it.supports_lazy_push)
+            .filter(|entry| entry.supports_lazy_push)
             .copied()
             .collect();
         if targets.is_empty() {

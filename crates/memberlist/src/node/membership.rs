@@ -441,7 +441,10 @@ impl Node {
             }
             self.counters.silent_deaths += 1;
         }
-        let confirmed = entry.suspicion.as_ref().is_none_or(|it| it.is_confirmed());
+        let confirmed = entry
+            .suspicion
+            .as_ref()
+            .is_none_or(|suspicion| suspicion.is_confirmed());
         let dead = Accusation {
             incarnation: entry.incarnation,
             node: name.to_owned(),
@@ -479,8 +482,8 @@ impl Node {
 
     /// Queues a message about a node. It replaces an older one about the same node.
     fn announce(&mut self, name: &str, message: Message, urgency: Urgency) {
-        if let Message::Suspect(it) | Message::Dead(it) = &message
-            && it.incarnation == u32::MAX
+        if let Message::Suspect(accusation) | Message::Dead(accusation) = &message
+            && accusation.incarnation == u32::MAX
         {
             return;
         }

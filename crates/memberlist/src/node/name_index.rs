@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_has_no_name() {
+    fn empty_list_has_no_name() {
         assert_eq!(NameIndex::default().find("a", |_| "a"), None);
     }
 }

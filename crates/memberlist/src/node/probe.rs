@@ -155,7 +155,7 @@ impl Node {
     }
 
     pub(super) fn start_probe(&mut self, now: Instant, target: String) {
-        let Some(entry) = self.table.find(&target).filter(|it| it.is_live()) else {
+        let Some(entry) = self.table.find(&target).filter(|entry| entry.is_live()) else {
             return;
         };
         let (addr, incarnation, state) = (entry.addr(), entry.incarnation, entry.state);
@@ -321,7 +321,9 @@ impl Node {
                 self.probe_deadline(self.clock);
             }
         } else if outcome == TcpOutcome::Answered
-            && let Some((_, name, addr)) = self.relay_only_ack.take_if(|(it, ..)| *it == seq_no)
+            && let Some((_, name, addr)) = self
+                .relay_only_ack
+                .take_if(|(relayed, ..)| *relayed == seq_no)
         {
             self.handle_tcp_only_answer(self.clock, name, addr);
         } else if outcome == TcpOutcome::Answered && !self.handle_rejoin_ack(seq_no) {
@@ -493,11 +495,11 @@ impl Node {
         }
         let requester = self.reply_to(from, request.source.as_ref());
         let target = self.relay_target(request.target, request.port);
-        let known = match self.table.find(request.node) {
+        let is_member = match self.table.find(request.node) {
             Some(entry) if entry.addr() == target => true,
             _ => self.table.knows_addr(target),
         };
-        if !known {
+        if !is_member {
             // Otherwise any sender could make this node send datagrams to any address.
             self.counters.relays_refused += 1;
             if request.nack {

@@ -234,13 +234,13 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Returns the entries with these IDs, and resets their transmit counts to zero.
     pub(super) fn reset_transmits(&mut self, message_ids: &HashSet<u32>) -> Vec<Bytes> {
-        let found: Vec<Rank> = self
+        let matching: Vec<Rank> = self
             .entries
             .iter()
             .filter(|(_, entry)| message_ids.contains(&entry.message_id))
             .map(|(rank, _)| *rank)
             .collect();
-        found
+        matching
             .into_iter()
             .filter_map(|rank| {
                 let entry = self.entries.remove(&rank)?;
@@ -272,8 +272,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     /// Puts an entry back with its new transmit count, or removes it at the limit.
     fn requeue(&mut self, rank: Rank, entry: QueuedBroadcast<K>, limit: u32) {
         if rank.0.0 < limit {
-            if let Some(known) = self.ranks.get_mut(&entry.key) {
-                *known = rank;
+            if let Some(stored) = self.ranks.get_mut(&entry.key) {
+                *stored = rank;
             }
             self.bytes += entry.bytes.len();
             self.entries.insert(rank, entry);
@@ -298,8 +298,8 @@ mod tests {
 
     fn queue(entries: &[(&'static str, &'static str)]) -> TransmitQueue<&'static str> {
         let mut queue = TransmitQueue::new();
-        for (key, text) in entries {
-            queue.push(*key, Bytes::from_static(text.as_bytes()));
+        for (key, content) in entries {
+            queue.push(*key, Bytes::from_static(content.as_bytes()));
         }
         queue
     }
@@ -343,7 +343,7 @@ mod tests {
             brief: None,
         };
         let mut queue = TransmitQueue::new();
-        let mut say = |key: &'static str, source, urgent| {
+        let mut push = |key: &'static str, source, urgent| {
             queue.push_fair(
                 key,
                 Bytes::from_static(key.as_bytes()),
@@ -353,11 +353,11 @@ mod tests {
             );
         };
         for key in ["a1", "a2", "a3"] {
-            say(key, "a", false);
+            push(key, "a", false);
         }
-        say("b1", "b", false);
-        say("a!", "a", true);
-        say("c!", "c", true);
+        push("b1", "b", false);
+        push("a!", "a", true);
+        push("c!", "c", true);
         let order = |queue: &mut TransmitQueue<&'static str>| -> Vec<Bytes> {
             std::iter::from_fn(|| {
                 let mut free = 4;
@@ -373,7 +373,7 @@ mod tests {
         queue.push_fair("a4", late, 0, false, &priority("a", false));
         assert_eq!(order(&mut queue)[..2], ["a4", "c!"]);
         queue.put_back(2);
-        assert_eq!(queue.sources.len(), 1, "only what was sent once is left");
+        assert_eq!(queue.sources.len(), 1, "only the entry sent once remains");
         queue.remove(&"a4");
         assert!(queue.sources.is_empty());
     }
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_entry_of_a_later_tier_is_skipped_too() {
+    fn long_entry_of_a_later_tier_is_skipped_too() {
         let mut queue = queue(&[("a", "1111111111"), ("b", "22")]);
         assert_eq!(take(&mut queue, 100, 9).len(), 2);
         queue.push("c", Bytes::from_static(b"333"));
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_leaves_at_its_limit_and_a_newer_one_replaces_it() {
+    fn entry_expires_at_its_limit_or_is_replaced() {
         let mut queue = queue(&[("a", "old"), ("a", "new")]);
         assert_eq!((queue.len(), queue.bytes()), (1, 3));
         assert_eq!(take(&mut queue, 100, 2), ["new"]);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_taken_twice_before_it_is_put_back() {
+    fn taken_entries_are_skipped_until_put_back() {
         let mut queue = queue(&[("a", "1"), ("b", "2")]);
         let mut free = 3;
         assert!(

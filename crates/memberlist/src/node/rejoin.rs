@@ -101,7 +101,7 @@ impl Rejoin {
         if self.failed.len() > FAILED_MAX {
             let failed = self.failed.iter();
             // Members that left must not displace candidates.
-            let oldest = failed.min_by_key(|(_, it)| (!it.has_left, it.until));
+            let oldest = failed.min_by_key(|(_, member)| (!member.has_left, member.until));
             if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
                 self.failed.remove(&oldest);
             }
@@ -170,13 +170,13 @@ impl Node {
 
     /// Lost members, ordered by name.
     pub fn lost(&self, now: Instant) -> Vec<Lost> {
-        let reaped = self.rejoin.failed.iter().map(|(name, it)| {
-            let left = it.until.saturating_duration_since(now);
+        let reaped = self.rejoin.failed.iter().map(|(name, member)| {
+            let left = member.until.saturating_duration_since(now);
             Lost {
                 name: name.clone(),
-                addr: it.addr,
-                failed: (!it.was_live).then(|| FAILED_TTL.saturating_sub(left)),
-                has_left: it.has_left,
+                addr: member.addr,
+                failed: (!member.was_live).then(|| FAILED_TTL.saturating_sub(left)),
+                has_left: member.has_left,
             }
         });
         let us = &self.config.name;
@@ -245,7 +245,12 @@ impl Node {
         self.rejoin.attempts_alone += 1;
         self.rejoin.pinged.clear();
         if self.live_peers_len() > 0 {
-            for failed in self.rejoin.failed.values_mut().filter(|it| it.was_live) {
+            for failed in self
+                .rejoin
+                .failed
+                .values_mut()
+                .filter(|member| member.was_live)
+            {
                 failed.until = failed.until.min(now + LIVE_TTL);
             }
         }

@@ -128,7 +128,7 @@ impl Node {
             Some(ours) if self.table.len() == 1 => {
                 let rows = others.rows.iter().map(|other| other.entry(now));
                 let mut entries: Vec<MemberEntry> = rows.collect();
-                let same = self.own_row().is_some_and(|it| it.row() == ours.row());
+                let same = self.own_row().is_some_and(|own| own.row() == ours.row());
                 if let Some(us) = self.table.find_mut(&self.config.name)
                     && let Some(place) = others.place(&self.config.name)
                 {

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_confirmation_ends_the_suspicion_and_never_extends_it() {
+    fn late_confirmation_never_extends_a_suspicion() {
         let start = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 10, SECOND), "a", start);
         let late = start + SECOND * 20;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_host_with_enough_accusers_has_a_short_timeout() {
+    fn silent_host_with_enough_accusers_has_a_short_timeout() {
         let now = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 30, SECOND), "a", now);
         suspicion.mark_silent(now);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_cluster_uses_the_shortest_timeout() {
+    fn tiny_cluster_uses_the_shortest_timeout() {
         let now = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 3, SECOND), "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 5);

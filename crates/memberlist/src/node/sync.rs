@@ -19,10 +19,10 @@ const REANNOUNCE_DURATION: Duration = Duration::from_secs(300);
 
 /// A node speaks a version that another one does not support. Its state was not merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} version {spoken} of node {node:?}: the cluster understands {min} to {max}")]
+#[error("{protocol} version {spoken} of node {node:?}: the cluster understands {min} to {max}")]
 pub struct MergeError {
     /// Kind of version: protocol or delegate protocol.
-    what: &'static str,
+    protocol: &'static str,
     /// The incompatible node, from either table.
     node: String,
     /// Version that it speaks.
@@ -87,8 +87,8 @@ impl Node {
         if node.port == 0 {
             node.port = self.config.port();
         }
-        let known = self.table.find(&node.name);
-        let other = known.filter(|entry| entry.name != self.config.name);
+        let existing = self.table.find(&node.name);
+        let other = existing.filter(|entry| entry.name != self.config.name);
         match (node.state, other) {
             (NodeState::Alive, Some(entry))
                 if node.incarnation <= entry.incarnation
@@ -149,7 +149,7 @@ impl Node {
             .iter()
             .map(|node| (node.name.as_str(), node.state, node.versions))
             .chain(local);
-        for (what, at) in [("protocol", 0), ("delegate protocol", 3)] {
+        for (protocol, at) in [("protocol", 0), ("delegate protocol", 3)] {
             let (mut min, mut max) = (0, u8::MAX);
             let alive = all
                 .clone()
@@ -162,7 +162,7 @@ impl Node {
                 let spoken = versions[at + 2];
                 if !(min..=max).contains(&spoken) {
                     return Err(MergeError {
-                        what,
+                        protocol,
                         node: node.to_owned(),
                         spoken,
                         min,

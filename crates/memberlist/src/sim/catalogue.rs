@@ -19,26 +19,26 @@ pub struct Catalogue {
 impl Catalogue {
     /// One record as bytes. `padding` makes it longer.
     pub(super) fn record(key: &str, stamp: u64, padding: usize) -> Bytes {
-        let mut text = format!("{key} {stamp} {}", "x".repeat(padding));
-        let sum = crc32fast::hash(text.as_bytes());
-        text.push_str(&format!(" {sum:08x}"));
-        text.into()
+        let mut record = format!("{key} {stamp} {}", "x".repeat(padding));
+        let sum = crc32fast::hash(record.as_bytes());
+        record.push_str(&format!(" {sum:08x}"));
+        record.into()
     }
 
     /// Merges a record. Returns its key if it was new.
     pub(super) fn merge(&mut self, bytes: &[u8]) -> Option<String> {
-        let text = std::str::from_utf8(bytes).ok()?;
-        let (content, sum) = text.rsplit_once(' ')?;
+        let record = std::str::from_utf8(bytes).ok()?;
+        let (content, sum) = record.rsplit_once(' ')?;
         if sum != format!("{:08x}", crc32fast::hash(content.as_bytes())) {
             return None;
         }
-        let mut words = content.split(' ');
-        let (key, stamp) = (words.next()?, words.next()?.parse().ok()?);
-        let known = self.records.entry(key.to_owned()).or_default();
-        if *known >= stamp {
+        let mut fields = content.split(' ');
+        let (key, stamp) = (fields.next()?, fields.next()?.parse().ok()?);
+        let newest = self.records.entry(key.to_owned()).or_default();
+        if *newest >= stamp {
             return None;
         }
-        *known = stamp;
+        *newest = stamp;
         Some(key.to_owned())
     }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_record_wins_and_corruption_is_detected() {
+    fn newest_record_wins_and_corruption_is_detected() {
         let mut catalogue = Catalogue::default();
         let new = Catalogue::record("a", 2, 3);
         assert_eq!(catalogue.merge(&new).as_deref(), Some("a"));

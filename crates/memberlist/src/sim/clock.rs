@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_due_at_its_time_and_not_before() {
+    fn deadline_is_due_at_its_time_and_not_before() {
         let origin = Instant::now();
         for rate in [-10_000, -1, 0, 1, 9_999] {
             let clock = Clock::new(origin, Duration::from_secs(7), rate);

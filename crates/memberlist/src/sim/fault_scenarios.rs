@@ -202,7 +202,7 @@ impl ScenarioRun {
         self.forge(accused, &dead(accused, incarnation));
         self.run_for(3 * Faults::default().latency_max)?;
         if self.incarnation(accused) == incarnation {
-            let detail = format!("{} takes its death for granted", name(accused));
+            let detail = format!("{} does not refute its death", name(accused));
             return Err(("P4 refutation", detail));
         }
         self.run_for(5 * SECOND)?;
@@ -225,11 +225,11 @@ impl ScenarioRun {
         let live = self.live();
         self.wait(invariant, bound, "the refutation everywhere", |network| {
             live.iter().all(|id| {
-                let held = network
+                let member = network
                     .node(*id)
                     .and_then(|node| node.member(&name(accused)));
-                held.is_some_and(|held| {
-                    held.state == NodeState::Alive && held.incarnation > incarnation
+                member.is_some_and(|member| {
+                    member.state == NodeState::Alive && member.incarnation > incarnation
                 })
             })
         })
@@ -267,8 +267,8 @@ impl ScenarioRun {
             return self.await_death(victim);
         }
         let bound = 5 * config.probe_interval;
-        let (what, state) = ("a silent death", Some(NodeState::Dead));
-        self.await_state("P1 completeness", bound, what, victim, state)?;
+        let (condition, state) = ("a silent death", Some(NodeState::Dead));
+        self.await_state("P1 completeness", bound, condition, victim, state)?;
         self.await_reaping(victim)
     }
 
@@ -299,7 +299,7 @@ impl ScenarioRun {
 
     fn await_reaping(&mut self, victim: HostId) -> CheckResult {
         let bound = self.options.config.gossip_to_the_dead + 3 * self.two_cycles() + 10 * SECOND;
-        self.await_state("P1 completeness", bound, "being forgotten", victim, None)
+        self.await_state("P1 completeness", bound, "reaping", victim, None)
     }
 
     fn leave(&mut self) -> CheckResult {
@@ -312,9 +312,9 @@ impl ScenarioRun {
         self.network.with(leaver, Node::leave);
         self.network.tally.leaves += 1;
         let bound = 15 * self.options.config.gossip_interval + SECOND;
-        let (what, state) = ("everyone has heard the goodbye", Some(NodeState::Left));
-        self.await_state("P12 leave", bound, what, leaver, state)?;
-        self.wait("P12 leave", 10 * SECOND, "the goodbye is out", |network| {
+        let (condition, state) = ("the leave everywhere", Some(NodeState::Left));
+        self.await_state("P12 leave", bound, condition, leaver, state)?;
+        self.wait("P12 leave", 10 * SECOND, "the leave is sent", |network| {
             network
                 .node(leaver)
                 .is_some_and(|node| !node.leave_pending())
@@ -339,7 +339,7 @@ impl ScenarioRun {
         self.run_for(time)?;
         let after = self.network.tally();
         if after.acks_relayed == before.acks_relayed {
-            return Err(("P2 accuracy", "nobody vouched for anybody".to_owned()));
+            return Err(("P2 accuracy", "no ack was relayed".to_owned()));
         }
         Ok(())
     }
@@ -359,7 +359,7 @@ impl ScenarioRun {
         self.run_for(time)?;
         let after = self.network.tally();
         if after.probes_answered_by_tcp_only == before.probes_answered_by_tcp_only {
-            return Err(("P2 accuracy", "no stream vouched for the host".to_owned()));
+            return Err(("P2 accuracy", "no ping by stream was answered".to_owned()));
         }
         Ok(())
     }
@@ -379,8 +379,8 @@ impl ScenarioRun {
         self.forbid_death();
         self.network.pause(sleeper, time);
         self.run_for(time)?;
-        let (what, state) = ("the sleeper is believed", Some(NodeState::Alive));
-        self.await_state("P4 refutation", 15 * SECOND, what, sleeper, state)
+        let (condition, state) = ("the host is alive again", Some(NodeState::Alive));
+        self.await_state("P4 refutation", 15 * SECOND, condition, sleeper, state)
     }
 
     fn long_freeze(&mut self) -> CheckResult {
@@ -424,7 +424,7 @@ impl ScenarioRun {
         if suspicions(self) == before {
             return Ok(());
         }
-        let detail = format!("{} blames others for its own absence", name(sleeper));
+        let detail = format!("{} suspects others after its own pause", name(sleeper));
         Err(("P2 accuracy", detail))
     }
 
@@ -567,7 +567,7 @@ impl ScenarioRun {
         self.wait("P16 user data", bound, "a record everywhere", |network| {
             live.iter().all(|id| {
                 let catalogue = network.hosts[*id].application.as_ref();
-                catalogue.and_then(|held| held.stamp(key)) >= Some(stamp)
+                catalogue.and_then(|catalogue| catalogue.stamp(key)) >= Some(stamp)
             })
         })
     }
@@ -599,7 +599,7 @@ impl ScenarioRun {
             checker.runs(&name(owner));
         }
         if conflicts == 0 {
-            return Err(("P19 takeover", "nobody noticed the impostor".to_owned()));
+            return Err(("P19 takeover", "no conflict was counted".to_owned()));
         }
         Ok(())
     }
@@ -609,7 +609,7 @@ impl ScenarioRun {
         self.forbid_suspicion();
         let before = self.network.tally().irrefutable_refused;
         let cluster = self.options.config.cluster_name.clone();
-        let mut told = 0;
+        let mut sent = 0;
         for hearer in self.live() {
             if hearer == accused {
                 continue;
@@ -625,13 +625,13 @@ impl ScenarioRun {
                     bytes[at + 4] = 0xff;
                 }
                 self.forge_bytes(hearer, Bytes::from(bytes));
-                told += 1;
+                sent += 1;
             }
         }
         self.run_for(2 * SECOND)?;
         let refused = self.network.tally().irrefutable_refused - before;
-        if refused != told {
-            let detail = format!("{refused} of {told} irrefutable accusations were refused");
+        if refused != sent {
+            let detail = format!("{refused} of {sent} irrefutable accusations were refused");
             return Err(("P4 refutation", detail));
         }
         self.set_rules(Rules::default());
@@ -669,12 +669,12 @@ impl ScenarioRun {
         &mut self,
         invariant: &'static str,
         bound: Duration,
-        what: &str,
+        condition: &str,
         about: HostId,
         expected: Option<NodeState>,
     ) -> CheckResult {
         let live = self.live();
-        self.wait(invariant, bound, what, |network| {
+        self.wait(invariant, bound, condition, |network| {
             all_observe(network, &live, about, |state| state == expected)
         })
     }

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_asymmetric_partition_passes_one_way() {
+    fn asymmetric_partition_passes_one_way() {
         let mut links = Links::default();
         links.split(vec![0, 1, 1], vec![(0, 1)]);
         let now = Duration::ZERO;

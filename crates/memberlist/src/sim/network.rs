@@ -694,7 +694,7 @@ impl<A: Application> Network<A> {
         self.note(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
         let Some(&peer) = self.by_addr.get(&to) else {
             match self.taps.get_mut(&to) {
-                Some(heard) => heard.push((self.now, bytes)),
+                Some(tapped) => tapped.push((self.now, bytes)),
                 None => self.tally.astray += 1,
             }
             return;

@@ -193,12 +193,12 @@ impl ScenarioRun {
     }
 
     pub(super) fn join_seeds(&mut self, id: HostId) {
-        let known = self.network.hosts_len();
+        let hosts = self.network.hosts_len();
         if id >= self.options.hosts {
             // A host of the other cluster joins a seed of each cluster.
             self.network.join(id, self.options.hosts);
         }
-        for seed in (0..SEEDS.min(known)).filter(|seed| *seed != id) {
+        for seed in (0..SEEDS.min(hosts)).filter(|seed| *seed != id) {
             self.network.join(id, seed);
         }
     }
@@ -261,7 +261,7 @@ impl ScenarioRun {
         &mut self,
         invariant: &'static str,
         time: Duration,
-        what: &str,
+        condition: &str,
         done: impl FnMut(&Network) -> bool,
     ) -> CheckResult {
         let until = self.network.now + time;
@@ -271,7 +271,7 @@ impl ScenarioRun {
         if reached {
             return Ok(());
         }
-        Err((invariant, format!("not within {time:?}: {what}")))
+        Err((invariant, format!("not within {time:?}: {condition}")))
     }
 
     fn check_violation(&self) -> CheckResult {
@@ -381,7 +381,7 @@ impl ScenarioRun {
             }
             for id in self.live() {
                 let catalogue = self.network.hosts[id].application.as_ref();
-                if catalogue.and_then(|held| held.stamp(key)) < Some(*stamp) {
+                if catalogue.and_then(|catalogue| catalogue.stamp(key)) < Some(*stamp) {
                     let detail = format!("{} lacks record {key}@{stamp}", name(id));
                     return Err(("P16 user data", detail));
                 }

@@ -175,7 +175,7 @@ impl<A: Application> Network<A> {
                 let peer = node.member_at(to)?;
                 let members = node.table_digest();
                 application
-                    .and_then(|it| it.brief_opening(now, &peer, members))
+                    .and_then(|application| application.brief_opening(now, &peer, members))
                     .or_else(|| {
                         let tables = self.brief.then_some(TableComparison::Digest(members))?;
                         Some(tables.prepend_to(&host.full_state(now, role, false)))
@@ -184,7 +184,7 @@ impl<A: Application> Network<A> {
             ExchangeRole::Responder { theirs, .. } => {
                 let members = node.table_digest();
                 application
-                    .and_then(|it| it.brief_reply(now, theirs, members))
+                    .and_then(|application| application.brief_reply(now, theirs, members))
                     .or_else(|| {
                         let (TableComparison::Digest(digest), state) =
                             TableComparison::decode(theirs)?

@@ -266,30 +266,32 @@ impl Envelope {
 
     fn label_header(&self) -> Option<Vec<u8>> {
         debug_assert!(self.label.len() <= LABEL_BYTES_MAX, "labels are validated");
-        let length = u8::try_from(self.label.len()).ok().filter(|it| *it > 0)?;
+        let length = u8::try_from(self.label.len())
+            .ok()
+            .filter(|length| *length > 0)?;
         Some([&[type_id::LABEL, length], self.label.as_bytes()].concat())
     }
 
     fn take_label_off<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], LabelProblem> {
-        let (found, rest) = match bytes {
+        let (label, rest) = match bytes {
             [type_id::LABEL, 0, ..] | [type_id::LABEL] => return Err(LabelProblem::Malformed),
             [type_id::LABEL, length, rest @ ..] => rest
                 .split_at_checked(usize::from(*length))
                 .ok_or(LabelProblem::Malformed)?,
             rest => (&[][..], rest),
         };
-        self.expect_label(found)?;
+        self.expect_label(label)?;
         Ok(rest)
     }
 
     /// Compares a received label, empty for none, with the configured one.
-    pub(super) fn expect_label(&self, found: &[u8]) -> Result<(), LabelProblem> {
-        if found == self.label.as_bytes() {
+    pub(super) fn expect_label(&self, label: &[u8]) -> Result<(), LabelProblem> {
+        if label == self.label.as_bytes() {
             Ok(())
-        } else if found.is_empty() {
+        } else if label.is_empty() {
             Err(LabelProblem::Missing)
         } else {
-            let found = quote(found);
+            let found = quote(label);
             Err(LabelProblem::Other { found })
         }
     }
@@ -365,7 +367,10 @@ fn take_padding_off(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
         .checked_sub(padding)
         .filter(|_| (1..=BLOCK_BYTES).contains(&padding))
         .ok_or(EncryptionProblem::Padding)?;
-    if message[kept..].iter().any(|it| usize::from(*it) != padding) {
+    if message[kept..]
+        .iter()
+        .any(|byte| usize::from(*byte) != padding)
+    {
         return Err(EncryptionProblem::Padding);
     }
     message.truncate(kept);

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_is_bounded_and_never_empty() {
+    fn ring_is_bounded_and_never_empty() {
         assert_eq!(Keyring::from_keys([]), Err(KeyringError::NoKeys));
         let sixteen = Keyring::from_keys((0..16).map(key)).unwrap();
         assert_eq!(sixteen.keys().len(), KEYS_MAX);

@@ -55,11 +55,11 @@ pub struct ClusterFilter {
 }
 
 impl ClusterFilter {
-    /// `found` is the value of the field in the message, `None` if the key is missing.
-    fn accepts(&self, found: Option<&[u8]>) -> bool {
-        match found {
+    /// `name` is the value of the field in the message, `None` if the key is missing.
+    fn accepts(&self, name: Option<&[u8]>) -> bool {
+        match name {
             None => self.accept_missing || self.name.is_empty(),
-            Some(found) => found == self.name.as_bytes(),
+            Some(name) => name == self.name.as_bytes(),
         }
     }
 }

@@ -422,7 +422,7 @@ impl Reader {
                     },
                 }
             }
-            _ => return body::decode_error(head).map(|text| Some(StreamMessage::Error(text))),
+            _ => return body::decode_error(head).map(|reason| Some(StreamMessage::Error(reason))),
         };
         Ok(None)
     }
@@ -478,9 +478,9 @@ pub fn encode_stream(message: &StreamMessage, cluster_name: &str, compress: bool
             body::encode_user_header(&mut out, content.len());
             out.extend_from_slice(content);
         }
-        StreamMessage::Error(text) => {
+        StreamMessage::Error(reason) => {
             out.push(type_id::ERROR);
-            body::encode_error(&mut out, text);
+            body::encode_error(&mut out, reason);
         }
     }
     if compress {

@@ -34,7 +34,7 @@ fn tests_named(evidence: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn the_table_has_every_item_and_each_has_a_test_or_a_reason() {
+fn every_item_has_a_test_or_a_reason() {
     let rows = rows();
     let numbers: Vec<usize> = rows.iter().map(|row| row.0).collect();
     assert_eq!(numbers, (1..=ITEMS).collect::<Vec<_>>());

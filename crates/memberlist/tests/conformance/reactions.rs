@@ -4,7 +4,7 @@
 use crate::support::*;
 
 #[tokio::test]
-async fn item_63_each_bad_datagram_has_its_counter_alone() {
+async fn each_invalid_datagram_has_its_own_counter() {
     let wrap = |inner: &[u8]| compound(&[inner]);
     let deep = structure(0, &[("x", &[0x91; 17])]);
     let foreign = encode_message(&Message::Alive(alive(2, 1)), "other");
@@ -46,7 +46,7 @@ async fn item_63_each_bad_datagram_has_its_counter_alone() {
 }
 
 #[tokio::test]
-async fn item_63_each_bad_stream_is_closed_with_its_counter_alone() {
+async fn each_invalid_stream_is_closed_and_counted() {
     let head = |key, value: &[u8]| structure(6, &[("ClusterName", b"\xa7default"), (key, value)]);
     let mut incompatible = entry("b", 1, 1);
     incompatible.versions = Versions([1, 5, 2, 2, 5, 5]);

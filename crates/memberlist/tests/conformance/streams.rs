@@ -32,7 +32,7 @@ impl Delegate for JoinFlags {
 }
 
 #[tokio::test]
-async fn item_16_the_answer_is_from_before_the_merge() {
+async fn reply_has_the_table_from_before_the_merge() {
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
     ask(1, &a, &exchange(true, vec![entry("joiner", 5, 1)], "")).await;
     see(&[&a], &["a", "joiner"]).await;
@@ -46,7 +46,7 @@ async fn item_16_the_answer_is_from_before_the_merge() {
 }
 
 #[tokio::test]
-async fn item_17_the_request_says_whether_it_is_a_join() {
+async fn join_flag_is_taken_from_the_request() {
     let flags = Arc::new(JoinFlags::default());
     let (a, mut events_rx) = start_with(loopback("a"), flags.clone()).await;
     for (join, state) in [(true, "one"), (false, ""), (false, "three")] {
@@ -70,7 +70,7 @@ async fn item_17_the_request_says_whether_it_is_a_join() {
 }
 
 #[tokio::test]
-async fn item_18_another_cluster_gets_no_reply_and_is_not_merged() {
+async fn another_cluster_gets_no_reply_and_is_not_merged() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let foreign = table(true, vec![entry("b", 1, 1)], "foreign");
     let named = encode_stream(&StreamMessage::PushPull(foreign), "other", true);
@@ -90,7 +90,7 @@ async fn item_18_another_cluster_gets_no_reply_and_is_not_merged() {
 }
 
 #[tokio::test]
-async fn item_20_a_message_shorter_than_declared_is_dropped() {
+async fn message_shorter_than_declared_is_dropped() {
     let (a, _events_rx) = start(loopback("a")).await;
     let message = StreamMessage::PushPull(table(false, vec![entry("b", 1, 1)], "some state"));
     let whole = encode_stream(&message, "default", false);
@@ -132,7 +132,7 @@ impl Drop for Opener {
 }
 
 #[tokio::test]
-async fn item_21_the_33rd_exchange_at_a_time_is_closed_unanswered() {
+async fn concurrent_exchanges_are_limited_to_32() {
     let gate = Arc::new(Gate::default());
     // Opens the gate also when the test fails: the runtime cannot stop before the blocked calls
     // return.
@@ -157,7 +157,7 @@ async fn item_21_the_33rd_exchange_at_a_time_is_closed_unanswered() {
 }
 
 #[tokio::test]
-async fn item_22_a_ping_by_stream_is_answered_for_our_name_and_for_none() {
+async fn stream_ping_is_answered_for_own_or_empty_name() {
     for compression in [false, true] {
         let (a, _events_rx) = start_a(|config| config.compression = compression).await;
         for (name, answered) in [("a", true), ("", true), ("b", false)] {
@@ -178,7 +178,7 @@ async fn item_22_a_ping_by_stream_is_answered_for_our_name_and_for_none() {
 }
 
 #[tokio::test]
-async fn item_22_only_the_right_number_by_stream_counts_as_an_answer() {
+async fn stream_ack_needs_the_right_sequence_number() {
     for right in [true, false] {
         let (a, _events_rx) = start_a(|config| config.probe_interval = 500 * MS).await;
         // Datagrams reach the peer and stay unread.
@@ -209,7 +209,7 @@ async fn item_22_only_the_right_number_by_stream_counts_as_an_answer() {
 }
 
 #[tokio::test]
-async fn item_23_a_message_by_stream_is_delivered_whole_or_not_at_all() {
+async fn message_by_stream_is_delivered_whole_or_not_at_all() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let user =
         |content: &'static str| encode_stream(&StreamMessage::User(content.into()), "", false);
@@ -224,7 +224,7 @@ async fn item_23_a_message_by_stream_is_delivered_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn item_24_the_error_reply_of_a_peer_is_reported() {
+async fn error_reply_of_a_peer_is_reported() {
     let (a, _events_rx) = start(loopback("a")).await;
     let reply = encode_stream(&StreamMessage::Error("no \x1bkey".to_owned()), "", true);
     let (outcome, _) = join_script(&a, reply).await;
@@ -235,7 +235,7 @@ async fn item_24_the_error_reply_of_a_peer_is_reported() {
 }
 
 #[tokio::test]
-async fn item_24_empty_and_unknown_messages_get_no_reply() {
+async fn empty_and_unknown_messages_get_no_reply() {
     let (a, _events_rx) = start(loopback("a")).await;
     assert_eq!(ask_and_close(&a, b"").await, b"");
     assert_eq!(ask(1, &a, b"\x63").await, b"");
@@ -244,7 +244,7 @@ async fn item_24_empty_and_unknown_messages_get_no_reply() {
 }
 
 #[tokio::test]
-async fn item_15_a_table_without_a_cluster_name_is_accepted_if_configured() {
+async fn table_without_a_cluster_name_is_accepted_if_configured() {
     let (a, mut events_rx) = start_a(|config| config.accept_missing_cluster_name = true).await;
     // As HashiCorp's library writes it, with signed integers.
     let head = exchange_head(b"\x00", b"\xd1\x00\x05");

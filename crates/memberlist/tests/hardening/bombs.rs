@@ -10,7 +10,7 @@ const BOMBS: u8 = 30;
 /// Compressed messages are opened on blocking threads: on a connection's own task they would occupy
 /// a thread that answers pings.
 #[tokio::test]
-async fn r08_bombs_on_streams_do_not_hold_up_acks() {
+async fn compression_bombs_do_not_delay_acks() {
     // The bombs are opened one after the other, in a slow build: none may time out meanwhile.
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = 2 * PATIENCE).await;
     let peer = socket().await;
@@ -50,7 +50,7 @@ async fn r08_bombs_on_streams_do_not_hold_up_acks() {
 /// Compressed states are charged with their inflated size, for as long as the application holds
 /// them.
 #[tokio::test]
-async fn r19_states_the_application_holds_are_charged_inflated() {
+async fn retained_states_are_charged_at_inflated_size() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let state = exchange(false, vec![], vec![0; 20 * MIB]);
     assert!(state.len() < 40_000, "{} bytes", state.len());
@@ -78,7 +78,7 @@ async fn r19_states_the_application_holds_are_charged_inflated() {
 /// A thousand messages may wait for a slow application: without a charge they would take a
 /// gigabyte.
 #[tokio::test]
-async fn r23_long_messages_that_wait_are_charged_inflated() {
+async fn queued_messages_are_charged_at_inflated_size() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let message = StreamMessage::User(vec![0; MIB].into());
     let message = encode_stream(&message, "default", true);
@@ -102,7 +102,7 @@ async fn r23_long_messages_that_wait_are_charged_inflated() {
 /// The declared number of values may still arrive, one byte each: only the timeout shows that they
 /// do not.
 #[tokio::test]
-async fn r10_declared_counts_of_values_are_waited_for_without_any_memory() {
+async fn declared_value_counts_reserve_no_memory() {
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = 1000 * MS).await;
     let mut streams = Vec::new();
     for marker in [0xdd, 0xdf] {

@@ -23,7 +23,7 @@ async fn flood(to: &Handle, datagrams: &[&[u8]], count: u64) {
 }
 
 #[tokio::test]
-async fn a_flood_of_datagrams_is_counted_and_delays_no_member() {
+async fn flood_of_datagrams_is_counted_and_delays_no_member() {
     const EACH: u64 = 5000;
     // The member sends nothing by itself.
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
@@ -43,7 +43,7 @@ async fn a_flood_of_datagrams_is_counted_and_delays_no_member() {
 }
 
 #[tokio::test]
-async fn a_flood_causes_no_false_death() {
+async fn flood_causes_no_false_death() {
     let (a, mut a_events_rx) = start(loopback("a")).await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&b, &a).await;
@@ -78,7 +78,7 @@ async fn received_datagrams_of_a_flood_are_counted_once() {
 
 /// The queue for a slow application has a fixed size; each message beyond it is counted.
 #[tokio::test]
-async fn r23_each_message_a_slow_application_loses_is_counted() {
+async fn slow_application_loses_only_counted_messages() {
     let (a, mut events_rx) = start_a(|config| config.handoff_queue_depth = 16).await;
     flood(&a, &[b"\x08flood"], 1000).await;
     // One place is taken by the event that the member itself has joined.

@@ -23,7 +23,7 @@ async fn drip(mut stream: TcpStream, bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn r19_a_slow_sender_is_closed_at_the_deadline_and_releases_its_memory() {
+async fn slow_senders_are_closed_at_the_deadline() {
     let timeout = 2 * SECOND;
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = timeout).await;
     let begun = Instant::now();
@@ -62,7 +62,7 @@ fn noise(bytes: u64) -> Bytes {
 
 /// Messages that are opened outside of the connection's own task arrive as well.
 #[tokio::test]
-async fn long_states_are_exchanged_whatever_is_around_them() {
+async fn long_states_are_exchanged_in_every_envelope() {
     let state = Arc::new(State(noise(200_000)));
     // Compression of initiator and responder, keys, label.
     for (compression, fills, label) in [
@@ -87,7 +87,7 @@ async fn long_states_are_exchanged_whatever_is_around_them() {
 }
 
 #[tokio::test]
-async fn r19_a_peer_that_does_not_read_the_reply_is_closed_at_the_deadline() {
+async fn stalled_reader_is_closed_at_the_deadline() {
     let mut config = loopback("a");
     config.tcp_timeout = 500 * MS;
     config.compression = false;
@@ -101,7 +101,7 @@ async fn r19_a_peer_that_does_not_read_the_reply_is_closed_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn r20_one_connection_more_than_there_may_be_is_closed_at_once() {
+async fn connection_above_the_limit_is_closed_at_once() {
     // The connections stay open until the test is over.
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = PATIENCE).await;
     let mut streams = Vec::new();
@@ -127,7 +127,7 @@ async fn r20_one_connection_more_than_there_may_be_is_closed_at_once() {
 }
 
 #[tokio::test]
-async fn r20_a_flood_of_connections_releases_all_resources() {
+async fn flood_of_connections_releases_all_resources() {
     let (a, _events_rx) = start(loopback("a")).await;
     let ping = stream_ping("a");
 
@@ -161,7 +161,7 @@ async fn r20_a_flood_of_connections_releases_all_resources() {
 }
 
 #[tokio::test]
-async fn r11_invalid_entries_of_a_table_are_skipped_and_counted() {
+async fn invalid_entries_of_a_table_are_skipped_and_counted() {
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
     let head = structure(6, &[("ClusterName", b"\xa7default"), ("Nodes", b"\x03")]);
     let [unnamed, valid] = [&b""[..], b"valid"].map(|name| node_with("Name", &raw(name)));
@@ -177,7 +177,7 @@ async fn r11_invalid_entries_of_a_table_are_skipped_and_counted() {
 
 /// Sends the longest possible table to a member with a limit of a hundred.
 #[tokio::test]
-async fn r18_a_table_of_65536_fills_the_members_and_no_more() {
+async fn longest_table_fills_only_the_member_limit() {
     let (a, _events_rx) =
         start_a(|config| (config.members_max, config.probe_interval) = (100, Duration::ZERO)).await;
     let nodes = (0..PUSH_NODES_MAX).map(|number| entry(&number.to_string(), 1, 1));
@@ -201,7 +201,7 @@ async fn r18_a_table_of_65536_fills_the_members_and_no_more() {
 }
 
 #[tokio::test]
-async fn r24_traffic_from_outside_the_allowed_networks_is_dropped() {
+async fn traffic_from_outside_the_allowed_networks_is_dropped() {
     let allowed = vec!["127.0.0.1".parse().unwrap()];
     let (a, mut events_rx) = start_a(|config| config.allow_from = allowed).await;
     let outsider = UdpSocket::bind("127.0.0.2:0").await.unwrap();
@@ -226,7 +226,7 @@ async fn r24_traffic_from_outside_the_allowed_networks_is_dropped() {
 }
 
 #[tokio::test]
-async fn r24_a_join_from_outside_the_allowed_networks_has_its_own_error() {
+async fn join_from_outside_the_allowed_networks_has_its_own_error() {
     let (a, _a_events_rx) =
         start_a(|config| config.allow_from = vec!["127.0.0.2".parse().expect("an address")]).await;
     let (b, _b_events_rx) = start(loopback("b")).await;

@@ -24,15 +24,15 @@ pub(super) enum Operation {
         bytes: Vec<u8>,
     },
     /// Messages in one datagram.
-    Say {
+    Send {
         from: u8,
-        said: Vec<Said>,
+        messages: Vec<MessageTemplate>,
         wrap: Wrap,
     },
     /// A peer's side of a state exchange.
     Merge {
         join: bool,
-        known: Vec<Known>,
+        entries: Vec<EntryTemplate>,
         state: bool,
     },
     /// Time passes, deadline by deadline: up to half a minute.
@@ -76,7 +76,7 @@ pub(super) struct Wrap {
 }
 
 #[derive(Debug, Arbitrary)]
-pub(super) enum Said {
+pub(super) enum MessageTemplate {
     Ping {
         node: u8,
         seq_no: u8,
@@ -117,7 +117,7 @@ pub(super) enum Said {
 }
 
 #[derive(Debug, Arbitrary)]
-pub(super) struct Known {
+pub(super) struct EntryTemplate {
     node: u8,
     clock: Clock,
     state: u8,
@@ -130,7 +130,7 @@ pub(super) struct Known {
 #[derive(Debug, Clone, Copy, Arbitrary)]
 pub(super) enum Clock {
     /// The incarnation known to the node.
-    Held,
+    Current,
     Next,
     Previous,
     Last,
@@ -140,11 +140,11 @@ pub(super) enum Clock {
 
 impl Clock {
     fn read(self, name: &str, node: &Node) -> u32 {
-        let held = node.member(name).map_or(1, |member| member.incarnation);
+        let current = node.member(name).map_or(1, |member| member.incarnation);
         match self {
-            Self::Held => held,
-            Self::Next => held.saturating_add(1),
-            Self::Previous => held.saturating_sub(1),
+            Self::Current => current,
+            Self::Next => current.saturating_add(1),
+            Self::Previous => current.saturating_sub(1),
             Self::Last => u32::MAX,
             Self::NextToLast => u32::MAX - 1,
             Self::Any(incarnation) => incarnation,
@@ -194,17 +194,17 @@ fn meta(choice: u8) -> Bytes {
 }
 
 /// Encodes a datagram of messages, including those that the crate's own encoder refuses to write.
-pub(super) fn datagram(said: &[Said], wrap: Wrap, node: &Node) -> Vec<u8> {
+pub(super) fn datagram(messages: &[MessageTemplate], wrap: Wrap, node: &Node) -> Vec<u8> {
     let mut builder = PacketBuilder::new();
-    for said in said.iter().take(PARTS_MAX) {
-        builder.push(&message(said, node));
+    for template in messages.iter().take(PARTS_MAX) {
+        builder.push(&message(template, node));
     }
     builder.finish(wrap.compress, wrap.crc)
 }
 
-fn message(said: &Said, held: &Node) -> Vec<u8> {
-    let message = match *said {
-        Said::Ping {
+fn message(template: &MessageTemplate, receiver: &Node) -> Vec<u8> {
+    let message = match *template {
+        MessageTemplate::Ping {
             node,
             seq_no,
             source,
@@ -217,7 +217,7 @@ fn message(said: &Said, held: &Node) -> Vec<u8> {
                 node: name(at),
             }),
         }),
-        Said::IndirectPing {
+        MessageTemplate::IndirectPing {
             node,
             at,
             seq_no,
@@ -230,11 +230,15 @@ fn message(said: &Said, held: &Node) -> Vec<u8> {
             nack,
             source: None,
         }),
-        Said::Ack { seq_no } => return reply(true, seq_no),
-        Said::Nack { seq_no } => return reply(false, seq_no),
-        Said::Suspect { node, clock, from } => return accusation(3, node, clock, from, held),
-        Said::Dead { node, clock, from } => return accusation(5, node, clock, from, held),
-        Said::Alive {
+        MessageTemplate::Ack { seq_no } => return reply(true, seq_no),
+        MessageTemplate::Nack { seq_no } => return reply(false, seq_no),
+        MessageTemplate::Suspect { node, clock, from } => {
+            return accusation(3, node, clock, from, receiver);
+        }
+        MessageTemplate::Dead { node, clock, from } => {
+            return accusation(5, node, clock, from, receiver);
+        }
+        MessageTemplate::Alive {
             node,
             clock,
             at,
@@ -248,7 +252,7 @@ fn message(said: &Said, held: &Node) -> Vec<u8> {
                 &[b"Addr", addr.as_bytes(), b"ClusterName", CLUSTER.as_bytes()],
             );
             raw(&mut out, &[b"Incarnation"]);
-            number(&mut out, clock.read(&name, held));
+            number(&mut out, clock.read(&name, receiver));
             raw(
                 &mut out,
                 &[b"Meta", &meta(choice), b"Node", name.as_bytes(), b"Port"],
@@ -257,7 +261,7 @@ fn message(said: &Said, held: &Node) -> Vec<u8> {
             raw(&mut out, &[b"Vsn", &versions(spoken).0]);
             return out;
         }
-        Said::User { length } => Message::User(Bytes::from(vec![b'u'; length.into()])),
+        MessageTemplate::User { length } => Message::User(Bytes::from(vec![b'u'; length.into()])),
     };
     encode_message(&message, CLUSTER)
 }
@@ -274,7 +278,7 @@ pub(super) fn reply(ack: bool, seq_no: u32) -> Vec<u8> {
     encode_message(&message, CLUSTER)
 }
 
-fn accusation(type_id: u8, node: u8, clock: Clock, from: u8, held: &Node) -> Vec<u8> {
+fn accusation(type_id: u8, node: u8, clock: Clock, from: u8, receiver: &Node) -> Vec<u8> {
     let node = name(node);
     let mut out = vec![type_id, 0x84];
     raw(
@@ -287,7 +291,7 @@ fn accusation(type_id: u8, node: u8, clock: Clock, from: u8, held: &Node) -> Vec
         ],
     );
     raw(&mut out, &[b"Incarnation"]);
-    number(&mut out, clock.read(&node, held));
+    number(&mut out, clock.read(&node, receiver));
     raw(&mut out, &[b"Node", node.as_bytes()]);
     out
 }
@@ -307,25 +311,25 @@ fn number(out: &mut Vec<u8>, value: u32) {
 }
 
 /// Returns the table of another member as decoded: no live entry has incarnation 0.
-pub(super) fn table(join: bool, known: &[Known], state: bool, node: &Node) -> PushPull {
-    let entry = |known: &Known| PushNode {
-        name: name(known.node),
-        addr: raw_address(known.node, known.at),
+pub(super) fn table(join: bool, entries: &[EntryTemplate], state: bool, node: &Node) -> PushPull {
+    let entry = |template: &EntryTemplate| PushNode {
+        name: name(template.node),
+        addr: raw_address(template.node, template.at),
         port: 7946,
-        meta: meta(known.meta),
-        incarnation: known.clock.read(&name(known.node), node),
-        state: match known.state % 4 {
+        meta: meta(template.meta),
+        incarnation: template.clock.read(&name(template.node), node),
+        state: match template.state % 4 {
             0 => NodeState::Alive,
             1 => NodeState::Suspect,
             2 => NodeState::Dead,
             _ => NodeState::Left,
         },
-        versions: versions(known.versions),
+        versions: versions(template.versions),
     };
     let readable = |node: &PushNode| {
         !node.name.is_empty() && (node.incarnation > 0 || node.state != NodeState::Alive)
     };
-    let nodes = known.iter().take(PARTS_MAX).map(entry).filter(readable);
+    let nodes = entries.iter().take(PARTS_MAX).map(entry).filter(readable);
     PushPull {
         join,
         nodes: nodes.collect(),

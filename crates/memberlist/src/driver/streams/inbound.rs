@@ -101,7 +101,7 @@ impl Streams {
                 Ok(())
             }
             StreamMessage::Ack(_) => Err(StreamError::Unexpected("ack")),
-            StreamMessage::Error(text) => Err(StreamError::Refused(text)),
+            StreamMessage::Error(reason) => Err(StreamError::Refused(reason)),
         }
     }
 
@@ -112,10 +112,10 @@ impl Streams {
         stream: &mut TcpStream,
         error: &WireError,
     ) -> Result<(), StreamError> {
-        let Some(text) = error.reply() else {
+        let Some(reason) = error.reply() else {
             return Ok(());
         };
-        let reply = StreamMessage::Error(text.to_owned());
+        let reply = StreamMessage::Error(reason.to_owned());
         let reply = self.encoder(&Protection::None)(&reply, StreamSide::Accepting)?;
         self.write(stream, &reply).await?;
         stream.shutdown().await?;

@@ -136,7 +136,7 @@ impl Streams {
             .await?;
         match reply.message {
             StreamMessage::PushPull(remote) => Ok((remote, reply.reserved)),
-            StreamMessage::Error(text) => Err(StreamError::Refused(text)),
+            StreamMessage::Error(reason) => Err(StreamError::Refused(reason)),
             StreamMessage::Ping(_) => Err(StreamError::Unexpected("ping")),
             StreamMessage::Ack(_) => Err(StreamError::Unexpected("ack")),
             StreamMessage::User(_) => Err(StreamError::Unexpected("user")),

@@ -204,7 +204,7 @@ fn bytes_held(message: &StreamMessage) -> usize {
             table.user_state.len() + table.nodes.iter().map(entry).sum::<usize>()
         }
         StreamMessage::User(payload) => payload.len(),
-        StreamMessage::Error(text) => text.len(),
+        StreamMessage::Error(reason) => reason.len(),
         StreamMessage::Ping(_) | StreamMessage::Ack(_) => 0,
     }
 }
@@ -215,7 +215,7 @@ mod tests {
 
     /// Uses twelve-bit codes of a full table that is never cleared, each for its longest string.
     #[test]
-    fn the_inflation_ratio_is_bounded() {
+    fn inflation_ratio_is_bounded() {
         let mut codes = vec![(256_u32, 9_u32)];
         let (mut next, mut width) = (258_u32, 9);
         codes.push((0, width));

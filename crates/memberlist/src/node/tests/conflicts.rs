@@ -38,7 +38,7 @@ fn sent_to_n3(bench: &mut Bench) -> Vec<Message> {
 }
 
 #[test]
-fn a_node_has_moved_when_its_old_address_is_silent() {
+fn node_moves_when_its_old_address_is_silent() {
     for (state, incarnation) in [
         (NodeState::Alive, 9),
         (NodeState::Alive, 1),
@@ -76,7 +76,7 @@ fn a_node_has_moved_when_its_old_address_is_silent() {
 }
 
 #[test]
-fn a_conflict_is_reported_when_both_addresses_answer() {
+fn conflict_is_reported_when_both_addresses_answer() {
     let mut bench = knowing_n2();
     bench.announce(claim(9));
     // The owner receives the claim at once.
@@ -96,7 +96,7 @@ fn a_conflict_is_reported_when_both_addresses_answer() {
 }
 
 #[test]
-fn an_announcement_from_an_unreachable_address_changes_nothing() {
+fn claim_from_unreachable_address_is_ignored() {
     // For example a forged announcement while the node is cut off.
     let mut bench = knowing_n2();
     bench.announce(claim(9));
@@ -106,7 +106,7 @@ fn an_announcement_from_an_unreachable_address_changes_nothing() {
 }
 
 #[test]
-fn a_peer_accepts_a_move_that_is_announced() {
+fn announced_move_is_accepted() {
     let mut bench = knowing_n2();
     // Reordered: the second message of the datagram, with the new address, arrives first.
     bench.announce(claim(6));
@@ -125,7 +125,7 @@ fn a_peer_accepts_a_move_that_is_announced() {
 }
 
 #[test]
-fn a_former_own_address_is_replaced() {
+fn former_own_address_is_replaced() {
     // The host has crashed and restarted at another address; or the old address still belongs to this host.
     for is_own_address in [false, true] {
         let mut bench = Bench::quiet();
@@ -167,7 +167,7 @@ fn both_nodes_of_one_name_report_the_conflict() {
 }
 
 #[test]
-fn an_address_change_is_announced_to_every_member() {
+fn address_change_is_announced_to_every_member() {
     let mut bench = Bench::quiet();
     bench.fill(40);
     bench.events();
@@ -189,7 +189,7 @@ fn an_address_change_is_announced_to_every_member() {
 }
 
 #[test]
-fn the_name_of_a_long_dead_member_is_taken_over_at_once() {
+fn name_of_a_long_dead_member_is_taken_over_at_once() {
     let mut bench = knowing_n2();
     bench.receive(&dead("n2", 5, "n3"));
     bench.now += SECOND * 30;

@@ -34,7 +34,7 @@ fn direct_accusations(bench: &mut Bench) -> Vec<(SocketAddr, u32)> {
 }
 
 #[test]
-fn a_member_accused_by_a_table_is_suspected_only_without_an_answer() {
+fn accused_member_is_suspected_only_if_silent() {
     for (state, incarnation) in [(NodeState::Dead, 5), (NodeState::Suspect, 7)] {
         for answers in [true, false] {
             let mut bench = among(4);
@@ -60,7 +60,7 @@ fn a_member_accused_by_a_table_is_suspected_only_without_an_answer() {
 }
 
 #[test]
-fn few_members_are_asked_about_a_table_that_contradicts_all_entries() {
+fn direct_accusations_per_table_are_limited() {
     let mut bench = among(200);
     let before = bench.node.counters().suspicions;
     let rows = |state| (2..=200).map(|id| push_node(id, 5, state)).collect();
@@ -94,7 +94,7 @@ fn with_dead_members(since: Duration) -> Bench {
 }
 
 #[test]
-fn long_dead_members_are_accepted_as_alive_after_several_returns() {
+fn long_dead_members_are_revived_after_three_returns() {
     let state = |bench: &Bench, id: u8| bench.state(&format!("n{id}")).map(|(state, _)| state);
     let table = || {
         (2..=20)
@@ -152,7 +152,7 @@ fn long_dead_members_are_accepted_as_alive_after_several_returns() {
 }
 
 #[test]
-fn the_accuser_receives_the_refutation_first() {
+fn accuser_receives_the_refutation_first() {
     let mut bench = among(4);
     bench.transmits();
     for (message, accuser, incarnation) in

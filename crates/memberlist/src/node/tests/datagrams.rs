@@ -12,7 +12,7 @@ fn gossiping(members: u8, change: impl FnOnce(&mut Config)) -> Bench {
 }
 
 #[test]
-fn item_10_a_packet_of_ours_has_at_most_127_parts() {
+fn sent_packets_have_at_most_127_parts() {
     let mut bench = gossiping(2, |_| {});
     for number in 0..300_u16 {
         bench.broadcast(number.to_be_bytes().to_vec());
@@ -29,7 +29,7 @@ fn item_10_a_packet_of_ours_has_at_most_127_parts() {
 }
 
 #[test]
-fn item_51_no_packet_is_longer_than_the_budget_and_seven() {
+fn packets_exceed_the_budget_by_at_most_seven_bytes() {
     for budget in [1000, 1400, 9000] {
         let mut bench = gossiping(9, |config| {
             config.udp_buffer_size = budget;
@@ -57,7 +57,7 @@ fn item_51_no_packet_is_longer_than_the_budget_and_seven() {
 }
 
 #[test]
-fn item_52_checksums_go_only_to_peers_that_verify_them() {
+fn checksums_go_only_to_peers_that_verify_them() {
     let mut bench = gossiping(2, |_| {});
     let mut old = alive(3, 1);
     old.versions = Versions([1, 4, 2, 0, 0, 0]);
@@ -75,7 +75,7 @@ fn item_52_checksums_go_only_to_peers_that_verify_them() {
 }
 
 #[test]
-fn a_round_sends_everything_once_within_its_datagrams() {
+fn round_sends_each_message_once_to_all_targets() {
     let mut bench = gossiping(9, |config| config.gossip_messages = 4);
     for number in 0..40 {
         bench.broadcast(format!("{number:0>300}"));
@@ -102,7 +102,7 @@ fn a_round_sends_everything_once_within_its_datagrams() {
 }
 
 #[test]
-fn item_54_all_messages_except_those_to_suspects_carry_broadcasts() {
+fn probes_carry_broadcasts_except_to_suspects() {
     let news = user(b"news");
     let with_news = |members, probe_interval| {
         let mut bench = Bench::only(|config| config.probe_interval = probe_interval);

@@ -20,7 +20,7 @@ fn phantom(number: u16) -> Alive {
 }
 
 #[test]
-fn r17_no_table_can_remove_a_live_node_for_good() {
+fn forged_tables_cannot_remove_a_live_node() {
     let mut bench = Bench::quiet();
     bench.fill(3);
     bench.events();
@@ -46,7 +46,7 @@ fn r17_no_table_can_remove_a_live_node_for_good() {
 }
 
 #[test]
-fn r17_a_thousand_accusations_of_ourselves_make_one_announcement() {
+fn accusations_by_table_cause_one_announcement() {
     let mut bench = Bench::gossiping(4, |config| config.eager_bytes_per_interval = 0);
     for incarnation in 1..=1000 {
         bench.merge(vec![table_entry(us_at(1, incarnation), NodeState::Dead)]);
@@ -60,7 +60,7 @@ fn r17_a_thousand_accusations_of_ourselves_make_one_announcement() {
 }
 
 #[test]
-fn a_thousand_forged_members_are_probed_and_reaped_at_the_usual_rate() {
+fn forged_members_are_reaped_at_the_usual_rate() {
     let mut bench = Bench::only(|config| {
         config.probe_interval = 100 * MS;
         config.probe_timeout = 50 * MS;
@@ -121,7 +121,7 @@ fn at_most_256_reaped_members_are_contacted() {
 }
 
 #[test]
-fn r25_two_live_addresses_for_a_name_leave_the_first_and_are_reported_now_and_then() {
+fn conflicts_keep_the_owner_and_are_rate_limited() {
     let mut bench = Bench::quiet();
     // In one table, and against the known entries.
     bench.merge(vec![at("n2", 2, 1), at("n2", 3, 9), at("us", 4, 9)]);
@@ -152,7 +152,7 @@ fn r25_two_live_addresses_for_a_name_leave_the_first_and_are_reported_now_and_th
 }
 
 #[test]
-fn r25_of_a_thousand_claims_sixteen_are_examined_at_a_time() {
+fn at_most_sixteen_claims_are_examined_at_once() {
     let mut bench = Bench::quiet();
     let names: Vec<String> = (0..100).map(|number| format!("m{number}")).collect();
     bench.merge(names.iter().map(|name| at(name, 2, 1)).collect());
@@ -165,7 +165,7 @@ fn r25_of_a_thousand_claims_sixteen_are_examined_at_a_time() {
 
 /// Sends a hundred thousand announcements, suspicions and deaths of names that never repeat.
 #[test]
-fn r18_queued_announcements_are_bounded() {
+fn queued_announcements_are_bounded() {
     const MEMBERS_MAX: usize = 500;
     const MESSAGES: u32 = 100_000;
     let mut bench = Bench::only(|config| {
@@ -195,7 +195,7 @@ fn r18_queued_announcements_are_bounded() {
 }
 
 #[test]
-fn item_63_each_bad_behaviour_has_its_counter_alone() {
+fn each_protocol_violation_has_its_own_counter() {
     type Counter = fn(&mut Counters) -> &mut u64;
     let check = |datagram: Vec<u8>, counter: Counter, replies: &[u8]| {
         let mut bench = Bench::only(|config| config.members_max = 2);

@@ -94,7 +94,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn item_64_nothing_that_harms_go_peers_leaves_a_node(
+    fn output_is_safe_for_go_peers_after_any_input(
         seed: u64,
         inputs in proptest::collection::vec(any_input(), 1..120),
     ) {

@@ -20,7 +20,7 @@ fn state_exchanges_are_less_frequent_in_larger_clusters() {
 }
 
 #[test]
-fn a_broadcast_is_sent_at_once_and_repeated_in_rounds() {
+fn broadcast_is_sent_at_once_and_repeated_in_rounds() {
     let mut bench = Bench::gossiping(9, |_| {});
     bench.broadcast("news");
     let (sent, news) = (bench.transmits(), user(b"news"));
@@ -34,7 +34,7 @@ fn a_broadcast_is_sent_at_once_and_repeated_in_rounds() {
 }
 
 #[test]
-fn a_node_without_peers_has_no_rounds_until_a_member_joins() {
+fn node_without_peers_has_no_rounds_until_a_member_joins() {
     let mut bench = gossiping();
     bench.broadcast("news");
     assert_eq!(bench.sent_within(SECOND * 10), []);
@@ -47,7 +47,7 @@ fn a_node_without_peers_has_no_rounds_until_a_member_joins() {
 }
 
 #[test]
-fn a_newer_broadcast_of_a_key_replaces_the_older() {
+fn newer_broadcast_of_a_key_replaces_the_older() {
     let mut bench = gossiping();
     bench.fill(5);
     for payload in ["old", "new"] {
@@ -146,7 +146,7 @@ fn rounds_keep_their_phase_after_an_idle_period() {
 }
 
 #[test]
-fn the_byte_budget_is_reset_after_an_idle_period() {
+fn byte_budget_is_reset_after_an_idle_period() {
     let mut bench = Bench::gossiping(9, |_| {});
     let budget = bench.node.config.eager_bytes_per_interval;
     for _ in 0..1000 {
@@ -161,7 +161,7 @@ fn the_byte_budget_is_reset_after_an_idle_period() {
 }
 
 #[test]
-fn a_round_armed_with_an_old_time_does_not_count_as_a_pause() {
+fn round_armed_with_an_old_time_does_not_count_as_a_pause() {
     let mut bench = Bench::gossiping(9, |_| {});
     // No timer fires for an hour, and then an input arrives without a time.
     bench.now += SECOND * 3600;
@@ -172,7 +172,7 @@ fn a_round_armed_with_an_old_time_does_not_count_as_a_pause() {
 }
 
 #[test]
-fn dead_members_receive_gossip_for_a_while_and_those_that_left_never() {
+fn gossip_reaches_dead_members_but_not_left_ones() {
     let mut bench = gossiping();
     bench.announce(alive(2, 1));
     bench.announce(alive(3, 1));
@@ -188,7 +188,7 @@ fn dead_members_receive_gossip_for_a_while_and_those_that_left_never() {
 }
 
 #[test]
-fn the_longest_broadcast_for_a_datagram_is_the_budget_less_five() {
+fn long_broadcasts_go_by_stream_or_are_dropped() {
     // Length, then the numbers of broadcasts that are queued, sent by stream and dropped.
     for (length, queued, by_stream, too_long) in
         [(1395, 1, 0, 0), (1396, 0, 1, 0), ((1 << 20) + 1, 0, 0, 1)]
@@ -204,7 +204,7 @@ fn the_longest_broadcast_for_a_datagram_is_the_budget_less_five() {
 }
 
 #[test]
-fn a_leave_is_announced_and_waits_for_its_transmission() {
+fn leave_is_announced_and_waits_for_its_transmission() {
     let mut bench = Bench::gossiping(6, |_| {});
     bench.events();
     bench.node.leave(bench.now);
@@ -227,7 +227,7 @@ fn a_leave_is_announced_and_waits_for_its_transmission() {
 }
 
 #[test]
-fn a_leave_without_peers_completes_at_once() {
+fn leave_without_peers_completes_at_once() {
     let mut bench = Bench::with(|_| {});
     bench.node.leave(bench.now);
     assert!(!bench.node.leave_pending());
@@ -254,7 +254,7 @@ fn seeds_are_tried_again_until_one_answers() {
 }
 
 #[test]
-fn a_reaped_member_is_contacted() {
+fn reaped_member_is_contacted() {
     let mut bench = Bench::with(|config| config.push_pull_interval = Duration::ZERO);
     bench.fill(3);
     bench.receive(&dead("n2", 1, "n9"));
@@ -276,7 +276,7 @@ fn a_reaped_member_is_contacted() {
 }
 
 #[test]
-fn a_burst_of_one_source_delays_another_s_change_by_a_round_at_most() {
+fn burst_delays_other_sources_by_at_most_one_round() {
     let mut bench = Bench::gossiping(5, |config| config.eager_bytes_per_interval = 0);
     let burst = (0..1000).map(|number| ("burst", number, number % 2 == 0));
     for (source, number, urgent) in burst.chain([("other", 0, false)]) {
@@ -303,7 +303,7 @@ fn a_burst_of_one_source_delays_another_s_change_by_a_round_at_most() {
 }
 
 #[test]
-fn a_full_queue_keeps_the_announcement_of_this_node() {
+fn full_queue_keeps_the_announcement_of_this_node() {
     let mut bench = Bench::quiet();
     for number in 0..3000 {
         bench.announce(alive_at(&format!("m{number}"), address(7), 1));

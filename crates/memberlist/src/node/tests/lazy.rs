@@ -88,7 +88,7 @@ fn only_receivers_of_ids_may_request_messages() {
 }
 
 #[test]
-fn missing_messages_are_requested_at_a_limited_rate_and_seen_ones_never() {
+fn missing_messages_are_requested_at_a_limited_rate() {
     let mut bench = among(|_| true);
     bench.receive(&user(b"seen"));
     assert_eq!(bench.events(), [Event::Message("seen".into())]);
@@ -179,7 +179,7 @@ fn brief_messages_are_sent_only_to_members_with_lazy_push() {
 }
 
 #[test]
-fn a_message_after_a_queued_full_one_is_sent_in_full() {
+fn message_after_a_queued_full_one_is_sent_in_full() {
     let mut bench = among(|_| true);
     let key = || Some("key".to_owned());
 
@@ -196,7 +196,7 @@ fn a_message_after_a_queued_full_one_is_sent_in_full() {
 }
 
 #[test]
-fn without_lazy_push_its_messages_are_delivered_to_the_application() {
+fn disabled_lazy_push_delivers_ids_as_messages() {
     let mut bench = Bench::quiet();
     let ids = list(b'H', &[b"missed"]);
     bench.receive(&ids);
@@ -206,7 +206,7 @@ fn without_lazy_push_its_messages_are_delivered_to_the_application() {
 }
 
 #[test]
-fn a_burst_is_advertised_in_few_datagrams_and_fetched_within_the_budget() {
+fn burst_is_advertised_and_fetched_within_the_budget() {
     let mut bench = among(|_| true);
     let content = |index: usize| Bytes::from(format!("{index:0900}"));
     let contents: Vec<Bytes> = (0..1000).map(content).collect();

@@ -27,7 +27,7 @@ fn settings(cluster: usize, label: usize, key: usize) -> Config {
 }
 
 #[test]
-fn n11_the_longest_announcement_fits_the_smallest_datagram() {
+fn longest_announcement_fits_the_smallest_datagram() {
     let announcement = Message::Alive(longest());
     let max = CLUSTER_NAME_BYTES_MAX;
     for (cluster, label, key) in [

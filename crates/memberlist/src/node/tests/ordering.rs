@@ -31,7 +31,7 @@ fn after(messages: &[Message]) -> Bench {
 
 proptest! {
     #[test]
-    fn one_accusation_among_announcements_ends_the_same_in_every_order(
+    fn accusation_and_announcements_commute(
         mut messages in announcements(),
         accusation in accusation(),
         order in Just(Vec::from_iter(0..7_usize)).prop_shuffle(),
@@ -45,7 +45,7 @@ proptest! {
     }
 
     #[test]
-    fn a_later_announcement_beats_any_accusations(
+    fn later_announcement_beats_any_accusations(
         accusations in prop::collection::vec(accusation(), 0..6),
     ) {
         let mut bench = after(&accusations);
@@ -54,7 +54,7 @@ proptest! {
     }
 
     #[test]
-    fn a_repeated_message_changes_nothing(
+    fn repeated_message_changes_nothing(
         mut messages in announcements(),
         accusations in prop::collection::vec(accusation(), 0..4),
         repeated: prop::sample::Index,

@@ -62,7 +62,7 @@ fn new_members_are_spread_over_the_probe_order() {
 }
 
 #[test]
-fn an_early_ack_ends_the_round_without_indirect_probes() {
+fn early_ack_ends_the_round_without_indirect_probes() {
     let mut bench = probing(5);
     let (_, seq_no, _) = bench.next_ping();
     bench.pass(MS * 99);
@@ -81,7 +81,7 @@ fn others(target: SocketAddr, mut sent: Sent) -> Sent {
 }
 
 #[test]
-fn a_ping_that_may_be_lost_is_repeated_until_the_round_ends() {
+fn unanswered_ping_is_repeated_until_the_round_ends() {
     let mut bench = probing(5);
     let (target, seq_no, _) = bench.next_ping();
     let again = ping(seq_no, &bench.node.member_at(target).unwrap().name);
@@ -99,7 +99,7 @@ fn a_ping_that_may_be_lost_is_repeated_until_the_round_ends() {
 }
 
 #[test]
-fn a_silent_target_is_probed_through_relays_and_by_stream() {
+fn silent_target_is_probed_through_relays_and_by_stream() {
     let mut bench = probing(9);
     let mut old = alive(3, 2);
     old.versions = Versions([1, 3, 2, 0, 0, 0]);
@@ -175,7 +175,7 @@ fn missing_nacks_raise_the_health_score() {
 }
 
 #[test]
-fn poor_health_stretches_the_round_but_not_the_wait_for_the_first_ack() {
+fn poor_health_stretches_only_the_round() {
     let mut bench = probing(5);
     bench.node.awareness.apply(3);
     let (target, _, _) = bench.next_ping();
@@ -194,7 +194,7 @@ fn poor_health_stretches_the_round_but_not_the_wait_for_the_first_ack() {
 }
 
 #[test]
-fn an_ack_by_stream_alone_is_a_success_and_counted() {
+fn ack_by_stream_alone_is_a_success_and_counted() {
     let mut bench = probing(5);
     let (_, seq_no, _) = bench.next_ping();
     bench.pass(MS * 600);
@@ -208,7 +208,7 @@ fn an_ack_by_stream_alone_is_a_success_and_counted() {
 }
 
 #[test]
-fn a_ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
+fn ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
     let mut bench = probing(5);
     let (target, seq_no, _) = bench.next_ping();
     bench.node.awareness.apply(2);
@@ -220,7 +220,7 @@ fn a_ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
 }
 
 #[test]
-fn an_unreachable_suspect_is_reminded_until_it_refutes() {
+fn unreachable_suspect_is_reminded_until_it_refutes() {
     let mut bench = suspecting(3);
     bench.receive(&suspect("n3", 1, "n9"));
     bench.transmits();
@@ -241,7 +241,7 @@ fn an_unreachable_suspect_is_reminded_until_it_refutes() {
 }
 
 #[test]
-fn the_number_of_reminded_suspects_is_bounded() {
+fn number_of_reminded_suspects_is_bounded() {
     let mut bench = Bench::only(|config| config.awareness_max_multiplier = 1);
     bench.node.config.probe_interval = SECOND;
     bench.fill(20);
@@ -256,7 +256,7 @@ fn the_number_of_reminded_suspects_is_bounded() {
 }
 
 #[test]
-fn an_ack_goes_to_the_sender_or_its_known_address() {
+fn ack_goes_to_the_sender_or_its_known_address() {
     let at = |last| SocketAddr::new(address(last).ip(), 7000);
     // The datagram comes from 10.0.0.99:7946; n2 is a member at 10.0.0.2:7946.
     for (target, source, expected) in [
@@ -362,7 +362,7 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
 }
 
 #[test]
-fn late_confirmations_end_the_suspicion_and_do_not_count_as_a_pause() {
+fn late_confirmations_do_not_count_as_a_pause() {
     let mut bench = suspecting(10);
     bench.receive(&suspect("n2", 1, "a"));
     bench.pass(SECOND * 20);
@@ -378,7 +378,7 @@ fn late_confirmations_end_the_suspicion_and_do_not_count_as_a_pause() {
 }
 
 #[test]
-fn a_refutation_cancels_the_suspicion_timer() {
+fn refutation_cancels_the_suspicion_timer() {
     let mut bench = suspecting(3);
     bench.receive(&suspect("n2", 1, "a"));
     bench.pass(MS * 4000);
@@ -392,7 +392,7 @@ fn a_refutation_cancels_the_suspicion_timer() {
 }
 
 #[test]
-fn after_a_pause_no_member_is_accused_of_silence() {
+fn pause_delays_suspicions_and_accuses_no_member() {
     let mut bench = probing(3);
     bench.receive(&suspect("n2", 1, "a"));
     bench.next_ping();
@@ -428,7 +428,7 @@ fn dead_members_are_reaped_at_the_end_of_a_probe_cycle() {
 }
 
 #[test]
-fn item_28_at_most_three_relays_are_asked() {
+fn probe_uses_at_most_three_relays() {
     for members in 2..=6 {
         let mut bench = probing(members);
         let (target, _, _) = bench.next_ping();
@@ -441,7 +441,7 @@ fn item_28_at_most_three_relays_are_asked() {
 }
 
 #[test]
-fn item_29_pings_by_stream_go_only_to_peers_that_support_them() {
+fn pings_by_stream_go_only_to_peers_that_support_them() {
     // Highest protocol version of the target, the setting, and the number of pings by stream.
     for (version, enabled, pings) in [(2, true, 0), (3, true, 1), (3, false, 0)] {
         let mut bench = probing(1);

@@ -44,7 +44,7 @@ fn lost(id: u8, failed: Option<Duration>) -> Lost {
 }
 
 #[test]
-fn a_failed_member_is_contacted_each_interval_for_days_whatever_else_is_missing() {
+fn failed_member_is_contacted_regularly_for_days() {
     let mut bench = remembering();
     bench.fill(3);
     bench.receive(&dead("n2", 1, "n3"));
@@ -125,7 +125,7 @@ fn members_that_left_are_remembered_but_not_contacted() {
 }
 
 #[test]
-fn a_node_without_peers_contacts_members_of_an_earlier_run_at_once() {
+fn lone_node_contacts_earlier_members_at_once() {
     let mut bench = remembering();
     let before = vec![lost(2, None), lost(3, Some(DAY)), lost(4, Some(DAY * 4))];
     bench.node.add_lost(bench.now, before);

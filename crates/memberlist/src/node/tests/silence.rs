@@ -51,7 +51,7 @@ fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Du
 }
 
 #[test]
-fn a_silent_host_is_declared_dead_earlier_than_one_without_an_agent() {
+fn silent_host_dies_sooner_than_a_stopped_agent() {
     let regular = MS * 5000..MS * 5100;
     assert!((MS * 2000..MS * 2200).contains(&time_to_death(10, &[2], None)));
     assert!(regular.contains(&time_to_death(10, &[2], Some(TcpOutcome::Reached))));
@@ -66,7 +66,7 @@ fn many_silent_hosts_are_a_network_partition() {
 }
 
 #[test]
-fn the_neighbour_is_probed_every_interval() {
+fn neighbour_is_probed_every_interval() {
     let mut bench = probing(60);
     let mut pings = 0;
     for _ in 0..1000 {
@@ -113,7 +113,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
 }
 
 #[test]
-fn news_shortly_after_a_state_exchange_cause_another_one() {
+fn broadcast_after_an_exchange_causes_another() {
     let mut bench = Bench::with(|config| {
         config.push_pull_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
@@ -137,7 +137,7 @@ fn news_shortly_after_a_state_exchange_cause_another_one() {
 }
 
 #[test]
-fn the_first_ack_by_udp_resumes_gossip() {
+fn first_ack_by_udp_resumes_gossip() {
     let mut bench = probing(2);
     pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
     assert_eq!(bench.node.udp_closed().len(), 1);

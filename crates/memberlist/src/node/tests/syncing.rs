@@ -29,7 +29,7 @@ fn assert_spread(mut moments: Vec<f64>, period: f64) {
 }
 
 #[test]
-fn exchanges_of_a_cluster_that_starts_at_once_are_spread_over_the_period() {
+fn exchanges_are_spread_after_a_simultaneous_start() {
     let mut other = exchanging(0);
     other.fill(200);
     let rows = SharedTable::new(other.node.shared_rows());
@@ -42,7 +42,7 @@ fn exchanges_of_a_cluster_that_starts_at_once_are_spread_over_the_period() {
 }
 
 #[test]
-fn exchanges_of_a_growing_cluster_are_spread_over_the_longer_period() {
+fn exchanges_are_spread_after_growth() {
     let first = |seed| {
         let mut bench = exchanging(seed);
         bench.fill(200);
@@ -52,7 +52,7 @@ fn exchanges_of_a_growing_cluster_are_spread_over_the_longer_period() {
 }
 
 #[test]
-fn growth_within_the_period_does_not_reschedule_the_next_exchange() {
+fn growth_within_period_does_not_reschedule_next_exchange() {
     let mut bench = exchanging(7);
     bench.fill(33);
     let next = bench.node.poll_timeout();
@@ -90,7 +90,7 @@ fn digest_of(messages: &[Message]) -> u64 {
 }
 
 #[test]
-fn the_digest_is_the_same_on_every_machine_and_version() {
+fn digest_is_the_same_on_every_machine_and_version() {
     let mut named = alive(2, 7);
     named.meta = Bytes::from_static(b"meta");
     let doubted = suspect("n3", 1, "n9");
@@ -113,7 +113,7 @@ fn equal_tables_have_equal_digests_in_any_order() {
 }
 
 #[test]
-fn the_digest_covers_all_fields_of_live_members() {
+fn digest_covers_all_fields_of_live_members() {
     let changed = |change: &dyn Fn(&mut Alive)| {
         let mut announcement = alive(2, 5);
         change(&mut announcement);
@@ -145,7 +145,7 @@ fn the_digest_covers_all_fields_of_live_members() {
 }
 
 #[test]
-fn the_digest_excludes_dead_members() {
+fn digest_excludes_dead_members() {
     let [two, three] = [2, 3].map(|id| Message::Alive(alive(id, 1)));
     let without = digest_of(std::slice::from_ref(&two));
     for gone in [dead("n3", 1, "n9"), dead("n3", 1, "n3")] {
@@ -154,7 +154,7 @@ fn the_digest_excludes_dead_members() {
 }
 
 #[test]
-fn the_digest_follows_every_change() {
+fn digest_follows_every_change() {
     let mut bench = Bench::quiet();
     let mut seen = vec![bench.node.table_digest()];
     let mut changed = |bench: &mut Bench, message: &Message| {
@@ -180,7 +180,7 @@ fn the_digest_follows_every_change() {
 }
 
 #[test]
-fn an_exchange_without_a_table_brings_only_the_state() {
+fn exchange_without_a_table_brings_only_the_state() {
     let mut bench = Bench::quiet();
     // One that fits no exchange of tables.
     let mut odd = alive(2, 1);
@@ -202,7 +202,7 @@ fn an_exchange_without_a_table_brings_only_the_state() {
 }
 
 #[test]
-fn the_partner_of_an_exchange_is_found_by_its_address() {
+fn partner_of_an_exchange_is_found_by_its_address() {
     let mut bench = exchanging(3);
     bench.fill(9);
     bench.pass(SECOND * 120);

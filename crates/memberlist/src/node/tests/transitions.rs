@@ -39,7 +39,7 @@ fn with_n2_in(state: NodeState) -> Bench {
 }
 
 #[test]
-fn the_matrix_of_states_and_messages() {
+fn transitions_by_state_message_and_incarnation() {
     // state at 5, message, incarnation, after: state, event, gossiped
     let rows = [
         (A, Claim::Alive, 4, (A, 5), "", false),
@@ -161,7 +161,7 @@ fn current_accusations_of_this_node_are_refuted() {
 }
 
 #[test]
-fn a_missed_refutation_is_repeated_at_a_limited_rate() {
+fn missed_refutation_is_repeated_at_a_limited_rate() {
     for accuse in [suspect, dead] {
         let mut bench = Bench::quiet();
         bench.node.config.gossip_interval = MS * 200;
@@ -184,7 +184,7 @@ fn a_missed_refutation_is_repeated_at_a_limited_rate() {
 }
 
 #[test]
-fn the_own_incarnation_saturates() {
+fn own_incarnation_saturates() {
     let mut bench = Bench::quiet();
     for _ in 0..3 {
         bench.receive(&suspect("us", u32::MAX, "n9"));
@@ -194,7 +194,7 @@ fn the_own_incarnation_saturates() {
 }
 
 #[test]
-fn a_leaving_node_is_not_announced_again() {
+fn leaving_node_is_not_announced_again() {
     let mut bench = Bench::quiet();
     bench.fill(3);
     bench.node.leave(bench.now);
@@ -226,7 +226,7 @@ fn irrefutable_accusations_are_dropped() {
 }
 
 #[test]
-fn a_mapped_address_is_the_same_address_and_its_bytes_are_kept() {
+fn mapped_address_is_equal_and_passed_on_unchanged() {
     let mut bench = Bench::gossiping(3, |_| {});
     bench.events();
     let mut announcement = alive(2, 6);
@@ -240,7 +240,7 @@ fn a_mapped_address_is_the_same_address_and_its_bytes_are_kept() {
 }
 
 #[test]
-fn a_death_in_the_table_of_a_peer_is_only_a_suspicion() {
+fn death_in_the_table_of_a_peer_is_only_a_suspicion() {
     let rows = [(A, A), (S, S), (D, S), (L, L)];
     for (remote_state, after) in rows {
         let mut bench = with_n2_in(A);
@@ -252,7 +252,7 @@ fn a_death_in_the_table_of_a_peer_is_only_a_suspicion() {
 }
 
 #[test]
-fn the_left_state_is_encoded_by_profile() {
+fn left_state_is_encoded_by_profile() {
     for (profile, written) in [(Profile::GoSidecar, D), (Profile::HashiCorp, L)] {
         let mut bench = with_n2_in(L);
         bench.node.config.profile = profile;
@@ -299,7 +299,7 @@ fn incompatible_versions_reject_the_exchange() {
 }
 
 #[test]
-fn a_stale_announcement_is_answered_at_a_limited_rate() {
+fn stale_announcement_is_answered_at_a_limited_rate() {
     let mut bench = Bench::with(|config| config.eager_bytes_per_interval = 0);
     bench.fill(2);
     bench.receive(&dead("n2", 4, "n9"));

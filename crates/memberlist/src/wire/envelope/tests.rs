@@ -77,7 +77,7 @@ fn refused_packet(envelope: &Envelope, datagram: &[u8]) -> WireError {
 }
 
 #[test]
-fn packets_are_the_golden_bytes() {
+fn packets_match_golden_bytes() {
     let ping = golden("ping");
     let key = counting_key(16);
     for (label, name) in [("", "packet-sealed"), ("blue", "packet-sealed-labelled")] {
@@ -102,7 +102,7 @@ fn packets_are_the_golden_bytes() {
 }
 
 #[test]
-fn streams_are_the_golden_bytes() {
+fn streams_match_golden_bytes() {
     let message = golden("ping");
     let key = counting_key(16);
     let both = [StreamSide::Dialling, StreamSide::Accepting];
@@ -134,7 +134,7 @@ fn streams_are_the_golden_bytes() {
 }
 
 #[test]
-fn every_length_of_key_and_every_key_of_the_ring_opens() {
+fn any_key_of_the_ring_decrypts() {
     let message = golden("alive");
     for length in [16, 24, 32] {
         let sealed = seal_packet(&envelope("", [counting_key(length)]), &message);
@@ -204,7 +204,7 @@ fn labels_are_compared() {
 }
 
 #[test]
-fn the_label_is_authenticated() {
+fn label_is_authenticated() {
     let key = counting_key(16);
     let sealed = golden("packet-sealed-labelled");
     let relabelled = [b"\xf4\x03red", &sealed[6..]].concat();
@@ -216,7 +216,7 @@ fn the_label_is_authenticated() {
 }
 
 #[test]
-fn short_and_strange_envelopes_are_refused() {
+fn short_envelopes_and_unknown_versions_are_rejected() {
     let keyed = envelope("", [counting_key(16)]);
     for (name, least) in [("packet-sealed", 29), ("packet-sealed-padded", 45)] {
         let sealed = golden(name);
@@ -285,7 +285,7 @@ fn every_wrong_padding_is_refused() {
 }
 
 #[test]
-fn an_authentic_empty_message_is_rejected() {
+fn authentic_empty_message_is_rejected() {
     let key = counting_key(16);
     let keyed = envelope("", [key.clone()]);
     let tag = key.seal(&NONCE, b"", &mut []);
@@ -353,7 +353,7 @@ fn outgoing_traffic_is_plaintext_while_encryption_is_off() {
 }
 
 #[test]
-fn messages_without_a_nonce_or_above_the_limit_are_not_sealed() {
+fn messages_without_nonce_or_above_limit_are_not_sealed() {
     let keyed = envelope("", [counting_key(16)]);
     let none = || None;
     assert_eq!(keyed.seal_packet(b"m", none), Err(SealError::NoNonce));
@@ -371,7 +371,7 @@ fn messages_without_a_nonce_or_above_the_limit_are_not_sealed() {
 }
 
 #[test]
-fn declared_lengths_are_checked_before_anything_is_read() {
+fn declared_envelope_length_is_checked_at_once() {
     let keyed = envelope("", [counting_key(16)]);
     let head = |length: u32| {
         let mut decoder =
@@ -397,7 +397,7 @@ fn declared_lengths_are_checked_before_anything_is_read() {
 }
 
 #[test]
-fn an_envelope_must_contain_one_complete_plaintext_message() {
+fn envelope_must_contain_one_complete_plaintext_message() {
     let keyed = envelope("", [counting_key(16)]);
     let side = StreamSide::Dialling;
     let message = golden("ping");
@@ -413,7 +413,7 @@ fn an_envelope_must_contain_one_complete_plaintext_message() {
 
 /// The same in HashiCorp's memberlist.
 #[test]
-fn the_version_is_not_authenticated() {
+fn version_is_not_authenticated() {
     let keyed = envelope("", [filled_key(1)]);
     let message = [b"twenty-four bytes: here".as_slice(), &[1]].concat();
     let sealed = keyed.seal_packet(&message, || Some([0; 12])).unwrap();
@@ -423,7 +423,7 @@ fn the_version_is_not_authenticated() {
 }
 
 #[test]
-fn only_envelope_errors_are_answered_without_input_of_the_peer() {
+fn only_envelope_errors_get_a_reply() {
     let replied = [
         EncryptionProblem::NotConfigured.into(),
         EncryptionProblem::Plaintext.into(),
@@ -476,7 +476,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_is_rejected(
+    fn changed_byte_is_rejected(
         message in prop::collection::vec(any::<u8>(), 1..80),
         key in keys(),
         nonce: Nonce,
@@ -497,7 +497,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_of_a_stream_is_rejected(
+    fn changed_byte_of_a_stream_is_rejected(
         nonce: Nonce,
         label in "[a-z]{0,5}",
         change in 1..=255_u8,

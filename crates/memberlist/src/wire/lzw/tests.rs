@@ -162,7 +162,7 @@ fn samples() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn reads_what_go_writes_with_clears_and_what_never_clears() {
+fn decodes_go_output_with_and_without_clear_codes() {
     for sample in samples() {
         for clear in [true, false] {
             let data = reference_compress(&sample, clear);
@@ -175,7 +175,7 @@ fn reads_what_go_writes_with_clears_and_what_never_clears() {
 }
 
 #[test]
-fn writes_what_it_reads() {
+fn compressed_samples_round_trip() {
     for sample in samples() {
         let data = compress(&sample);
         assert_eq!(reference_decode(&data).as_ref(), Ok(&sample));
@@ -196,7 +196,7 @@ fn missing_end_code_is_an_error() {
 }
 
 #[test]
-fn code_of_nothing_is_an_error() {
+fn undefined_code_is_an_error() {
     for codes in [
         &[CLEAR, 258][..],
         &[CLEAR, 97, 259],
@@ -221,7 +221,7 @@ fn bytes_after_the_end_code_are_ignored() {
 }
 
 #[test]
-fn stops_at_the_cap_and_charges_what_it_made() {
+fn output_is_capped_and_charged_to_the_budget() {
     let data = compress(&vec![0; 1_000_000]);
     assert!(data.len() < 20_000);
     assert_eq!(
@@ -245,7 +245,7 @@ proptest! {
 
     /// Mostly valid sequences, over the whole range of widths and past a full table.
     #[test]
-    fn agrees_with_a_plain_reading(
+    fn agrees_with_the_reference_decoder(
         picks in proptest::collection::vec((any::<u16>(), 0_u16..2000), 0..6000),
     ) {
         let mut writer = CodeWriter::new();

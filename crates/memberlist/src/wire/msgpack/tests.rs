@@ -204,7 +204,7 @@ fn declared_lengths_beyond_the_input_are_errors() {
 }
 
 #[test]
-fn the_scanner_resumes_where_it_stopped() {
+fn scanner_resumes_where_it_stopped() {
     let input = b"\x83\xa1a\x93\x01\x02\xda\x00\x03xyz\xa1b\x81\x01\x90\xa1c\xcf\x00\x00\x00\x00\x00\x00\x00\x01";
     let mut scanner = Scanner::structure(0);
     for end in 0..input.len() {

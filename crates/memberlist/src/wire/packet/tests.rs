@@ -74,7 +74,7 @@ fn compounds_of_any_count_are_read() {
 }
 
 #[test]
-fn a_truncated_compound_keeps_its_complete_parts() {
+fn truncated_compound_keeps_its_complete_parts() {
     let whole = compound(&[b"\x08one", b"\x08two", b"\x08three"]);
     let packet = decode(&whole[..whole.len() - 7]);
     assert_eq!(packet.messages, [user(b"one")]);
@@ -96,7 +96,7 @@ fn a_truncated_compound_keeps_its_complete_parts() {
 }
 
 #[test]
-fn an_invalid_part_does_not_affect_the_others() {
+fn invalid_part_does_not_affect_the_others() {
     let too_deep = compound(&[&compound(&[&compound(&[b"\x08x"])])]);
     for (part, reason) in [
         (&b""[..], "message without any byte"),
@@ -117,7 +117,7 @@ fn an_invalid_part_does_not_affect_the_others() {
 }
 
 #[test]
-fn three_containers_of_which_one_compression() {
+fn nesting_allows_three_containers_and_one_compression() {
     let message = b"\x08hi";
     let wrap = |inner: &[u8]| compound(&[inner]);
     let three = compress(&wrap(&wrap(message)));
@@ -197,7 +197,7 @@ fn messages_of_one_datagram_are_capped() {
 }
 
 #[test]
-fn the_builder_rejects_messages_that_peers_misread() {
+fn builder_rejects_messages_that_peers_misread() {
     let mut builder = PacketBuilder::new();
     assert!(builder.is_empty() && builder.bytes() == 0);
     assert!(!builder.push(b""));
@@ -219,7 +219,7 @@ fn the_builder_rejects_messages_that_peers_misread() {
 }
 
 #[test]
-fn builder_sends_one_message_bare_and_compresses_only_if_shorter() {
+fn builder_compresses_only_if_shorter() {
     let packet = |message: &[u8], compress| {
         let mut builder = PacketBuilder::new();
         assert!(builder.push(message));

@@ -63,7 +63,7 @@ fn feed(stream: &[u8]) -> Result<StreamProgress, WireError> {
 
 /// Bytes checked against the Go encoders, and whether they are compressed.
 #[test]
-fn messages_are_go_s_byte_for_byte() {
+fn messages_match_go_byte_for_byte() {
     let json = concat!(
         r#"{"Servers":{},"LastChanged":"1970-01-01T00:00:00Z","#,
         r#""ClusterName":"default","Hostname":"node-a"}"#
@@ -90,7 +90,7 @@ fn messages_are_go_s_byte_for_byte() {
 
 /// Single heads and entries, also with the signed integers that newer peers write.
 #[test]
-fn parts_of_messages_are_go_s() {
+fn headers_and_entries_of_go_are_decoded() {
     let header = |join, nodes, user_state_bytes| body::PushPullHeader {
         join,
         nodes,
@@ -141,7 +141,7 @@ fn bytes_after_the_message_are_ignored() {
 }
 
 #[test]
-fn an_empty_stream_is_no_error() {
+fn empty_stream_is_no_error() {
     let mut decoder = StreamDecoder::new(filter(""));
     assert_eq!(decoder.finish_at_eof(), Ok(()));
     assert_eq!(decoder.feed(b""), Ok(StreamProgress::NeedMore));
@@ -176,7 +176,7 @@ fn structures_that_are_not_maps_are_rejected_at_once() {
 }
 
 #[test]
-fn truncated_inside_the_compression_is_an_error() {
+fn truncated_compressed_message_is_an_error() {
     let message = push_pull(vec![node("a"), node("b")], "some state");
     let plain = encode_stream(&message, "", false);
     for cut in 1..plain.len() {
@@ -283,7 +283,7 @@ fn error_text_is_capped_and_printable() {
 }
 
 #[test]
-fn empty_user_message_is_a_message() {
+fn empty_user_message_round_trips() {
     let empty = StreamMessage::User(Bytes::new());
     assert_eq!(decode(&encode_stream(&empty, "", true), &filter("")), empty);
 }

@@ -5,7 +5,7 @@ use super::*;
 /// Bytes checked against the Go encoders, one message each, and whether this encoder writes exactly
 /// the same for the cluster "default".
 #[test]
-fn messages_are_go_s_byte_for_byte() {
+fn messages_match_go_byte_for_byte() {
     let mut sourced = probe(42, "node-b");
     sourced.source = source(address(1), "node-a");
     let relay = |source| {
@@ -52,7 +52,7 @@ fn messages_are_go_s_byte_for_byte() {
 }
 
 #[test]
-fn containers_are_go_s_byte_for_byte() {
+fn containers_match_go_byte_for_byte() {
     let users = vec![user(b"hi"), user(b"you")];
     let mixed = vec![ping(42, "node-b"), suspect("node-b", 3, "node-a")];
     for (name, messages, crc) in [

@@ -17,7 +17,7 @@ fn error_of(packet: DecodedPacket) -> String {
 }
 
 #[test]
-fn integers_are_taken_in_any_width_if_they_fit() {
+fn integers_of_any_width_are_accepted_if_they_fit() {
     let expected = alive_with("Port", b"\x07");
     assert!(matches!(&expected.messages[0], Message::Alive(alive) if alive.port == 7));
     for (signed, unsigned, width) in [
@@ -47,7 +47,7 @@ fn integers_are_taken_in_any_width_if_they_fit() {
 
 /// Lenient rules: input that both generations of Go's library accept.
 #[test]
-fn structures_are_read_as_go_reads_them() {
+fn structures_are_read_as_leniently_as_in_go() {
     for (rule, bytes) in [
         ("any order", &b"\x82\xa5SeqNo\x07\xa4Node\xa1b"[..]),
         (
@@ -178,7 +178,7 @@ fn names_in_every_message_are_checked() {
 }
 
 #[test]
-fn half_a_source_is_none() {
+fn incomplete_source_is_ignored() {
     for (addr, port, source) in [
         (&b"\xc0"[..], 7, None),
         (b"\xa3\x01\x02\x03", 7, None),

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn declared_sizes_beyond_any_stream_are_refused_at_once() {
+fn oversized_values_are_rejected_at_their_head() {
     let entry = [exchange_head(b"\x01", b"\x00"), b"\x81\xa4Name".to_vec()].concat();
     for start in [
         &b"\x00\x81\xa4Node"[..],
@@ -47,7 +47,7 @@ fn declared_counts_have_ranges() {
 }
 
 #[test]
-fn message_may_be_as_long_as_the_limits_say() {
+fn messages_of_maximum_size_are_accepted() {
     let user = StreamMessage::User(vec![7; USER_MESSAGE_BYTES_MAX].into());
     let state =
         StreamMessage::PushPull(table(false, vec![node("a")], vec![7; USER_STATE_BYTES_MAX]));
