@@ -11,30 +11,6 @@ use crate::output::Output;
 use crate::value::Value;
 use crate::{escape, printf};
 
-/// A built-in function.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Builtin {
-    And,
-    Call,
-    Eq,
-    Ge,
-    Gt,
-    Html,
-    Index,
-    Js,
-    Le,
-    Len,
-    Lt,
-    Ne,
-    Not,
-    Or,
-    Print,
-    Printf,
-    Println,
-    Slice,
-    UrlQuery,
-}
-
 /// Error of a built-in function.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -49,83 +25,45 @@ impl From<String> for Failure {
     }
 }
 
-pub(crate) fn find(name: &str) -> Option<Builtin> {
+/// Returns the minimum number of arguments of a function, and whether more are accepted; `None` if it is not built in.
+pub(crate) fn arity(name: &str) -> Option<(usize, bool)> {
     Some(match name {
-        "and" => Builtin::And,
-        "call" => Builtin::Call,
-        "eq" => Builtin::Eq,
-        "ge" => Builtin::Ge,
-        "gt" => Builtin::Gt,
-        "html" => Builtin::Html,
-        "index" => Builtin::Index,
-        "js" => Builtin::Js,
-        "le" => Builtin::Le,
-        "len" => Builtin::Len,
-        "lt" => Builtin::Lt,
-        "ne" => Builtin::Ne,
-        "not" => Builtin::Not,
-        "or" => Builtin::Or,
-        "print" => Builtin::Print,
-        "printf" => Builtin::Printf,
-        "println" => Builtin::Println,
-        "slice" => Builtin::Slice,
-        "urlquery" => Builtin::UrlQuery,
+        "html" | "js" | "print" | "println" | "urlquery" => (0, true),
+        "and" | "call" | "eq" | "index" | "or" | "printf" | "slice" => (1, true),
+        "len" | "not" => (1, false),
+        "ge" | "gt" | "le" | "lt" | "ne" => (2, false),
         _ => return None,
     })
 }
 
-impl Builtin {
-    /// Returns the minimum number of arguments, and whether more are accepted.
-    pub(crate) fn arity(self) -> (usize, bool) {
-        match self {
-            Self::Html | Self::Js | Self::Print | Self::Println | Self::UrlQuery => (0, true),
-            Self::And
-            | Self::Call
-            | Self::Eq
-            | Self::Index
-            | Self::Or
-            | Self::Printf
-            | Self::Slice => (1, true),
-            Self::Len | Self::Not => (1, false),
-            Self::Ge | Self::Gt | Self::Le | Self::Lt | Self::Ne => (2, false),
+/// Calls a function other than `and` and `or`. The number of arguments must match its arity.
+pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, Failure> {
+    let (first, others) = arguments.split_first().unwrap_or((&Value::Nil, &[]));
+    let second = others.first().unwrap_or(&Value::Nil);
+    Ok(match name {
+        "call" => return Err(format!("non-function of type {}", first.type_name()).into()),
+        "eq" => equals_any(arguments)?.into(),
+        "ne" => (!equal(first, second)?).into(),
+        "lt" => (order(first, second)? == Some(Ordering::Less)).into(),
+        "le" => order(first, second)?.is_some_and(Ordering::is_le).into(),
+        // As in Go the negations of the two above, also for NaN.
+        "gt" => (!order(first, second)?.is_some_and(Ordering::is_le)).into(),
+        "ge" => (order(first, second)? != Some(Ordering::Less)).into(),
+        "html" => text_of(arguments, escape::html)?,
+        "js" => text_of(arguments, escape::js)?,
+        "urlquery" => text_of(arguments, escape::url_query)?,
+        "index" => index(first, others)?,
+        "len" => length(first)?,
+        "not" => (!first.is_true()).into(),
+        "print" => made(|output| printf::print(arguments, output))?,
+        "println" => made(|output| printf::println(arguments, output))?,
+        "printf" => {
+            let format = first.as_str().unwrap_or_default();
+            made(|output| printf::printf(format, others, output))?
         }
-    }
-
-    /// Calls the function. The number of arguments must match its arity.
-    pub(crate) fn call(self, arguments: &[Value]) -> Result<Value, Failure> {
-        let (first, others) = match arguments {
-            [first, others @ ..] => (first, others),
-            [] => (&Value::Nil, arguments),
-        };
-        let second = others.first().unwrap_or(&Value::Nil);
-        Ok(match self {
-            // Evaluated lazily before this call.
-            Self::And | Self::Or => first.clone(),
-            Self::Call => {
-                return Err(format!("non-function of type {}", first.type_name()).into());
-            }
-            Self::Eq => equals_any(arguments)?.into(),
-            Self::Ne => (!equal(first, second)?).into(),
-            Self::Lt => (order(first, second)? == Some(Ordering::Less)).into(),
-            Self::Le => order(first, second)?.is_some_and(Ordering::is_le).into(),
-            // As in Go the negations of the two above, also for NaN.
-            Self::Gt => (!order(first, second)?.is_some_and(Ordering::is_le)).into(),
-            Self::Ge => (order(first, second)? != Some(Ordering::Less)).into(),
-            Self::Html => text_of(arguments, escape::html)?,
-            Self::Js => text_of(arguments, escape::js)?,
-            Self::UrlQuery => text_of(arguments, escape::url_query)?,
-            Self::Index => index(first, others)?,
-            Self::Len => length(first)?,
-            Self::Not => (!first.is_true()).into(),
-            Self::Print => made(|output| printf::print(arguments, output))?,
-            Self::Println => made(|output| printf::println(arguments, output))?,
-            Self::Printf => {
-                let format = first.as_str().unwrap_or_default();
-                made(|output| printf::printf(format, others, output))?
-            }
-            Self::Slice => slice(first, others)?,
-        })
-    }
+        "slice" => slice(first, others)?,
+        _ => return Err(format!("{name:?} is not a defined function").into()),
+    })
 }
 
 /// Returns the text that `write` produces.
@@ -143,18 +81,11 @@ fn text_of(arguments: &[Value], escape: fn(&str, &mut Output)) -> Result<Value, 
     if let [Value::String(text)] = arguments {
         return made(|output| escape(text, output));
     }
-    let no_value = Value::from(NO_VALUE);
-    let shown: Vec<_> = arguments
-        .iter()
-        .map(|value| {
-            if matches!(value, Value::Nil) {
-                no_value.clone()
-            } else {
-                value.clone()
-            }
-        })
-        .collect();
-    let plain = made(|output| printf::print(&shown, output))?;
+    let operands = Vec::from_iter(arguments.iter().map(|value| match value {
+        Value::Nil => NO_VALUE.into(),
+        value => value.clone(),
+    }));
+    let plain = made(|output| printf::print(&operands, output))?;
     made(|output| escape(plain.as_str().unwrap_or_default(), output))
 }
 
@@ -248,26 +179,18 @@ mod tests {
         numbers.iter().copied().map(Value::Int).collect()
     }
 
-    fn call(builtin: Builtin, arguments: &[Value]) -> Result<String, Failure> {
-        builtin.call(arguments).map(|value| value.to_string())
+    fn call(name: &str, arguments: &[Value]) -> Result<String, Failure> {
+        super::call(name, arguments).map(|value| value.to_string())
     }
 
     #[test]
     fn index_reads_lists_maps_and_strings() {
         let list = Value::list(ints(&[7, 8]));
         let map = Value::map([("a", list.clone())], Value::list([]));
-        assert_eq!(
-            call(Builtin::Index, &[map.clone(), "a".into(), Value::Int64(1)]).unwrap(),
-            "8"
-        );
-        assert_eq!(
-            call(Builtin::Index, &[map.clone(), "b".into()]).unwrap(),
-            "[]"
-        );
-        assert_eq!(
-            call(Builtin::Index, &["abc".into(), Value::Int(1)]).unwrap(),
-            "98"
-        );
+        let index = |arguments: &[Value]| call("index", arguments).unwrap();
+        assert_eq!(index(&[map.clone(), "a".into(), Value::Int64(1)]), "8");
+        assert_eq!(index(&[map.clone(), "b".into()]), "[]");
+        assert_eq!(index(&["abc".into(), Value::Int(1)]), "98");
         for bad in [
             [list.clone(), Value::Int(2)],
             [list.clone(), Value::Int(-1)],
@@ -277,7 +200,7 @@ mod tests {
             [Value::Nil, Value::Int(0)],
             [Value::Int(1), Value::Int(0)],
         ] {
-            assert!(call(Builtin::Index, &bad).is_err(), "{bad:?}");
+            assert!(call("index", &bad).is_err(), "{bad:?}");
         }
     }
 
@@ -287,7 +210,7 @@ mod tests {
         let with = |value: &Value, numbers: &[i64]| {
             let mut arguments = vec![value.clone()];
             arguments.extend(ints(numbers));
-            call(Builtin::Slice, &arguments)
+            call("slice", &arguments)
         };
         assert_eq!(with(&list, &[]).unwrap(), "[1 2 3]");
         assert_eq!(with(&list, &[1]).unwrap(), "[2 3]");
@@ -303,23 +226,15 @@ mod tests {
     #[test]
     fn nan_is_neither_less_nor_equal() {
         let arguments = [Value::Float(f64::NAN), Value::Float(1.0)];
-        assert_eq!(call(Builtin::Lt, &arguments).unwrap(), "false");
-        assert_eq!(call(Builtin::Le, &arguments).unwrap(), "false");
+        assert_eq!(call("lt", &arguments).unwrap(), "false");
+        assert_eq!(call("le", &arguments).unwrap(), "false");
     }
 
     #[test]
     fn print_separates_operands_that_are_not_strings() {
-        let arguments = [
-            Value::Int(1),
-            Value::Int(2),
-            "a".into(),
-            Value::Nil,
-            Value::Nil,
-        ];
-        assert_eq!(call(Builtin::Print, &arguments).unwrap(), "1 2a<nil> <nil>");
-        assert_eq!(
-            call(Builtin::Html, &[Value::Nil]).unwrap(),
-            "&lt;no value&gt;"
-        );
+        let mut arguments = ints(&[1, 2]);
+        arguments.extend(["a".into(), Value::Nil, Value::Nil]);
+        assert_eq!(call("print", &arguments).unwrap(), "1 2a<nil> <nil>");
+        assert_eq!(call("html", &[Value::Nil]).unwrap(), "&lt;no value&gt;");
     }
 }

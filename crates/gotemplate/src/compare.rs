@@ -10,12 +10,10 @@ use crate::value::Value;
 
 /// Whether the first argument equals any of the others.
 pub(crate) fn equals_any(arguments: &[Value]) -> Result<bool, String> {
-    let [first, others @ ..] = arguments else {
-        return Err(MISSING.to_owned());
+    let Some((first, others @ [_, ..])) = arguments.split_first() else {
+        return Err("missing argument for comparison".to_owned());
     };
-    if others.is_empty() {
-        return Err(MISSING.to_owned());
-    }
+
     for other in others {
         if equal(first, other)? {
             return Ok(true);
@@ -23,8 +21,6 @@ pub(crate) fn equals_any(arguments: &[Value]) -> Result<bool, String> {
     }
     Ok(false)
 }
-
-const MISSING: &str = "missing argument for comparison";
 
 /// Whether two arguments are equal.
 pub(crate) fn equal(left: &Value, right: &Value) -> Result<bool, String> {

@@ -3,10 +3,10 @@
 
 use crate::OUTPUT_BYTES_MAX;
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
-use crate::builtins::{self, Builtin, Failure};
+use crate::builtins::{self, Failure};
 use crate::error::Limit;
 use crate::exec::{Executed, Executor};
-use crate::function::{Function, Parameter};
+use crate::function::Parameter;
 use crate::literal::Number;
 use crate::value::Value;
 
@@ -190,72 +190,36 @@ impl<'t> Executor<'t, '_> {
         span: Span,
         given: Given<'t, '_>,
     ) -> Executed<Value> {
-        let functions = self.functions;
-        if let Some(function) = functions.find(name) {
-            return self.own_function(dot, name, function, span, given);
-        }
-        match builtins::find(name) {
-            Some(builtin) => self.builtin(dot, name, builtin, span, given),
-            None => Err(self.failure(span, format!("{name:?} is not a defined function"))),
-        }
-    }
-
-    fn own_function(
-        &mut self,
-        dot: &Value,
-        name: &str,
-        function: &Function<'_>,
-        span: Span,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
-        let want = function.parameters.len();
-        if given.count() != want {
-            let found = given.count();
-            let message = format!("wrong number of args for {name}: want {want} got {found}");
+        let custom = self.functions.find(name);
+        let arity = custom.map(|function| (function.parameters.len(), false));
+        let Some((least, takes_more)) = arity.or_else(|| builtins::arity(name)) else {
+            return Err(self.failure(span, format!("{name:?} is not a defined function")));
+        };
+        let count = given.count();
+        if count < least || (count > least && !takes_more) {
+            let bound = if takes_more { "at least " } else { "" };
+            let message =
+                format!("wrong number of args for {name}: want {bound}{least} got {count}");
             return Err(self.failure(span, message));
         }
-        let parameter = |position: usize| function.parameters[position];
-        let arguments = self.arguments(dot, span, given, parameter)?;
-        match (function.closure)(&arguments) {
-            Ok(value) => self.made(value, given.span),
-            Err(message) => {
-                Err(self.failure(given.span, format!("error calling {name}: {message}")))
-            }
+        if custom.is_none() && matches!(name, "and" | "or") {
+            return self.and_or(dot, name == "or", given);
         }
-    }
-
-    fn builtin(
-        &mut self,
-        dot: &Value,
-        name: &str,
-        builtin: Builtin,
-        span: Span,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
-        let (least, takes_more) = builtin.arity();
-        let found = given.count();
-        if found < least || (found > least && !takes_more) {
-            let want = if takes_more {
-                format!("at least {least}")
-            } else {
-                least.to_string()
-            };
-            let message = format!("wrong number of args for {name}: want {want} got {found}");
-            return Err(self.failure(span, message));
-        }
-        if matches!(builtin, Builtin::And | Builtin::Or) {
-            return self.and_or(dot, builtin == Builtin::Or, given);
-        }
-        let parameter = |position: usize| match (builtin, position) {
-            (Builtin::Printf, 0) => Parameter::String,
-            _ => Parameter::Any,
+        let parameter = |position: usize| match custom {
+            Some(function) => function.parameters[position],
+            None if name == "printf" && position == 0 => Parameter::String,
+            None => Parameter::Any,
         };
         let arguments = self.arguments(dot, span, given, parameter)?;
-        if let (Builtin::Slice, Some(Value::List(items))) = (builtin, arguments.first()) {
+        if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
             // A slice of a list is a copy.
             self.step(span, size_of_val::<[Value]>(items))?;
         }
-        match builtin.call(&arguments) {
+        let result = match custom {
+            Some(function) => (function.closure)(&arguments).map_err(Failure::Message),
+            None => builtins::call(name, &arguments),
+        };
+        match result {
             Ok(value) => self.made(value, given.span),
             Err(Failure::Overflow) => Err(self.limit(given.span, Limit::Output)),
             Err(Failure::Message(message)) => {
@@ -314,16 +278,12 @@ impl<'t> Executor<'t, '_> {
                 let message = format!("cannot assign nil to {}", parameter.type_name());
                 return Err(self.failure(span, message));
             }
-            (Expression::Bool(truth), Parameter::Any | Parameter::Bool) => {
-                Some(Value::Bool(*truth))
-            }
+            (Expression::Bool(truth), Parameter::Any) => Some(Value::Bool(*truth)),
             (Expression::String(text), Parameter::Any | Parameter::String) => {
                 Some(Value::String(text.clone()))
             }
             (Expression::Number(number), Parameter::Any) => Some(untyped(*number)),
-            (Expression::Number(number), Parameter::Int) => number.integer.map(Value::Int),
             (Expression::Number(number), Parameter::Int64) => number.integer.map(Value::Int64),
-            (Expression::Number(number), Parameter::Float) => Some(Value::Float(number.float)),
             (Expression::Bool(_) | Expression::String(_) | Expression::Number(_), _) => None,
             _ => {
                 let value = self.operand(dot, operand, Given::nothing(span))?;
@@ -332,7 +292,7 @@ impl<'t> Executor<'t, '_> {
         };
         value.ok_or_else(|| {
             let expected = match parameter {
-                Parameter::Int | Parameter::Int64 => "integer",
+                Parameter::Int64 => "integer",
                 other => other.type_name(),
             };
             self.failure(

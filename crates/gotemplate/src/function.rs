@@ -12,18 +12,10 @@ use crate::value::Value;
 pub enum Parameter {
     /// Any value, including nil.
     Any,
-    /// Go's `bool`.
-    Bool,
-    /// Go's `int`.
-    Int,
     /// Go's `int64`: accepts a literal, but no value that already is an `int`.
     Int64,
-    /// Go's `float64`.
-    Float,
     /// Go's `string`.
     String,
-    /// Go's `time.Time`.
-    Time,
     /// An object with this [`type_name`](crate::Object::type_name).
     Object(&'static str),
 }
@@ -32,25 +24,17 @@ impl Parameter {
     pub(crate) fn type_name(self) -> &'static str {
         match self {
             Self::Any => "interface {}",
-            Self::Bool => "bool",
-            Self::Int => "int",
             Self::Int64 => "int64",
-            Self::Float => "float64",
             Self::String => "string",
-            Self::Time => "time.Time",
             Self::Object(name) => name,
         }
     }
 
     pub(crate) fn takes(self, value: &Value) -> bool {
         match (self, value) {
-            (Self::Any, _)
-            | (Self::Bool, Value::Bool(_))
-            | (Self::Int, Value::Int(_))
-            | (Self::Int64, Value::Int64(_))
-            | (Self::Float, Value::Float(_))
-            | (Self::String, Value::String(_))
-            | (Self::Time, Value::Time(_)) => true,
+            (Self::Any, _) | (Self::Int64, Value::Int64(_)) | (Self::String, Value::String(_)) => {
+                true
+            }
             (Self::Object(name), Value::Object(object)) => object.type_name() == name,
             _ => false,
         }

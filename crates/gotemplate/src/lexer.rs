@@ -430,12 +430,8 @@ mod tests {
     use super::*;
 
     fn kinds(source: &str) -> Vec<(TokenKind, &str)> {
-        let tokens = tokenize(source);
-        tokens
-            .list
-            .iter()
-            .map(|t| (t.kind, &source[t.range()]))
-            .collect()
+        let with_text = |token: &Token| (token.kind, &source[token.range()]);
+        tokenize(source).list.iter().map(with_text).collect()
     }
 
     #[test]

@@ -15,6 +15,16 @@ pub(crate) struct Number {
     pub(crate) written_as_float: bool,
 }
 
+impl From<i64> for Number {
+    fn from(integer: i64) -> Self {
+        Self {
+            integer: Some(integer),
+            float: integer as f64,
+            written_as_float: false,
+        }
+    }
+}
+
 /// Parses a number token.
 pub(crate) fn number(text: &str) -> Result<Number, String> {
     if text.ends_with('i') {
@@ -46,11 +56,7 @@ pub(crate) fn number(text: &str) -> Result<Number, String> {
         i128::from_str_radix(body, radix).map_err(|_| format!("integer overflow: {text:?}"))?;
     let value = if negative { -magnitude } else { magnitude };
     let integer = i64::try_from(value).map_err(|_| format!("integer overflow: {text:?}"))?;
-    Ok(Number {
-        integer: Some(integer),
-        float: integer as f64,
-        written_as_float: false,
-    })
+    Ok(integer.into())
 }
 
 /// Returns the digits of an integer in lower case, and the radix that its prefix selects.
@@ -84,26 +90,13 @@ fn float(text: &str, negative: bool, plain: &str) -> Result<Number, String> {
 
 /// Checks that underscores stand only between digits, or between a base prefix and a digit.
 fn underscores_separate_digits(lower: &str) -> bool {
-    let prefixed = matches!(lower.as_bytes(), [b'0', b'x' | b'o' | b'b', ..]);
-    let hex = lower.starts_with("0x");
-    let body = if prefixed { &lower[2..] } else { lower };
-    let mut before_is_digit = prefixed;
-    let mut pending = false;
-    for c in body.chars() {
-        let digit = c.is_ascii_digit() || (hex && c.is_ascii_hexdigit());
-        if c == '_' {
-            if !before_is_digit {
-                return false;
-            }
-            pending = true;
-        } else if pending && !digit {
-            return false;
-        } else {
-            pending = false;
-        }
-        before_is_digit = digit;
-    }
-    !pending
+    let radix = if lower.starts_with("0x") { 16 } else { 10 };
+    let is_digit = |char: char| char.is_digit(radix);
+    lower.match_indices('_').all(|(at, _)| {
+        let (before, after) = (&lower[..at], &lower[at + 1..]);
+        (before.ends_with(is_digit) || matches!(before, "0x" | "0o" | "0b"))
+            && after.starts_with(is_digit)
+    })
 }
 
 /// Parses a character constant with its quotes. Its value is its code point.
@@ -120,11 +113,7 @@ pub(crate) fn character(text: &str) -> Result<Number, String> {
         Unit::Char(c) => i64::from(u32::from(c)),
         Unit::Byte(b) => i64::from(b),
     };
-    Ok(Number {
-        integer: Some(code),
-        float: code as f64,
-        written_as_float: false,
-    })
+    Ok(code.into())
 }
 
 /// Parses a quoted string with its quotes. Bytes that are not valid UTF-8 become U+FFFD.
@@ -221,25 +210,16 @@ mod tests {
             ("-9223372036854775808", i64::MIN),
         ] {
             let number = number(text).unwrap();
-            assert_eq!(
-                (number.integer, number.written_as_float),
-                (Some(value), false),
-                "{text}"
-            );
+            assert_eq!(number.integer, Some(value), "{text}");
+            assert!(!number.written_as_float, "{text}");
         }
     }
 
     #[test]
     fn a_float_with_an_integral_value_is_an_integer_too() {
         let thousand = number("1e3").unwrap();
-        assert_eq!(
-            thousand,
-            Number {
-                integer: Some(1000),
-                float: 1000.0,
-                written_as_float: true
-            }
-        );
+        assert_eq!((thousand.integer, thousand.float), (Some(1000), 1000.0));
+        assert!(thousand.written_as_float);
         assert_eq!(number("1.5").unwrap().integer, None);
         assert_eq!(number("1e40").unwrap().integer, None);
         assert_eq!(number("9223372036854775808.0").unwrap().integer, None);
@@ -247,18 +227,7 @@ mod tests {
 
     #[test]
     fn invalid_numbers_are_rejected() {
-        for text in [
-            "08",
-            "0x",
-            "1__0",
-            "_",
-            "1_",
-            "1_.5",
-            "9223372036854775808",
-            "1e999",
-            "2i",
-            "0x1p4",
-        ] {
+        for text in "08 0x 1__0 _ 1_ 1_.5 9223372036854775808 1e999 2i 0x1p4".split(' ') {
             assert!(number(text).is_err(), "{text}");
         }
     }

@@ -34,7 +34,8 @@ impl Output {
         if count.saturating_mul(c.len_utf8()) > self.limit_bytes - self.text.len() {
             self.overflowed = true;
         } else if !self.overflowed {
-            self.text.extend(std::iter::repeat_n(c, count));
+            self.text
+                .push_str(&c.encode_utf8(&mut [0; 4]).repeat(count));
         }
     }
 

@@ -82,8 +82,12 @@ enum Item {
 
 impl<'s> Parser<'s> {
     pub(crate) fn peek(&self) -> Token {
-        let last = self.tokens.list.len() - 1;
-        self.tokens.list[self.position.min(last)]
+        self.token_at(self.position)
+    }
+
+    /// Returns the token at a position, or the end of the file beyond it.
+    fn token_at(&self, position: usize) -> Token {
+        self.tokens.list[position.min(self.tokens.list.len() - 1)]
     }
 
     pub(crate) fn next(&mut self) -> Token {
@@ -136,10 +140,7 @@ impl<'s> Parser<'s> {
 
     /// Returns an error with `message` at the last token taken.
     pub(crate) fn failure(&self, message: impl Into<String>) -> ParseError {
-        let token = self.tokens.list[self
-            .position
-            .saturating_sub(1)
-            .min(self.tokens.list.len() - 1)];
+        let token = self.token_at(self.position.saturating_sub(1));
         self.failure_at(token, message.into())
     }
 

@@ -183,7 +183,7 @@ impl Parser<'_> {
             TokenKind::Dot => Expression::Dot,
             TokenKind::Field => Expression::Field(vec![text[1..].to_owned()]),
             TokenKind::Identifier => {
-                if !self.functions.contains(&text) && builtins::find(text).is_none() {
+                if !self.functions.contains(&text) && builtins::arity(text).is_none() {
                     return Err(self.failure(format!("function {text:?} not defined")));
                 }
                 Expression::Function(text.to_owned())

@@ -244,77 +244,36 @@ mod tests {
 
     #[test]
     fn verbs_flags_and_widths_match_go() {
-        let (text, number) = (&[Value::from("héy")][..], &[Value::Int(-42)][..]);
+        let texts = |texts: &[&str]| Vec::from_iter(texts.iter().copied().map(Value::from));
+        let ints = |numbers: &[i64]| Vec::from_iter(numbers.iter().copied().map(Value::Int));
+        let floats = |numbers: &[f64]| Vec::from_iter(numbers.iter().copied().map(Value::Float));
+        let list = |items: Vec<Value>| vec![Value::list(items)];
+        let mixed = vec![Value::Int(1), "a".into(), Value::Nil];
         for (format, arguments, expected) in [
-            ("%s|%%", text, "héy|%"),
-            ("%6s|%-6s|", &["a".into(), "b".into()], "     a|b     |"),
-            ("%06s", text, "000héy"),
-            ("%.2s", text, "hé"),
-            (
-                "%q %+q %#q",
-                &["é".into(), "é".into(), "é".into()],
-                "\"é\" \"\\u00e9\" `é`",
-            ),
-            (
-                "%x % X %#x",
-                &["az".into(), "az".into(), "az".into()],
-                "617a 61 7A 0x617a",
-            ),
-            ("%d", number, "-42"),
-            ("%6d|", number, "   -42|"),
-            ("%-6d|", number, "-42   |"),
-            ("%06d", number, "-00042"),
-            ("%.5d", number, "-00042"),
-            ("%+d % d", &[Value::Int(1), Value::Int64(2)], "+1  2"),
-            (
-                "%x %X %#x %o %#o %O %b",
-                &[255, 255, 255, 8, 8, 8, 5].map(Value::Int),
-                "ff FF 0xff 10 010 0o10 101",
-            ),
-            (
-                "%c %q %U %#U",
-                &[233, 233, 233, 233].map(Value::Int),
-                "é 'é' U+00E9 U+00E9 'é'",
-            ),
-            (
-                "%v %g %.2f %e",
-                &[1.5, 1e6, 2.345, 1.0].map(Value::Float),
-                "1.5 1e+06 2.35 1.000000e+00",
-            ),
-            (
-                "%08.3f|%+.1f",
-                &[-1.5, 1.5].map(Value::Float),
-                "-001.500|+1.5",
-            ),
-            ("%t %v", &[true.into(), false.into()], "true false"),
-            (
-                "%T %T %T",
-                &[Value::Int(1), "a".into(), Value::Nil],
-                "int string <nil>",
-            ),
-            (
-                "%v %s",
-                &[
-                    Value::list([Value::Int(1), "a".into()]),
-                    Value::list(["x".into()]),
-                ],
-                "[1 a] [x]",
-            ),
-            (
-                "%q",
-                &[Value::list(["a".into(), "b".into()])],
-                "[\"a\" \"b\"]",
-            ),
-            ("%5t|", &[true.into()], " true|"),
-            (
-                "%*d|%-*d|",
-                &[Value::Int(4), Value::Int(1), Value::Int(3), Value::Int(2)],
-                "   1|2  |",
-            ),
-            ("%.*f", &[Value::Int(1), Value::Float(2.55)], "2.5"),
-            ("%[2]d %[1]d", &[Value::Int(1), Value::Int(2)], "2 1"),
+            ("%s|%%", texts(&["héy"]), "héy|%"),
+            ("%6s|%-6s|", texts(&["a", "b"]), "     a|b     |"),
+            ("%06s %.2s", texts(&["héy"; 2]), "000héy hé"),
+            ("%q %+q %#q", texts(&["é"; 3]), r#""é" "\u00e9" `é`"#),
+            ("%x % X %#x", texts(&["az"; 3]), "617a 61 7A 0x617a"),
+            ("%d|%6d|%-6d|", ints(&[-42; 3]), "-42|   -42|-42   |"),
+            ("%06d %.5d", ints(&[-42; 2]), "-00042 -00042"),
+            ("%+d % d", vec![Value::Int(1), Value::Int64(2)], "+1  2"),
+            ("%x %X %#x", ints(&[255; 3]), "ff FF 0xff"),
+            ("%o %#o %O %b", ints(&[8, 8, 8, 5]), "10 010 0o10 101"),
+            ("%c %q %U %#U", ints(&[233; 4]), "é 'é' U+00E9 U+00E9 'é'"),
+            ("%v %g", floats(&[1.5, 1e6]), "1.5 1e+06"),
+            ("%.2f %e", floats(&[2.345, 1.0]), "2.35 1.000000e+00"),
+            ("%08.3f|%+.1f", floats(&[-1.5, 1.5]), "-001.500|+1.5"),
+            ("%t %v", vec![true.into(), false.into()], "true false"),
+            ("%5t|", vec![true.into()], " true|"),
+            ("%T %T %T", mixed.clone(), "int string <nil>"),
+            ("%v", list(mixed), "[1 a <nil>]"),
+            ("%s %[1]q", list(texts(&["a", "b"])), r#"[a b] ["a" "b"]"#),
+            ("%*d|%-*d|", ints(&[4, 1, 3, 2]), "   1|2  |"),
+            ("%.*f", vec![Value::Int(1), Value::Float(2.55)], "2.5"),
+            ("%[2]d %[1]d", ints(&[1, 2]), "2 1"),
         ] {
-            assert_eq!(sprintf(format, arguments), expected, "{format}");
+            assert_eq!(sprintf(format, &arguments), expected, "{format}");
         }
     }
 
@@ -346,11 +305,7 @@ mod tests {
     #[test]
     fn a_wide_directive_stops_at_the_limit() {
         let mut output = Output::new(100);
-        printf(
-            "%1000000d%1000000d",
-            &[Value::Int(1), Value::Int(2)],
-            &mut output,
-        );
+        printf("%1000000d%1000000d", &[1, 2].map(Value::Int), &mut output);
         assert!(output.overflowed());
         assert!(output.into_text().len() <= 100);
     }

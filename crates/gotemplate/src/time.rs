@@ -45,10 +45,7 @@ pub struct Time {
 impl Time {
     /// Creates the time of `timestamp` in UTC.
     pub fn utc(timestamp: Timestamp) -> Self {
-        Self {
-            timestamp,
-            offset: Offset::UTC,
-        }
+        Self::with_offset(timestamp, Offset::UTC)
     }
 
     /// Creates the time of `timestamp` with the given `offset`.
@@ -65,10 +62,7 @@ impl Time {
     }
 
     pub(crate) fn month_name(self) -> &'static str {
-        MONTHS
-            .get(self.civil().month() as usize - 1)
-            .copied()
-            .unwrap_or_default()
+        MONTHS[self.civil().month() as usize - 1]
     }
 
     pub(crate) fn weekday(self) -> i64 {
@@ -76,10 +70,7 @@ impl Time {
     }
 
     pub(crate) fn weekday_name(self) -> &'static str {
-        WEEKDAYS
-            .get(self.weekday() as usize)
-            .copied()
-            .unwrap_or_default()
+        WEEKDAYS[self.weekday() as usize]
     }
 }
 

@@ -65,8 +65,8 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
     let mut text = String::with_capacity(layout.len() + 8);
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
-        if let Some((shown, after)) = element(time, rest).or_else(|| fraction(time, rest)) {
-            text.push_str(&shown);
+        if let Some((formatted, after)) = element(time, rest).or_else(|| fraction(time, rest)) {
+            text.push_str(&formatted);
             rest = after;
         } else {
             text.push(first);
@@ -98,12 +98,16 @@ fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     }
     // Go supports nine digits and truncates longer layouts.
     let all = format!("{:09}", time.civil().subsec_nanosecond());
-    let mut shown = &all[..(digits.len() - after.len()).min(9)];
+    let mut decimals = &all[..(digits.len() - after.len()).min(9)];
     if digit == '9' {
-        shown = shown.trim_end_matches('0');
+        decimals = decimals.trim_end_matches('0');
     }
-    let separator = if shown.is_empty() { "" } else { &layout[..1] };
-    Some((format!("{separator}{shown}"), after))
+    let separator = if decimals.is_empty() {
+        ""
+    } else {
+        &layout[..1]
+    };
+    Some((format!("{separator}{decimals}"), after))
 }
 
 fn year(time: Time) -> String {
@@ -147,10 +151,8 @@ mod tests {
     use super::*;
 
     fn time(text: &str, offset_seconds: i32) -> Time {
-        Time::with_offset(
-            text.parse().unwrap(),
-            Offset::from_seconds(offset_seconds).unwrap(),
-        )
+        let offset = Offset::from_seconds(offset_seconds).unwrap();
+        Time::with_offset(text.parse().unwrap(), offset)
     }
 
     #[test]
@@ -158,14 +160,8 @@ mod tests {
         let evening = time("2026-02-03T21:05:07.0123Z", 0);
         for (layout, text) in [
             ("2006-01-02T15:04:05Z07:00", "2026-02-03T21:05:07Z"),
-            (
-                "Mon, 02 Jan 2006 15:04:05 MST",
-                "Tue, 03 Feb 2026 21:05:07 UTC",
-            ),
-            (
-                "Monday, 02-Jan-06 15:04:05 -0700",
-                "Tuesday, 03-Feb-26 21:05:07 +0000",
-            ),
+            ("Mon, 02 Jan 2006 MST", "Tue, 03 Feb 2026 UTC"),
+            ("Monday, 02-Jan-06 -0700", "Tuesday, 03-Feb-26 +0000"),
             ("Jan _2 03:04:05.000", "Feb  3 09:05:07.012"),
             ("January 2 3:4:5 PM pm", "February 3 9:5:7 PM pm"),
             ("15:04:05.999999", "21:05:07.0123"),
@@ -194,9 +190,7 @@ mod tests {
         ] {
             assert_eq!(format(time, layout), text, "{layout}");
         }
-        assert_eq!(
-            format(self::time("2026-02-03T21:05:07Z", 3600), "MST"),
-            "+0100"
-        );
+        let east = self::time("2026-02-03T21:05:07Z", 3600);
+        assert_eq!(format(east, "MST"), "+0100");
     }
 }

@@ -15,29 +15,26 @@ impl Time {
         if let Some(value) = self.nullary(method) {
             return Some(none(method, arguments).map(|()| value));
         }
-        let result =
-            match method {
-                "Add" => one(method, arguments, duration).and_then(|by| self.add(by)),
-                "After" => one(method, arguments, time)
-                    .map(|other| (self.timestamp > other.timestamp).into()),
-                "AddDate" => self.add_date(arguments),
-                "Before" => one(method, arguments, time)
-                    .map(|other| (self.timestamp < other.timestamp).into()),
-                "Compare" => one(method, arguments, time)
-                    .map(|other| Value::Int(self.timestamp.cmp(&other.timestamp) as i64)),
-                "Equal" => one(method, arguments, time)
-                    .map(|other| (self.timestamp == other.timestamp).into()),
-                "Format" => one(method, arguments, |value| {
-                    value.as_str().map(ToOwned::to_owned).ok_or("string")
-                })
-                .map(|layout| time_format::format(self, &layout).into()),
-                "Sub" => one(method, arguments, time).map(|other| {
-                    Value::Duration(Duration::saturating(
-                        self.timestamp.as_nanosecond() - other.timestamp.as_nanosecond(),
-                    ))
-                }),
-                _ => return None,
-            };
+        let order =
+            || one(method, arguments, time).map(|other| self.timestamp.cmp(&other.timestamp));
+        let result = match method {
+            "Add" => one(method, arguments, duration).and_then(|by| self.add(by)),
+            "AddDate" => self.add_date(arguments),
+            "After" => order().map(|order| order.is_gt().into()),
+            "Before" => order().map(|order| order.is_lt().into()),
+            "Compare" => order().map(|order| Value::Int(order as i64)),
+            "Equal" => order().map(|order| order.is_eq().into()),
+            "Format" => one(method, arguments, |value| {
+                value.as_str().map(ToOwned::to_owned).ok_or("string")
+            })
+            .map(|layout| time_format::format(self, &layout).into()),
+            "Sub" => one(method, arguments, time).map(|other| {
+                Value::Duration(Duration::saturating(
+                    self.timestamp.as_nanosecond() - other.timestamp.as_nanosecond(),
+                ))
+            }),
+            _ => return None,
+        };
         Some(result)
     }
 
@@ -251,25 +248,13 @@ mod tests {
         assert_eq!(call(late, "Sub", &[early.into()]), "25h0m0s");
         assert_eq!(call(early, "Before", &[late.into()]), "true");
         assert_eq!(call(early, "Compare", &[late.into()]), "-1");
-        assert_eq!(
-            call(early, "Add", &[Value::Int(SECOND)]),
-            "2026-01-31 00:00:01 +0000 UTC"
-        );
-        let month = [Value::Int(0), Value::Int(1), Value::Int(0)];
-        assert_eq!(
-            call(early, "AddDate", &month),
-            "2026-03-03 00:00:00 +0000 UTC"
-        );
+        let second = call(early, "Add", &[Value::Int(SECOND)]);
+        assert_eq!(second, "2026-01-31 00:00:01 +0000 UTC");
+        let month = call(early, "AddDate", &[0, 1, 0].map(Value::Int));
+        assert_eq!(month, "2026-03-03 00:00:00 +0000 UTC");
         assert!(early.call("Add", &[Value::Int(i64::MAX)]).unwrap().is_ok());
-        assert!(
-            early
-                .call(
-                    "AddDate",
-                    &[Value::Int(9_000), Value::Int(0), Value::Int(0)]
-                )
-                .unwrap()
-                .is_err()
-        );
+        let years = [9_000, 0, 0].map(Value::Int);
+        assert!(early.call("AddDate", &years).unwrap().is_err());
         assert!(early.call("Sub", &["x".into()]).unwrap().is_err());
         assert!(early.call("Unix", &["x".into()]).unwrap().is_err());
         assert!(early.call("Nope", &[]).is_none());
@@ -281,9 +266,7 @@ mod tests {
         assert_eq!(half.round(Duration(SECOND)).to_string(), "-2s");
         let call = |method: &str| half.call(method, &[Value::Int(SECOND)]).unwrap().unwrap();
         assert_eq!(call("Truncate").to_string(), "-1s");
-        assert_eq!(
-            half.call("Seconds", &[]).unwrap().unwrap().to_string(),
-            "-1.5"
-        );
+        let seconds = half.call("Seconds", &[]).unwrap().unwrap();
+        assert_eq!(seconds.to_string(), "-1.5");
     }
 }

@@ -86,22 +86,7 @@ pub fn parse_list(text: &str) -> Vec<String> {
 
 /// Formats a duration as Go does: `20s`, `1m30s`, `200ms`.
 pub fn print_duration(duration: Duration) -> String {
-    let nanos = duration.as_nanos();
-    let trimmed = |value: f64, unit: &str| format!("{value}{unit}");
-    if nanos == 0 {
-        return "0s".to_owned();
-    }
-    if nanos < 1_000_000_000 {
-        return trimmed(duration.as_secs_f64() * 1000.0, "ms");
-    }
-    let seconds = duration.as_secs();
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let last = (duration - Duration::from_secs(seconds / 60 * 60)).as_secs_f64();
-    match (hours, minutes) {
-        (0, 0) => trimmed(last, "s"),
-        (0, _) => format!("{minutes}m{last}s"),
-        _ => format!("{hours}h{minutes}m{last}s"),
-    }
+    crate::Duration::saturating(duration.as_nanos().cast_signed()).to_string()
 }
 
 #[cfg(test)]
@@ -129,11 +114,8 @@ mod tests {
             (".s", None),
             ("999999999999h", None),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                expected.map(Duration::from_millis),
-                "{text}"
-            );
+            let expected = expected.map(Duration::from_millis);
+            assert_eq!(parse_duration(text), expected, "{text}");
         }
         assert_eq!(print_duration(Duration::from_millis(90_500)), "1m30.5s");
         assert_eq!(print_duration(Duration::from_millis(200)), "200ms");
@@ -142,20 +124,9 @@ mod tests {
 
     #[test]
     fn integers_booleans_and_lists() {
-        let cases = [
-            ("7946", 7946),
-            ("0x1f0a", 7946),
-            ("0o17", 15),
-            ("017", 15),
-            ("0", 0),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(parse_int(text), Some(expected), "{text}");
-        }
-        assert_eq!(
-            (parse_int("08"), parse_int(""), parse_int("x")),
-            (None, None, None)
-        );
+        let integers = ["7946", "0x1f0a", "0o17", "017", "0"].map(parse_int);
+        assert_eq!(integers, [7946, 7946, 15, 15, 0].map(Some));
+        assert_eq!(["08", "", "x"].map(parse_int), [None; 3]);
         assert_eq!((parse_bool("T"), parse_bool("yes")), (Some(true), None));
         assert_eq!(parse_list("static, docker  x,,"), ["static", "docker", "x"]);
         assert!(parse_list(" ,").is_empty());
@@ -165,9 +136,7 @@ mod tests {
         #[test]
         fn printed_durations_round_trip(millis in 0..10_000_000_u64) {
             let duration = Duration::from_millis(millis);
-            let back = parse_duration(&print_duration(duration)).unwrap();
-            let error = back.as_nanos().abs_diff(duration.as_nanos());
-            prop_assert!(error < 1000, "{duration:?} {back:?}");
+            prop_assert_eq!(parse_duration(&print_duration(duration)), Some(duration));
         }
 
         #[test]
