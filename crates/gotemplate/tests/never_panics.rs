@@ -7,115 +7,52 @@
 
 mod support;
 
-use std::sync::OnceLock;
-
 use gotemplate::Template;
 use proptest::prelude::*;
 
 /// Keywords and signs of the language, so that random sources pass the lexer.
-const PIECES: &[&str] = &[
-    "{{",
-    "}}",
-    "{{- ",
-    " -}}",
-    " ",
-    "(",
-    ")",
-    "|",
-    ",",
-    ":=",
-    "=",
-    ".",
-    "$",
-    "$x",
-    "$y",
-    ".Name",
-    ".Ports",
-    ".Services",
-    ".web",
-    ".Created",
-    ".Format",
-    ".Sub",
-    ".Add",
-    ".Round",
-    "if",
-    "else",
-    "end",
-    "range",
-    "with",
-    "define",
-    "block",
-    "template",
-    "break",
-    "continue",
-    "nil",
-    "true",
-    "0",
-    "-1",
-    "9",
-    "1e3",
-    "0x1f",
-    "1.5",
-    "'a'",
-    "\"web\"",
-    "\"%[2]*.[1]*d%-+#08.3q|%x\"",
-    "\"2006-01-02 __2 Jan .000 Z07:00\"",
-    "`raw`",
-    "and",
-    "or",
-    "not",
-    "len",
-    "index",
-    "slice",
-    "print",
-    "printf",
-    "println",
-    "html",
-    "js",
-    "urlquery",
-    "call",
-    "eq",
-    "lt",
-    "ge",
-    "host",
-    "tcp",
-    "now",
-    "getPorts",
-    "portFor",
-    "text",
-    "\n",
-    "/*",
-    "*/",
-    "{{end}}",
-    "{{range .Ports}}",
-    "{{if .Name}}",
-    "{{$x := now}}",
-    "{{template \"d\" .}}",
-    "{{define \"d\"}}",
-    "é",
-];
+fn piece() -> impl Strategy<Value = &'static str> {
+    let words = [
+        "{{ }} ( ) | , := = . $ $x $y /* */ text é",
+        ".Name .Ports .Services .web .Created .Format .Sub .Add .Round",
+        "if else end range with define block template break continue nil true",
+        r#"0 -1 9 1e3 0x1f 1.5 'a' "web" "%[2]*.[1]*d%-+#08.3q|%x" `raw`"#,
+        "and or not len index slice print printf println html js urlquery call eq lt ge",
+        "host tcp now getPorts portFor",
+    ];
+    let mut pieces = Vec::from_iter(words.iter().flat_map(|words| words.split(' ')));
+    pieces.extend([
+        "{{- ",
+        " -}}",
+        " ",
+        "\n",
+        "\"2006-01-02 __2 Jan .000 Z07:00\"",
+    ]);
+    pieces.extend([
+        "{{end}}",
+        "{{range .Ports}}",
+        "{{if .Name}}",
+        "{{$x := now}}",
+    ]);
+    pieces.extend(["{{template \"d\" .}}", "{{define \"d\"}}"]);
+    prop::sample::select(pieces)
+}
 
-fn sources() -> &'static [String] {
-    static SOURCES: OnceLock<Vec<String>> = OnceLock::new();
-    SOURCES.get_or_init(|| {
-        let files = support::vectors();
-        let cases = files
-            .iter()
-            .flat_map(|(file, _)| file["cases"].as_array().unwrap());
-        cases
-            .map(|case| case["template"].as_str().unwrap().to_owned())
-            .collect()
-    })
+fn source() -> impl Strategy<Value = String> {
+    let cases = support::vectors().map(|vectors| vectors.cases).concat();
+    prop::sample::select(cases).prop_map(|case| case["template"].as_str().unwrap().to_owned())
 }
 
 /// Parses and executes `source` as both kinds of template.
 fn run(source: &str) {
-    for (file, world) in support::vectors() {
-        let (data, functions) = world(&file);
-        if let Ok(template) = Template::parse("t", source, &functions.names()) {
-            let _ = template.execute(&data, &functions);
+    thread_local!(static VECTORS: [support::Vectors; 2] = support::vectors());
+    VECTORS.with(|vectors| {
+        for vectors in vectors {
+            if let Ok(template) = Template::parse("t", source, &vectors.functions.names()) {
+                let _ = template.execute(&vectors.data, &vectors.functions);
+            }
         }
-    }
+    });
 }
 
 proptest! {
@@ -133,7 +70,7 @@ proptest! {
 
     #[test]
     fn on_words_of_the_language(
-        pieces in prop::collection::vec(prop::sample::select(PIECES), 0..40)
+        pieces in prop::collection::vec(piece(), 0..40)
     ) {
         run(&pieces.concat());
         run(&format!("{{{{ {} }}}}", pieces.join(" ")));
@@ -155,8 +92,8 @@ proptest! {
 
     #[test]
     fn on_mutated_templates(
-        source in prop::sample::select(sources()),
-        edits in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..6, prop::sample::select(PIECES)), 1..5),
+        source in source(),
+        edits in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..6, piece()), 1..5),
     ) {
         let mut chars: Vec<char> = source.chars().collect();
         for (at, removed, piece) in edits {

@@ -8,18 +8,17 @@ use gotemplate::Template;
 fn templates_match_the_output_of_go() {
     let mut count = 0;
     let mut wrong = Vec::new();
-    for (file, world) in support::vectors() {
-        let (data, functions) = world(&file);
-        for case in file["cases"].as_array().unwrap() {
+    for vectors in support::vectors() {
+        let (data, functions) = (&vectors.data, &vectors.functions);
+        for case in &vectors.cases {
             count += 1;
             let source = case["template"].as_str().unwrap();
-            let result = Template::parse("t", source, &functions.names())
-                .map_err(|error| format!("parse: {error}"))
-                .and_then(|template| {
-                    template
-                        .execute(&data, &functions)
-                        .map_err(|error| format!("execute: {error}"))
-                });
+            let result = match Template::parse("t", source, &functions.names()) {
+                Ok(template) => template
+                    .execute(data, functions)
+                    .map_err(|error| format!("execute: {error}")),
+                Err(error) => Err(format!("parse: {error}")),
+            };
             // The file omits an empty output.
             let right = match (&result, case.get("error")) {
                 (Ok(text), None) => {
@@ -34,12 +33,7 @@ fn templates_match_the_output_of_go() {
         }
     }
     assert_eq!(count, 100);
-    assert!(
-        wrong.is_empty(),
-        "{} wrong:\n{}",
-        wrong.len(),
-        wrong.join("\n")
-    );
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 /// Whether both errors have the same phase and, where Go reports them, the same line and column.

@@ -5,75 +5,45 @@
     reason = "outside of test functions clippy does not see that this is a test"
 )]
 
-use std::collections::BTreeMap;
-
 use gotemplate::{Functions, Object, Parameter, Record, Time, Value};
 use serde_json::Value as Json;
 
 /// A service record: fields in the order of the record, and the methods that templates use.
 #[derive(Debug)]
-pub(crate) struct Service {
+struct Service {
     fields: Record,
-    status: i64,
-    ports: Vec<Port>,
-    hostname: String,
-}
-
-#[derive(Debug)]
-struct Port {
-    kind: String,
-    port: i64,
-    service_port: i64,
-    ip: String,
+    json: Json,
 }
 
 impl Service {
-    pub(crate) fn read(json: &Json) -> Self {
-        let text = |name: &str| Value::from(json[name].as_str().unwrap());
-        let time = |name: &str| -> Value {
-            Time::utc(json[name].as_str().unwrap().parse().unwrap()).into()
-        };
-        let ports: Vec<_> = json["Ports"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(Port::read)
-            .collect();
-        let status = json["Status"].as_i64().unwrap();
-        let fields = Record::new(
-            "*main.Service",
-            [
-                ("ID", text("ID")),
-                ("Name", text("Name")),
-                ("Image", text("Image")),
-                ("Created", time("Created")),
-                ("Hostname", text("Hostname")),
-                ("Ports", Value::list(ports.iter().map(Port::value))),
-                ("Updated", time("Updated")),
-                ("ProxyMode", text("ProxyMode")),
-                ("Status", Value::Int(status)),
-            ],
-        );
-        let hostname = json["Hostname"].as_str().unwrap().to_owned();
-        Self {
-            fields,
-            status,
-            ports,
-            hostname,
-        }
+    fn read(json: &Json) -> Self {
+        let time = |name: &str| Time::utc(json[name].as_str().unwrap().parse().unwrap()).into();
+        let ports = json["Ports"].as_array().unwrap().iter().map(port);
+        let fields = [
+            ("ID", text(&json["ID"])),
+            ("Name", text(&json["Name"])),
+            ("Image", text(&json["Image"])),
+            ("Created", time("Created")),
+            ("Hostname", text(&json["Hostname"])),
+            ("Ports", Value::list(ports)),
+            ("Updated", time("Updated")),
+            ("ProxyMode", text(&json["ProxyMode"])),
+            ("Status", Value::Int(json["Status"].as_i64().unwrap())),
+        ];
+        let (fields, json) = (Record::new("*main.Service", fields), json.clone());
+        Self { fields, json }
     }
 
-    fn port_of(&self, service_port: i64, kind: Option<&str>) -> Option<&Port> {
-        self.ports.iter().find(|port| {
-            port.service_port == service_port && kind.is_none_or(|kind| kind == port.kind)
-        })
+    fn ports_of(&self, service_port: i64) -> impl Iterator<Item = &Json> {
+        let ports = self.json["Ports"].as_array().unwrap().iter();
+        ports.filter(move |port| port["ServicePort"] == service_port)
     }
 
     fn real_port(&self, service_port: i64, kind: &str) -> Value {
-        Value::Int64(
-            self.port_of(service_port, Some(kind))
-                .map_or(-1, |port| port.port),
-        )
+        let port = self
+            .ports_of(service_port)
+            .find(|port| port["Type"] == kind);
+        port.map_or(Value::Int64(-1), |port| int64(&port["Port"]))
     }
 }
 
@@ -88,7 +58,7 @@ impl Object for Service {
 
     fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         match (method, arguments) {
-            ("IsAlive", []) => Some(Ok((self.status == 0).into())),
+            ("IsAlive", []) => Some(Ok((self.json["Status"] == 0).into())),
             ("PortForServicePort", [Value::Int(port), Value::String(kind)]) => {
                 Some(Ok(self.real_port(*port, kind)))
             }
@@ -102,139 +72,112 @@ impl Object for Service {
     }
 }
 
-impl Port {
-    fn read(json: &Json) -> Self {
-        Self {
-            kind: json["Type"].as_str().unwrap().to_owned(),
-            port: json["Port"].as_i64().unwrap(),
-            service_port: json["ServicePort"].as_i64().unwrap(),
-            ip: json["IP"].as_str().unwrap().to_owned(),
-        }
-    }
+fn text(json: &Json) -> Value {
+    json.as_str().unwrap().into()
+}
 
-    fn value(&self) -> Value {
-        Value::object(Record::new(
-            "main.Port",
-            [
-                ("Type", self.kind.as_str().into()),
-                ("Port", Value::Int64(self.port)),
-                ("ServicePort", Value::Int64(self.service_port)),
-                ("IP", self.ip.as_str().into()),
-            ],
-        ))
-    }
+fn int64(json: &Json) -> Value {
+    Value::Int64(json.as_i64().unwrap())
+}
+
+fn port(json: &Json) -> Value {
+    let fields = [
+        ("Type", text(&json["Type"])),
+        ("Port", int64(&json["Port"])),
+        ("ServicePort", int64(&json["ServicePort"])),
+        ("IP", text(&json["IP"])),
+    ];
+    Value::object(Record::new("main.Port", fields))
 }
 
 /// Returns the data and functions for a check's arguments.
-pub(crate) fn check_args(file: &Json) -> (Value, Functions<'static>) {
+fn check_args(file: &Json) -> (Value, Functions<'static>) {
     let find = |kind: &'static str| {
         let service = Service::read(&file["service"]);
         move |arguments: &[Value]| Ok(service.real_port(arguments[0].as_int().unwrap(), kind))
     };
-    let service = Service::read(&file["service"]);
-    let hostname = service.hostname.clone();
+    let hostname = text(&file["service"]["Hostname"]);
     let functions = Functions::new()
         .with("host", &[], |_| Ok("10.20.0.11".into()))
-        .with("container", &[], move |_| Ok(hostname.as_str().into()))
+        .with("container", &[], move |_| Ok(hostname.clone()))
         .with("tcp", &[Parameter::Int64], find("tcp"))
         .with("udp", &[Parameter::Int64], find("udp"));
-    (Value::object(service), functions)
+    (Value::object(Service::read(&file["service"])), functions)
 }
 
 /// Returns the data and functions for an HAProxy file.
-pub(crate) fn haproxy(file: &Json) -> (Value, Functions<'static>) {
+fn haproxy(file: &Json) -> (Value, Functions<'static>) {
     let service = |name: &str| Value::object(Service::read(&file[name]));
-    let services = Value::map(
-        [
-            (
-                "web",
-                Value::list([service("service"), service("service2")]),
-            ),
-            ("Team/DB_main.1", Value::list([service("service3")])),
-        ],
-        Value::list([]),
-    );
-    let data = Record::new(
-        "struct { Services map[string][]*main.Service; User string; Group string }",
-        [
-            ("Services", services),
-            ("User", "haproxy".into()),
-            ("Group", "".into()),
-        ],
-    );
-    let ports: BTreeMap<&str, Value> = BTreeMap::from([
-        (
-            "web",
-            Value::map(
-                [("10100", "32790".into()), ("9000", "32791".into())],
-                "".into(),
-            ),
-        ),
-        (
-            "Team/DB_main.1",
-            Value::map([("10200", "5432".into())], "".into()),
-        ),
-    ]);
-    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let services = [
+        ("web", Value::list(["service", "service2"].map(service))),
+        ("Team/DB_main.1", Value::list([service("service3")])),
+    ];
+    let fields = [
+        ("Services", Value::map(services, Value::list([]))),
+        ("User", "haproxy".into()),
+        ("Group", "".into()),
+    ];
+    let type_name = "struct { Services map[string][]*main.Service; User string; Group string }";
+    let now = Time::utc("2026-02-03T09:15:27.123456789Z".parse().unwrap());
     let with_service = [Parameter::String, Parameter::Object("*main.Service")];
     let functions = Functions::new()
-        .with("now", &[], |_| {
-            Ok(Time::utc("2026-02-03T09:15:27.123456789Z".parse().unwrap()).into())
-        })
+        .with("now", &[], move |_| Ok(now.into()))
         .with("bindIP", &[], |_| Ok("192.168.168.168".into()))
-        .with("getMode", &[Parameter::String], move |arguments| {
-            Ok(if text(&arguments[0]) == "web" {
-                "http"
-            } else {
-                "tcp"
-            }
-            .into())
+        .with("getMode", &[Parameter::String], |arguments| {
+            let is_web = arguments[0].as_str() == Some("web");
+            Ok(if is_web { "http" } else { "tcp" }.into())
         })
-        .with("getPorts", &[Parameter::String], move |arguments| {
-            let none = || Value::map::<String>([], "".into());
-            Ok(ports
-                .get(text(&arguments[0]).as_str())
-                .cloned()
-                .unwrap_or_else(none))
+        .with("getPorts", &[Parameter::String], |arguments| {
+            let ports = match arguments[0].as_str().unwrap() {
+                "web" => vec![("10100", "32790".into()), ("9000", "32791".into())],
+                "Team/DB_main.1" => vec![("10200", "5432".into())],
+                _ => Vec::new(),
+            };
+            Ok(Value::map(ports, "".into()))
         })
-        .with("portFor", &with_service, move |arguments| {
+        .with("portFor", &with_service, |arguments| {
             let service: &Service = arguments[1].downcast().unwrap();
-            let port = text(&arguments[0])
-                .parse()
-                .ok()
-                .and_then(|port| service.port_of(port, None));
-            Ok(port.map_or_else(|| "-1".into(), |port| port.port.to_string().into()))
+            let number = arguments[0].as_str().unwrap().parse().ok();
+            let port = number.and_then(|number| service.ports_of(number).next());
+            Ok(port.map_or_else(|| "-1".into(), |port| port["Port"].to_string().into()))
         })
-        .with("ipFor", &with_service, move |arguments| {
+        .with("ipFor", &with_service, |arguments| {
             let service: &Service = arguments[1].downcast().unwrap();
-            let Ok(port) = text(&arguments[0]).parse() else {
+            let Ok(number) = arguments[0].as_str().unwrap().parse() else {
                 return Ok("-1".into());
             };
-            let found = service.port_of(port, None);
-            Ok(found
-                .map_or(service.hostname.as_str(), |port| port.ip.as_str())
-                .into())
+            let ip = service.ports_of(number).next().map(|port| &port["IP"]);
+            Ok(text(ip.unwrap_or(&service.json["Hostname"])))
         })
-        .with("sanitizeName", &[Parameter::String], move |arguments| {
-            let keep = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-            let name = text(&arguments[0]);
-            Ok(name
-                .chars()
-                .map(|c| if keep(c) { c } else { '-' })
-                .collect::<String>()
-                .into())
+        .with("sanitizeName", &[Parameter::String], |arguments| {
+            let is_invalid = |char| !matches!(char, 'a'..='z' | '0'..='9' | '-');
+            let name = arguments[0].as_str().unwrap();
+            Ok(name.replace(is_invalid, "-").into())
         });
-    (Value::object(data), functions)
+    (Value::object(Record::new(type_name, fields)), functions)
 }
 
-/// Creates the data and functions for the templates of a vector file.
-pub(crate) type World = fn(&Json) -> (Value, Functions<'static>);
+/// Cases of a vector file, with the data and functions for their templates.
+pub(crate) struct Vectors {
+    pub(crate) cases: Vec<Json>,
+    pub(crate) data: Value,
+    pub(crate) functions: Functions<'static>,
+}
 
-/// The two vector files.
-pub(crate) fn vectors() -> [(Json, World); 2] {
-    let read = |text: &str| serde_json::from_str(text).unwrap();
+/// Reads the two vector files.
+pub(crate) fn vectors() -> [Vectors; 2] {
+    let read = |file: &str, world: fn(&Json) -> (Value, Functions<'static>)| {
+        let file: Json = serde_json::from_str(file).unwrap();
+        let (data, functions) = world(&file);
+        let cases = file["cases"].as_array().unwrap().clone();
+        Vectors {
+            cases,
+            data,
+            functions,
+        }
+    };
     [
-        (read(include_str!("../vectors/check-args.json")), check_args),
-        (read(include_str!("../vectors/haproxy.json")), haproxy),
+        read(include_str!("../vectors/check-args.json"), check_args),
+        read(include_str!("../vectors/haproxy.json"), haproxy),
     ]
 }
