@@ -22,13 +22,13 @@ use std::{
 };
 
 use catalog::TunnelKey;
-use net::backoff::Backoff;
+use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::builtin::Acceptor;
 use routes::View;
 use serde::Deserialize as _;
 use tokio::{
     io::Interest,
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    net::{TcpListener, TcpStream, UnixStream},
     sync::{mpsc, watch},
     time::{Instant, sleep_until, timeout},
 };
@@ -222,32 +222,16 @@ pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<T
             Err(_) => sleep_until(retries.delay()).await,
         }
     };
-    let mut listener = None;
+    let (mut listener, mut failure) = (None, RepeatedFailure::default());
     loop {
         let agent = tokio::select! {
             biased;
-            agent = accept_agent(&entrance) => agent,
+            agent = socket::accept_trusted(&entrance, &mut failure) => agent,
             Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
         };
         // Only one agent runs at a time, and its connection ends with it.
         if let Err(error) = serve_agent(&agent, &mut listener, &acceptor, &set_keys).await {
             debug!(%error, "no agent accepts tunnels");
-        }
-    }
-}
-
-async fn accept_agent(entrance: &UnixListener) -> UnixStream {
-    loop {
-        match entrance.accept().await {
-            Ok((agent, _))
-                if agent
-                    .peer_cred()
-                    .is_ok_and(|peer| socket::is_trusted(peer.uid())) =>
-            {
-                return agent;
-            }
-            Ok(_) => {}
-            Err(_) => tokio::time::sleep(RETRY_MAX).await,
         }
     }
 }

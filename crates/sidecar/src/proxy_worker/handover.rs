@@ -114,43 +114,47 @@ fn send_sockets(
 mod tests {
     use std::net::{TcpListener, TcpStream, UdpSocket};
 
+    use serde_json::{Value, json};
+
     use super::{super::released, *};
 
     /// Plays a proxy: sends the messages after it has received the request, and then the sockets.
-    fn hand_over(mut stream: &UnixStream, messages: &[Vec<u8>], listeners: &Listeners) {
-        let mut head = [0; 4];
-        stream.read_exact(&mut head).unwrap();
-        let mut body = vec![0; decode_frame_length(head).unwrap()];
-        stream.read_exact(&mut body).unwrap();
-        assert_eq!(body, br#""HandOver""#);
+    fn hand_over(mut stream: &UnixStream, messages: &[Value], listeners: &Listeners) {
+        let mut request = [0; 14];
+        stream.read_exact(&mut request).unwrap();
+        assert_eq!(&request, b"\0\0\0\x0a\"HandOver\"");
         for message in messages {
-            stream.write_all(message).unwrap();
+            stream.write_all(&encode_frame(message).unwrap()).unwrap();
         }
         let control = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         send_sockets(stream, control.as_fd(), listeners).unwrap();
     }
 
+    /// Takes over from a proxy that sends these messages and sockets.
+    fn take_over(messages: &[Value], listeners: &Listeners) -> InheritedState {
+        let (old, new) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| hand_over(&old, messages, listeners));
+            request_state(&new).unwrap()
+        })
+    }
+
+    fn listeners(
+        tcp_ports: std::ops::Range<u16>,
+        udp_ports: impl Iterator<Item = u16>,
+    ) -> Listeners {
+        let tcp = tcp_ports.map(|port| (port, TcpListener::bind("127.0.0.1:0").unwrap()));
+        let udp = udp_ports.map(|port| (port, UdpSocket::bind("127.0.0.1:0").unwrap()));
+        let (tcp, udp) = (tcp.collect(), udp.collect());
+        Listeners { tcp, udp }
+    }
+
     #[test]
     fn the_proxies_of_released_versions_hand_their_ports_over() {
         for version in released::versions() {
-            let (old, new) = UnixStream::pair().unwrap();
-            let messages: Vec<Vec<u8>> = version
-                .from_proxy
-                .iter()
-                .map(|message| encode_frame(message).unwrap())
-                .collect();
-            let tcp = |port| (port, TcpListener::bind(("127.0.0.1", 0)).unwrap());
-            let udp = |port| (port, UdpSocket::bind(("127.0.0.1", 0)).unwrap());
             let udp_count = version.sockets - 1 - 3;
-            let listeners = Listeners {
-                tcp: (9500..9503).map(tcp).collect(),
-                udp: (9504..).take(udp_count).map(udp).collect(),
-            };
-            let proxy = std::thread::spawn(move || {
-                hand_over(&old, &messages, &listeners);
-            });
-            let inherited = request_state(&new).unwrap();
-            proxy.join().unwrap();
+            let listeners = listeners(9500..9503, (9504..).take(udp_count));
+            let inherited = take_over(&version.from_proxy, &listeners);
             let ports: Vec<u16> = inherited.listeners.tcp.keys().copied().collect();
             assert_eq!(ports, [9500, 9501, 9502], "{}", version.name);
             assert_eq!(inherited.listeners.udp.len(), udp_count);
@@ -164,42 +168,25 @@ mod tests {
 
     #[test]
     fn sockets_in_several_messages_arrive_in_order() {
-        let (old, new) = UnixStream::pair().unwrap();
-        let tcp = |number| (number, TcpListener::bind(("127.0.0.1", 0)).unwrap());
-        let udp = |number| (number, UdpSocket::bind(("127.0.0.1", 0)).unwrap());
-        let listeners = Listeners {
-            tcp: (0..200).map(tcp).collect(),
-            udp: (0..100).map(udp).collect(),
-        };
         let addresses = |listeners: &Listeners| -> Vec<_> {
-            let tcp = listeners.tcp.values().map(|it| it.local_addr().unwrap());
-            let udp = listeners.udp.values().map(|it| it.local_addr().unwrap());
-            tcp.chain(udp).collect()
+            let tcp = listeners.tcp.values().map(TcpListener::local_addr);
+            let udp = listeners.udp.values().map(UdpSocket::local_addr);
+            tcp.chain(udp).map(Result::unwrap).collect()
         };
-        let given = addresses(&listeners);
-        let giver = std::thread::spawn(move || {
-            let ports = |count: u16| (0..count).collect();
-            let messages = [
-                // A log line that was sent before the request arrived.
-                encode_frame(&FromWorker::Log("a line\n".to_owned())).unwrap(),
-                encode_frame(&FromWorker::HandOver(HandoverState {
-                    ports: ports(200),
-                    udp_ports: ports(100),
-                    ..HandoverState::default()
-                }))
-                .unwrap(),
-            ];
-            hand_over(&old, &messages, &listeners);
-        });
-        let got = request_state(&new).unwrap();
-        giver.join().unwrap();
-        assert_eq!(addresses(&got.listeners), given);
-        assert!(
-            given[..200]
-                .iter()
-                .all(|address| TcpStream::connect(address).is_ok()),
-            "they listen on"
-        );
+        let state = HandoverState {
+            ports: (0..200).collect(),
+            udp_ports: (0..100).collect(),
+            ..HandoverState::default()
+        };
+        // The log line was sent before the request arrived.
+        let messages = [json!({ "Log": "a line\n" }), json!({ "HandOver": state })];
+        let old = listeners(0..200, 0..100);
+        let (inherited, sent) = (take_over(&messages, &old), addresses(&old));
+        drop(old);
+        assert_eq!(addresses(&inherited.listeners), sent);
+        for address in &sent[..200] {
+            TcpStream::connect(address).expect("the socket still listens");
+        }
     }
 
     #[test]

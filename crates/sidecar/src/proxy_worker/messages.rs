@@ -350,7 +350,7 @@ mod tests {
         })
     }
 
-    fn carried<M: Serialize + DeserializeOwned>(message: &M) -> M {
+    fn round_trip<M: Serialize + DeserializeOwned>(message: &M) -> M {
         let bytes = encode_frame(message).unwrap();
         let length = decode_frame_length(bytes[..4].try_into().unwrap()).unwrap();
         assert_eq!(length, bytes.len() - 4);
@@ -360,26 +360,21 @@ mod tests {
     proptest! {
         #[test]
         fn applying_a_difference_yields_the_new_routes(old in routes(), new in routes()) {
-            let mut held = old.clone();
             let change = RoutesChange::between(Some(&old), &new);
-            prop_assert!(change.set.iter().all(|(port, it)| old.by_port.get(port) != Some(it)));
-            carried(&change).apply(&mut held);
-            prop_assert_eq!(&held, &new);
+            prop_assert!(change.set.iter().all(|(port, route)| old.by_port.get(port) != Some(route)));
+            for change in [change, RoutesChange::between(None, &new)] {
+                let mut routes = old.clone();
+                round_trip(&change).apply(&mut routes);
+                prop_assert_eq!(&routes, &new);
+            }
         }
 
         #[test]
         fn hand_over_keeps_all_routes_and_hides_tunnels_from_older_workers(routes in routes()) {
-            let state = carried(&HandoverState::of(&routes));
+            let state = round_trip(&HandoverState::of(&routes));
             let mut known = state.routes.values().chain(state.udp_routes.values());
             prop_assert!(known.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
             prop_assert_eq!(state.into_routes(), routes);
-        }
-
-        #[test]
-        fn the_first_difference_contains_all_routes(old in routes(), new in routes()) {
-            let mut held = old;
-            carried(&RoutesChange::between(None, &new)).apply(&mut held);
-            prop_assert_eq!(&held, &new);
         }
     }
 

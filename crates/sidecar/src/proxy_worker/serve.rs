@@ -5,7 +5,6 @@ use std::{
     net::SocketAddr,
     os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
@@ -38,9 +37,6 @@ use proxy::{
     plane::Planes,
 };
 use routes::View;
-
-/// Pause after a failed accept at the control socket.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
 ///
@@ -161,12 +157,10 @@ impl Worker {
         let mut failure = RepeatedFailure::default();
         loop {
             tokio::select! {
-                accepted = control.accept() => {
-                    if let Some(stream) = accept_trusted(accepted, &mut failure).await {
-                        // The newest agent replaces the one before.
-                        sessions = JoinSet::new();
-                        sessions.spawn(self.session.clone().serve(stream));
-                    }
+                stream = socket::accept_trusted(&control, &mut failure) => {
+                    // The newest agent replaces the one before.
+                    sessions = JoinSet::new();
+                    sessions.spawn(self.session.clone().serve(stream));
                 }
                 Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
                 ended = &mut self.plane => return Ok(ended?),
@@ -209,35 +203,6 @@ fn stop_at_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output
         shutdown.cancel();
         drop(ignored);
     })
-}
-
-async fn accept_trusted(
-    accepted: io::Result<(UnixStream, tokio::net::unix::SocketAddr)>,
-    failure: &mut RepeatedFailure,
-) -> Option<UnixStream> {
-    let stream = match accepted {
-        Ok((stream, _)) => stream,
-        Err(error) => {
-            if failure.begins(Instant::now()) {
-                warn!(%error, "the proxy's control socket fails");
-            }
-            // The socket stays ready: without a pause the loop would spin.
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            return None;
-        }
-    };
-    let user = stream.peer_cred().ok()?.uid();
-    if !socket::is_trusted(user) {
-        if failure.begins(Instant::now()) {
-            warn!(
-                user,
-                remedy = "give each agent its own SIDECAR_BIND_PORT",
-                "rejected another user's process at the proxy's control socket"
-            );
-        }
-        return None;
-    }
-    Some(stream)
 }
 
 impl Session {

@@ -7,16 +7,21 @@ use std::{
         fd::{BorrowedFd, OwnedFd},
         unix::net::{UnixListener, UnixStream},
     },
+    time::{Duration, Instant},
 };
 
+use net::repeated_failure::RepeatedFailure;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use socket2::{Domain, SockAddr, Socket, Type};
+use tracing::warn;
 
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
 const BACKLOG: i32 = 8;
+/// Pause after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
 pub(super) const DESCRIPTORS_MAX: usize = 128;
 
@@ -92,6 +97,32 @@ pub(super) fn adopt(socket: OwnedFd) -> io::Result<tokio::net::UnixListener> {
     tokio::net::UnixListener::from_std(socket)
 }
 
+/// Waits for a connection of a trusted user. Cancel safe.
+pub(super) async fn accept_trusted(
+    listener: &tokio::net::UnixListener,
+    failure: &mut RepeatedFailure,
+) -> tokio::net::UnixStream {
+    loop {
+        let accepted = listener.accept().await;
+        match accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream))) {
+            Ok((user, stream)) if is_trusted(user) => return stream,
+            Ok((user, _)) if failure.begins(Instant::now()) => warn!(
+                user,
+                remedy = "give each agent its own SIDECAR_BIND_PORT",
+                "rejected another user's process at the proxy's control socket"
+            ),
+            Ok(_) => {}
+            Err(error) => {
+                if failure.begins(Instant::now()) {
+                    warn!(%error, "the proxy's control socket fails");
+                }
+                // The socket stays ready: without a pause the loop would spin.
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
 /// Sends one byte with at most [`DESCRIPTORS_MAX`] descriptors.
 pub(super) fn send_descriptors(
     to: BorrowedFd<'_>,
@@ -138,14 +169,14 @@ pub(super) fn receive_descriptors(from: BorrowedFd<'_>) -> io::Result<(u8, Vec<O
 }
 
 /// Returns the user ID of the peer.
-pub(super) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
+fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     let credentials = rustix::net::sockopt::socket_peercred(stream)?;
     Ok(credentials.uid.as_raw())
 }
 
 /// Returns whether the peer's user is trusted: this user, or root. Any process can connect to an abstract socket, so
 /// each side checks the other.
-pub(super) fn is_trusted(user: u32) -> bool {
+fn is_trusted(user: u32) -> bool {
     user == 0 || user == rustix::process::geteuid().as_raw()
 }
 
