@@ -6,12 +6,12 @@
 )]
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::{Debug, Display, Write as _},
+    collections::BTreeMap,
+    fmt::{Debug, Display},
     fs, io,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::{Arc, Mutex, PoisonError},
+    path::Path,
+    process::Stdio,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -25,9 +25,10 @@ use discovery::{
     kubernetes::{self, Access, KubernetesConfig},
     static_file::{self, StaticConfig},
 };
+use futures_util::future::join_all;
 use keys::{key_file, store, token::JoinToken};
 use memberlist::Key;
-use net::{connector::Address, resolver::Resolver};
+use net::{command::SECRETS, connector::Address, lock, resolver::Resolver};
 use proptest::{
     prelude::any,
     strategy::{Strategy, ValueTree as _},
@@ -43,6 +44,7 @@ use sidecar::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    process::Command,
     sync::watch,
     time::sleep,
 };
@@ -97,26 +99,17 @@ fn broken_files() -> Vec<Vec<u8>> {
 /// Copies of the document, each with `value` in place of another part.
 fn with_misplaced(document: &Value, value: &Value) -> Vec<Value> {
     let mut copies = vec![value.clone()];
-    match document {
-        Value::Object(fields) => {
-            for (key, part) in fields {
-                for part in with_misplaced(part, value) {
-                    let mut copy = document.clone();
-                    copy[key] = part;
-                    copies.push(copy);
-                }
-            }
+    let keys = match document {
+        Value::Object(fields) => fields.keys().cloned().collect(),
+        Value::Array(parts) => (0..parts.len()).map(|index| index.to_string()).collect(),
+        _ => Vec::new(),
+    };
+    for pointer in keys.iter().map(|key| format!("/{key}")) {
+        for part in with_misplaced(document.pointer(&pointer).unwrap(), value) {
+            let mut copy = document.clone();
+            *copy.pointer_mut(&pointer).unwrap() = part;
+            copies.push(copy);
         }
-        Value::Array(parts) => {
-            for (index, part) in parts.iter().enumerate() {
-                for part in with_misplaced(part, value) {
-                    let mut copy = document.clone();
-                    copy[index] = part;
-                    copies.push(copy);
-                }
-            }
-        }
-        _ => {}
     }
     copies
 }
@@ -125,10 +118,8 @@ fn with_misplaced(document: &Value, value: &Value) -> Vec<Value> {
 fn broken_documents(document: &Value) -> Vec<Vec<u8>> {
     let key = pem("PRIVATE KEY", KEY);
     let values = [json!(key), json!([key]), json!({ &*key: key })];
-    let copies = values
-        .iter()
-        .flat_map(|value| with_misplaced(document, value));
-    let copies = copies.map(|copy| copy.to_string().into_bytes());
+    let copies = values.map(|value| with_misplaced(document, &value));
+    let copies = copies.iter().flatten().map(|copy| copy.to_string().into());
     copies.chain(broken_files()).collect()
 }
 
@@ -139,9 +130,7 @@ struct Log;
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut log = LOG.lock().unwrap_or_else(PoisonError::into_inner);
-        log.extend_from_slice(bytes);
-        Ok(bytes.len())
+        lock(&LOG).write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -149,61 +138,57 @@ impl io::Write for Log {
     }
 }
 
-fn log() -> String {
-    let log = LOG.lock().unwrap_or_else(PoisonError::into_inner);
-    String::from_utf8_lossy(&log).into_owned()
-}
-
-/// Waits until the log has one more line with this text.
-async fn logged(word: &str, act: impl Future<Output = ()>) {
-    let lines = || log().matches(word).count();
-    let before = lines();
-    let more = async {
-        while lines() == before {
+/// Runs a task until it has logged a line with this word, and returns the log.
+async fn logged(word: &str, task: impl Future<Output = ()>) -> String {
+    let log = || String::from_utf8_lossy(&lock(&LOG)).into_owned();
+    let has_line = async {
+        while !log().contains(word) {
             sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
-        () = act => {}
-        waited = tokio::time::timeout(PATIENCE, more) => waited.expect(word),
+    () = task => {}
+    waited = tokio::time::timeout(PATIENCE, has_line) => waited.expect(word),
     }
+    take_log()
+}
+
+fn take_log() -> String {
+    String::from_utf8_lossy(&std::mem::take(&mut *lock(&LOG))).into_owned()
 }
 
 /// Errors of one kind of file.
 #[derive(Default)]
-struct Said {
-    text: String,
-    errors: usize,
-}
+struct Errors(String);
 
-impl Said {
+impl Errors {
     fn add<T>(&mut self, result: Result<T, impl Display + Debug>) {
         if let Err(error) = result {
-            self.errors += 1;
-            writeln!(self.text, "{error}\n{error:?}").unwrap();
+            self.0 += &format!("{error}\n{error:?}\n");
         }
     }
+}
 
-    /// Searches errors and log for parts of the key.
-    fn check(&self, kind: &str) {
-        assert!(self.errors > 0, "{kind}: nothing is wrong");
-        // Most lines are there many times.
-        let log = log();
-        LOG.lock().unwrap().clear();
-        let logged = log
-            .lines()
-            .map(|line| line.split_once(" level=").map_or(line, |parts| parts.1));
-        let lines: BTreeSet<&str> = logged.chain(self.text.lines()).collect();
-        let said = Vec::from_iter(lines).join("\n");
-        let base64 = BASE64.encode(KEY);
-        let wide = base64.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let secrets = [base64.into_bytes(), wide, KEY.to_vec()];
-        expect_hidden(kind, &said, &secrets);
-    }
+/// Collects the errors of one kind of file, and searches them and the log for parts of the key.
+async fn check(kind: &str, collect: impl AsyncFn(&Path, &mut Errors)) {
+    let (directory, mut errors) = (tempfile::tempdir().unwrap(), Errors::default());
+    collect(directory.path(), &mut errors).await;
+    assert!(!errors.0.is_empty(), "{kind}: no error");
+    let base64 = BASE64.encode(KEY);
+    let wide = base64.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let secrets = [base64.into_bytes(), wide, KEY.to_vec()];
+    expect_hidden(kind, &(errors.0 + &take_log()), &secrets);
 }
 
 /// Searches a text for parts of the secrets, in any encoding.
-fn expect_hidden(kind: &str, said: &str, secrets: &[Vec<u8>]) {
+fn expect_hidden(kind: &str, output: &str, secrets: &[Vec<u8>]) {
+    // A scan for each form would be slow, so a form is searched for only if the output has a window with its checksum.
+
+    let checksum = |part: &[u8]| crc32fast::hash(&part[..PART_BYTES]) as usize >> 8;
+    let mut checksums = vec![false; 1 << 24];
+    for window in output.as_bytes().windows(PART_BYTES) {
+        checksums[checksum(window)] = true;
+    }
     for secret in secrets {
         for part in secret.windows(PART_BYTES).step_by(PART_DISTANCE) {
             let numbers: Vec<_> = part.iter().map(u8::to_string).collect();
@@ -218,9 +203,11 @@ fn expect_hidden(kind: &str, said: &str, secrets: &[Vec<u8>]) {
                 hex,
                 BASE64.encode(part),
             ];
-            for form in forms {
-                let is_there = said.contains(&form);
-                let line = said.lines().find(|line| is_there && line.contains(&form));
+            for form in forms
+                .iter()
+                .filter(|form| checksums[checksum(form.as_bytes())])
+            {
+                let line = output.lines().find(|line| line.contains(form));
                 assert_eq!(line, None, "{kind}: {form}");
             }
         }
@@ -243,11 +230,6 @@ async fn server() -> (u16, AbortOnDropHandle<()>) {
     (port, AbortOnDropHandle::new(accepting))
 }
 
-fn address(port: u16) -> Address {
-    let host = "127.0.0.1".to_owned();
-    Address { host, port }
-}
-
 async fn ask_kubernetes(access: Access) -> Result<(), String> {
     let config = KubernetesConfig {
         access,
@@ -256,12 +238,14 @@ async fn ask_kubernetes(access: Access) -> Result<(), String> {
         timeout: PATIENCE,
         hold: None,
     };
-    let asked = kubernetes::preview(config, "n1", Resolver::default());
-    asked.await.map(drop).map_err(|problem| problem.to_string())
+    let preview = kubernetes::preview(config, "n1", Resolver::default());
+    preview
+        .await
+        .map(drop)
+        .map_err(|problem| problem.to_string())
 }
 
-async fn api_certificate_and_key(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn api_certificate_and_key(dir: &Path, errors: &mut Errors) {
     let [good, key, bad] = ["good.pem", "good.key", "bad.pem"].map(|name| dir.join(name));
     fs::write(&good, pem("CERTIFICATE", CERTIFICATE)).unwrap();
     fs::write(&key, pem("PRIVATE KEY", KEY)).unwrap();
@@ -273,66 +257,48 @@ async fn api_certificate_and_key(dir: &Path) -> Said {
             let (_reloads_tx, reloads_rx) = watch::channel(0);
             let files = TlsFiles { certificate, key };
             let following = follower.follow(files, reloads_rx);
-            logged("API", following).await;
-            said.errors += 1;
+            errors.0 += &logged("API", following).await;
         }
     }
-    said
 }
 
-async fn api_tokens(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn api_tokens(dir: &Path, errors: &mut Errors) {
     let file = dir.join("tokens");
     for content in broken_files() {
         fs::write(&file, content).unwrap();
         let (tokens_tx, _tokens_rx) = watch::channel(Arc::default());
         let following = api_tokens::follow(file.clone(), tokens_tx, CancellationToken::new());
-        logged("API token", following).await;
-        said.errors += 1;
+        errors.0 += &logged("API token", following).await;
     }
-    said
 }
 
-async fn gossip_keys(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn gossip_keys(dir: &Path, errors: &mut Errors) {
     let stored = json!({ "revision": 1, "protection": "private", "key": "", "old": [""] });
     for content in broken_documents(&stored) {
         fs::write(dir.join("keys"), &content).unwrap();
-        said.add(key_file::load_file(&dir.join("keys")).await);
+        errors.add(key_file::load_file(&dir.join("keys")).await);
         fs::write(dir.join(store::FILE), &content).unwrap();
-        said.add(store::read(dir));
+        errors.add(store::read(dir));
     }
-    said
 }
 
-async fn engine_certificates(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn engine_certificates(dir: &Path, errors: &mut Errors) {
     let (port, _server) = server().await;
-    let endpoint = Endpoint::Tcp {
-        host: "127.0.0.1".to_owned(),
-        port,
-        encryption: Encryption::Tls {
-            certificates: Some(dir.to_owned()),
-        },
-    };
+    let certificates = Some(dir.to_owned());
+    let url = format!("tcp://127.0.0.1:{port}");
+    let endpoint = Endpoint::with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
     for content in broken_files() {
         for broken in ["ca.pem", "cert.pem", "key.pem"] {
-            for (name, label, der) in [
-                ("ca.pem", "CERTIFICATE", CERTIFICATE),
-                ("cert.pem", "CERTIFICATE", CERTIFICATE),
-                ("key.pem", "PRIVATE KEY", KEY),
-            ] {
-                fs::write(dir.join(name), pem(label, der)).unwrap();
-            }
+            fs::write(dir.join("ca.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
+            fs::write(dir.join("cert.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
+            fs::write(dir.join("key.pem"), pem("PRIVATE KEY", KEY)).unwrap();
             fs::write(dir.join(broken), &content).unwrap();
-            said.add(ping_engine(&endpoint, &Resolver::default(), PATIENCE).await);
+            errors.add(ping_engine(&endpoint, &Resolver::default(), PATIENCE).await);
         }
     }
-    said
 }
 
-async fn kubeconfig(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn kubeconfig(dir: &Path, errors: &mut Errors) {
     let (port, _server) = server().await;
     let (config, file) = (dir.join("config"), dir.join("file"));
     let with_user = |user: Value| {
@@ -356,7 +322,7 @@ async fn kubeconfig(dir: &Path) -> Said {
     ] {
         for content in broken_documents(&with_user(user)) {
             fs::write(&config, content).unwrap();
-            said.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
+            errors.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
         }
     }
     for content in broken_files() {
@@ -371,32 +337,28 @@ async fn kubeconfig(dir: &Path) -> Said {
             json!({ "exec": { "command": "cat", "args": [file] } }),
         ] {
             fs::write(&config, with_user(user).to_string()).unwrap();
-            said.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
+            errors.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
         }
     }
-    said
 }
 
-async fn service_account(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn service_account(dir: &Path, errors: &mut Errors) {
     let (port, _server) = server().await;
     for content in broken_files() {
         for (token, authority) in [(&content[..], &b""[..]), (b"token", &content)] {
             fs::write(dir.join("token"), token).unwrap();
             fs::write(dir.join("ca.crt"), authority).unwrap();
             let access = Access::Account {
-                server: address(port),
+                server: Address::parse(&format!("127.0.0.1:{port}")).unwrap(),
                 has_tls: true,
                 directory: dir.to_owned(),
             };
-            said.add(ask_kubernetes(access).await);
+            errors.add(ask_kubernetes(access).await);
         }
     }
-    said
 }
 
-async fn static_services(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn static_services(dir: &Path, errors: &mut Errors) {
     let config = StaticConfig {
         path: dir.join("static.json"),
         hostname: "n1".to_owned(),
@@ -415,7 +377,7 @@ async fn static_services(dir: &Path) -> Said {
     }]);
     for content in broken_documents(&document) {
         fs::write(&config.path, content).unwrap();
-        said.add(static_file::read(&config).await);
+        errors.add(static_file::read(&config).await);
     }
     // A valid file.
     let key = HEXLOWER.encode(KEY);
@@ -423,66 +385,58 @@ async fn static_services(dir: &Path) -> Said {
     let document = json!([{ "Service": { "Name": "a" }, "Check": check }]);
     fs::write(&config.path, document.to_string()).unwrap();
     let read = static_file::read(&config).await.unwrap();
-    writeln!(said.text, "{read:?}").unwrap();
-    said
+    assert!(!errors.0.is_empty());
+    errors.0 += &format!("{read:?}");
 }
 
-async fn settings(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn settings(dir: &Path, errors: &mut Errors) {
     let envoy = json!({ "a": {
         "connect_timeout": "1s", "max_connections": 1, "outlier_detection": { "interval": "1s" },
     } });
     for content in broken_documents(&envoy) {
-        said.add(SettingsByService::parse(&String::from_utf8_lossy(&content)));
+        errors.add(SettingsByService::parse(&String::from_utf8_lossy(&content)));
     }
     let file = dir.join("haproxy-api.toml");
-    let variables = [("HAPROXY_API_CONFIG_FILE", file.display().to_string())];
-    let variables = variables
-        .map(|(name, value)| (name.to_owned(), value))
-        .into();
+    let variables = [("HAPROXY_API_CONFIG_FILE".into(), file.display().to_string())].into();
     let key = json!(pem("PRIVATE KEY", KEY));
-    let misplaced = [
-        "a",
-        "haproxy",
-        "haproxy.user.a",
-        "haproxy_api.bind_port",
-        "sidecar.subscribe",
-    ];
+    let misplaced = "a haproxy haproxy.user.a haproxy_api.bind_port sidecar.subscribe".split(' ');
     let misplaced = misplaced.map(|place| format!("{place} = {key}").into_bytes());
     let unknown = format!("haproxy.{key} = 1").into_bytes();
     for content in broken_files().into_iter().chain(misplaced).chain([unknown]) {
         fs::write(&file, content).unwrap();
-        said.add(Settings::read(HaproxyApiFlags::default(), &variables));
+        errors.add(Settings::read(HaproxyApiFlags::default(), &variables));
     }
-    said
 }
 
 /// Secrets in variables, as they are and broken.
-async fn variables(_: &Path) -> Said {
-    let mut said = Said::default();
+async fn variables(_: &Path, errors: &mut Errors) {
     for content in broken_files() {
         let content = String::from_utf8_lossy(&content);
-        for name in [
-            "SIDECAR_JOIN",
-            "SIDECAR_GOSSIP_KEY",
-            "SIDECAR_API_TOKEN",
-            "SIDECAR_API_TLS_CERT",
-        ] {
+        for name in SECRETS.iter().copied().chain(["SIDECAR_API_TLS_CERT"]) {
             let variables = BTreeMap::from([(name.to_owned(), content.clone().into_owned())]);
             let resolved = Config::resolve(&Flags::new(), &variables, "n1");
-            said.add(resolved.map_err(|errors| format!("{errors:?}")));
+            errors.add(resolved.map_err(|errors| format!("{errors:?}")));
         }
     }
-    said
+}
+
+fn program(dir: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sidecar"));
+    command.args(arguments).current_dir(dir).env_clear();
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn output_of(mut command: Command) -> String {
+    let output = command.output().await.unwrap();
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 /// The certificates and tokens of operators' commands.
-async fn commands(dir: &Path) -> Said {
-    let mut said = Said::default();
+async fn commands(dir: &Path, errors: &mut Errors) {
     let (port, _server) = server().await;
     let (file, agent) = (dir.join("file"), format!("https://127.0.0.1:{port}"));
-    let path: PathBuf = file.clone();
-    let path = path.to_str().unwrap();
+    let path = file.to_str().unwrap();
     for content in broken_files() {
         fs::write(&file, content).unwrap();
         for (arguments, variable) in [
@@ -491,41 +445,27 @@ async fn commands(dir: &Path) -> Said {
             (&["--addr", &agent], "SSL_CERT_FILE"),
             (&[], "SIDECAR_API_TLS_CERT"),
         ] {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_sidecar"));
-            command.arg("members").args(arguments);
-            command.env_clear().env(variable, path);
+            let mut command = program(dir, &["members"]);
+            command.args(arguments).env(variable, path);
             command.env("SIDECAR_HTTP_BIND", format!("127.0.0.1:{port}"));
-            let output = tokio::task::spawn_blocking(move || command.output()).await;
-            let output = output.unwrap().unwrap();
-            said.add::<()>(Err(String::from_utf8_lossy(&output.stderr)));
+            errors.0 += &output_of(command).await;
         }
     }
-    said
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_error_and_no_log_line_repeats_a_secret() {
     logging::start_with(tracing::Level::TRACE, LogFormat::Text, || Log);
-    macro_rules! check {
-        ($($kind:ident),+ $(,)?) => {
-            $(
-                let directory = tempfile::tempdir().unwrap();
-                $kind(directory.path()).await.check(stringify!($kind));
-            )+
-        };
-    }
-    check!(
-        api_certificate_and_key,
-        api_tokens,
-        gossip_keys,
-        engine_certificates,
-        kubeconfig,
-        service_account,
-        static_services,
-        settings,
-        variables,
-        commands,
-    );
+    check("API certificate and key", api_certificate_and_key).await;
+    check("API tokens", api_tokens).await;
+    check("gossip keys", gossip_keys).await;
+    check("engine certificates", engine_certificates).await;
+    check("kubeconfig", kubeconfig).await;
+    check("service account", service_account).await;
+    check("static services", static_services).await;
+    check("settings", settings).await;
+    check("variables", variables).await;
+    check("commands", commands).await;
 }
 
 /// Number of agents, each with other secrets; all but the first have a broken file or variable.
@@ -660,24 +600,13 @@ fn secret_settings(random: &mut Random, port: u16, is_first: bool) -> (Texts, Te
     (variables, files)
 }
 
-/// Ends the process when it is dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Fails only if it has ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 async fn get(port: u16, path: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 async fn free_port() -> u16 {
@@ -685,51 +614,38 @@ async fn free_port() -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-/// Runs an agent, and returns its log with the answers of its API and the output of commands.
-async fn everything_said(dir: &Path, variables: &Texts, port: u16) -> String {
+/// Runs an agent, and returns its log with the responses of its API and the output of commands.
+async fn all_output(dir: &Path, variables: &Texts, port: u16) -> String {
     let (api, gossip) = (free_port().await, free_port().await);
     let own = [
-        ("PATH", "/usr/bin:/bin".to_owned()),
-        ("SIDECAR_HTTP_BIND", format!("127.0.0.1:{api}")),
-        ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1".to_owned()),
-        ("SIDECAR_BIND_PORT", gossip.to_string()),
-        ("SIDECAR_BIND_IP", "127.0.0.1".to_owned()),
-        ("SIDECAR_PROXY", "none".to_owned()),
-        ("SIDECAR_ENVOY_ADMIN", String::new()),
-        ("ENVOY_USE_GRPC_API", "false".to_owned()),
-        (
-            "SIDECAR_DISCOVERY",
-            "docker,static,kubernetes_api".to_owned(),
-        ),
-        ("K8S_KUBE_API_IP", "127.0.0.1".to_owned()),
-        ("K8S_KUBE_API_PORT", port.to_string()),
-        ("K8S_KUBE_TIMEOUT", "100ms".to_owned()),
-        ("K8S_CREDS_PATH", dir.display().to_string()),
-        ("DOCKER_URL", format!("tcp://127.0.0.1:{port}")),
-        ("DOCKER_CERT_PATH", dir.display().to_string()),
-        ("STATIC_CONFIG_FILE", "static.json".to_owned()),
-        ("SIDECAR_STATE_DIR", dir.join("state").display().to_string()),
-        ("SIDECAR_LOGGING_LEVEL", "debug".to_owned()),
+        ("PATH", "/usr/bin:/bin"),
+        ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{api}")),
+        ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1"),
+        ("SIDECAR_BIND_PORT", &gossip.to_string()),
+        ("SIDECAR_BIND_IP", "127.0.0.1"),
+        ("SIDECAR_PROXY", "none"),
+        ("SIDECAR_ENVOY_ADMIN", ""),
+        ("ENVOY_USE_GRPC_API", "false"),
+        ("SIDECAR_DISCOVERY", "docker,static,kubernetes_api"),
+        ("K8S_KUBE_API_IP", "127.0.0.1"),
+        ("K8S_KUBE_API_PORT", &port.to_string()),
+        ("K8S_KUBE_TIMEOUT", "100ms"),
+        ("K8S_CREDS_PATH", dir.to_str().unwrap()),
+        ("DOCKER_URL", &format!("tcp://127.0.0.1:{port}")),
+        ("DOCKER_CERT_PATH", dir.to_str().unwrap()),
+        ("SIDECAR_STATE_DIR", &format!("{}/state", dir.display())),
+        ("SIDECAR_LOGGING_LEVEL", "debug"),
     ];
     let program = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sidecar"));
-        command
-            .args(arguments)
-            .current_dir(dir)
-            .stdin(Stdio::null());
-        command
-            .env_clear()
-            .envs(own.iter().chain(variables).cloned());
+        let mut command = program(dir, arguments);
+        command.envs(own).envs(variables.clone());
         command
     };
-    let log = dir.join("log");
-    let mut agent = program(&[]);
-    agent.stderr(fs::File::create(&log).unwrap());
-    let mut agent = Running(agent.spawn().unwrap());
-    let mut said = String::new();
+    let log = fs::File::create(dir.join("log")).unwrap();
+    let mut agent = program(&[]).stderr(log).spawn().unwrap();
     let is_ready = async {
         // An agent with invalid settings ends.
-        while agent.0.try_wait().unwrap().is_none() {
+        while agent.try_wait().unwrap().is_none() {
             if get(api, "/health").await.is_ok() {
                 return true;
             }
@@ -738,41 +654,30 @@ async fn everything_said(dir: &Path, variables: &Texts, port: u16) -> String {
         false
     };
     let is_ready = tokio::time::timeout(PATIENCE, is_ready).await.unwrap();
-    let commands = COMMANDS.map(|arguments| {
-        let mut command = program(arguments);
-        tokio::task::spawn_blocking(move || command.output())
-    });
-    for output in commands {
-        let output = output.await.unwrap().unwrap();
-        said += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
-    }
+    let commands = COMMANDS.map(|arguments| output_of(program(arguments)));
+    let mut output = join_all(commands).await.concat();
     for path in PATHS.iter().filter(|_| is_ready) {
-        said += &get(api, path).await.unwrap();
+        output += &get(api, path).await.unwrap();
     }
-    drop(agent);
-    said + &fs::read_to_string(log).unwrap()
+    agent.kill().await.unwrap();
+    output + &fs::read_to_string(dir.join("log")).unwrap()
 }
 
 /// Runs itself in a network namespace of its own: a broken URL or check may name any host.
-#[test]
-fn no_output_of_an_agent_has_its_random_secrets() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_output_of_an_agent_has_its_random_secrets() {
     const ISOLATED: &str = "SIDECAR_TEST_IS_ISOLATED";
     if std::env::var_os(ISOLATED).is_some() {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        return runtime.block_on(search_output_of_agents());
+        return search_output_of_agents().await;
     }
     let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --nocapture";
     let mut isolated = Command::new("unshare");
     isolated.args(["--map-root-user", "--net", "sh", "-c", script]);
     isolated.arg(std::env::current_exe().unwrap());
     isolated.arg("no_output_of_an_agent_has_its_random_secrets");
-    let output = isolated.env(ISOLATED, "").output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&said)
-    );
+    isolated.env(ISOLATED, "");
+    let output = output_of(isolated).await;
+    assert!(output.contains("test result: ok. 1 passed"), "{output}");
 }
 
 async fn search_output_of_agents() {
@@ -804,11 +709,14 @@ async fn search_output_of_agents() {
                 variables.push((name, path.display().to_string()));
             }
         }
-        let said = everything_said(dir, &variables, port).await;
+        let output = all_output(dir, &variables, port).await;
         if number == 0 {
-            assert!(said.contains("UrlListener(http://…@127.0.0.1"), "{said}");
+            assert!(
+                output.contains("UrlListener(http://…@127.0.0.1"),
+                "{output}"
+            );
         }
-        expect_hidden(broken, &said, &random.secrets);
+        expect_hidden(broken, &output, &random.secrets);
         random.secrets.clear();
     }
 }

@@ -16,7 +16,7 @@ fn read(path: &Path) -> String {
 }
 
 /// Collects the sources of the program, without tests and simulators.
-fn sources(dir: &Path, found: &mut Vec<String>) {
+fn sources(dir: &Path, codes: &mut Vec<String>) {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     for entry in entries.flatten() {
         let path = entry.path();
@@ -25,11 +25,11 @@ fn sources(dir: &Path, found: &mut Vec<String>) {
             continue;
         }
         if path.is_dir() {
-            sources(&path, found);
+            sources(&path, codes);
         } else if name.ends_with(".rs") {
             let text = read(&path);
             let code = text.split("\n#[cfg(test)]\nmod tests {").next();
-            found.push(code.unwrap_or_default().to_owned());
+            codes.push(code.unwrap_or_default().to_owned());
         }
     }
 }
@@ -135,6 +135,6 @@ fn messages_are_extracted_from_fields_and_continued_lines() {
         warn!(seen = f("inner"), // "a comment"
             "{} of {{it}}", 1);
     "#;
-    let found: Vec<String> = messages(code, "warn!(").map(|it| beginning(&it)).collect();
-    assert_eq!(found, ["cannot do … here", "… of"]);
+    let beginnings: Vec<String> = messages(code, "warn!(").map(|it| beginning(&it)).collect();
+    assert_eq!(beginnings, ["cannot do … here", "… of"]);
 }
