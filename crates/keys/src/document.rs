@@ -79,14 +79,19 @@ pub struct KeyDocument {
 impl KeyDocument {
     /// The keys of a cluster that begins with this token.
     pub fn of(token: &JoinToken) -> Self {
+        Self::new(token.key.clone(), token.is_open)
+    }
+
+    /// The keys of a cluster that begins with this key; `is_open` if its gossip stays in plain text for now.
+    pub fn new(key: Key, is_open: bool) -> Self {
         Self {
             revision: 0,
-            protection: if token.is_open {
+            protection: if is_open {
                 Protection::Open
             } else {
                 Protection::Private
             },
-            key: token.key.clone(),
+            key,
             next: None,
             old: Vec::new(),
             retired: Vec::new(),
@@ -313,10 +318,8 @@ pub(crate) mod tests {
         let stored = StoredKeys::decode(&stored.encode()).unwrap();
         assert_eq!(KeyDocument::resumed(Some(&stored), &token(0)), document);
         assert_ne!(KeyDocument::resumed(Some(&stored), &token(1)), document);
-        assert!(
-            !document.encode().contains("token"),
-            "other agents do not need it"
-        );
+        // Other agents do not need it.
+        assert!(!document.encode().contains("token"));
     }
 
     #[test]
@@ -331,11 +334,7 @@ pub(crate) mod tests {
 
     #[test]
     fn the_serialised_form_is_stable() {
-        let short = JoinToken {
-            key: Key::new(&[0; 16]).unwrap(),
-            ..token(0)
-        };
-        let document = KeyDocument::of(&short);
+        let document = KeyDocument::new(Key::new(&[0; 16]).unwrap(), false);
         let text = r#"{"version":1,"revision":0,"protection":"private","key":"AAAAAAAAAAAAAAAAAAAAAA==","next":null,"old":[],"retired":[]}"#;
         assert_eq!(*document.encode(), text);
         assert_eq!(KeyDocument::decode(text), Some(document));

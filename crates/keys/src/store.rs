@@ -411,16 +411,16 @@ mod tests {
     use super::*;
     use crate::document::tests::token;
 
+    fn open(directory: &Path, fill: u8) -> KeyStore {
+        KeyStore::open(StateDirectory::open(directory, true), &token(fill), "h1")
+    }
+
     #[test]
     fn an_unreadable_file_is_kept() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         fs::write(path(FILE), "of a later version").unwrap();
-        let store = KeyStore::open(
-            StateDirectory::open(directory.path(), true),
-            &token(1),
-            "web-01",
-        );
+        let store = open(directory.path(), 1);
         assert_eq!(*store.document().primary(), token(1).key);
         let stored = read(directory.path()).unwrap().unwrap();
         assert_eq!(stored.document, store.document());
@@ -431,13 +431,7 @@ mod tests {
     #[test]
     fn the_keys_of_another_cluster_are_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |fill| {
-            KeyStore::open(
-                StateDirectory::open(directory.path(), true),
-                &token(fill),
-                "web-01",
-            )
-        };
+        let open = |fill| open(directory.path(), fill);
         let text = |name| fs::read_to_string(directory.path().join(name)).unwrap();
         open(1);
         let before = text(FILE);
@@ -452,13 +446,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let missing = Proof::create(directory.path()).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        let open = || {
-            KeyStore::open(
-                StateDirectory::open(directory.path(), true),
-                &token(1),
-                "web-01",
-            )
-        };
+        let open = || open(directory.path(), 1);
         let store = open();
         let proofs = directory.path().join(PROOFS);
         let mode = fs::metadata(&proofs).unwrap().permissions().mode();

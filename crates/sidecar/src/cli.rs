@@ -9,7 +9,7 @@ use clap::{
 
 use crate::{
     client::{self, EXIT_CODES_HELP, Exit},
-    config::{AgentFlags, variables},
+    config::{AgentFlags, row::Variable, variables},
     haproxy_api::settings::HaproxyApiFlags,
 };
 use net::suggest::Vocabulary;
@@ -155,7 +155,7 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
     let variable = name.filter(|_| path == "sidecar").and_then(setting);
     let remedy = match (variable, context(ContextKind::SuggestedArg)) {
         (Some(variable), _) => match variable.flag {
-            Some(flag) => format!("use --{flag}, or set {}", variable.name),
+            Some(flag) => format!("use --{}, or set {}", flag.long, variable.name),
             None => format!("set the variable {}", variable.name),
         },
         (None, Some(suggested)) => format!("did you mean {suggested}?"),
@@ -205,7 +205,7 @@ fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) 
 
 /// Returns the setting whose variable resembles a flag. The common prefix does not count, as every name would be
 /// similar with it.
-fn setting(flag: &str) -> Option<&'static variables::Variable> {
+fn setting(flag: &str) -> Option<&'static Variable> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();
     let names: Vocabulary<'_> = all.clone().map(|variable| short(variable.name)).collect();
@@ -233,9 +233,7 @@ mod tests {
         let help = help.unwrap_err().to_string();
         for variable in variables::VARIABLES {
             assert!(help.contains(variable.name), "{}", variable.name);
-            if let Some(flag) = variable.flag {
-                assert!(help.contains(&format!("--{flag}")), "{flag}");
-            }
+            assert!(help.contains(&format!("--{}", variable.flag_name())));
         }
     }
 
@@ -245,62 +243,36 @@ mod tests {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
             complaint(&error, line.split(' ').skip(1).map(OsString::from))
         };
-        for (line, expected) in [
-            (
-                "sidecar --seeds 10.0.0.1",
-                "unknown flag --seeds; use --cluster-ip, or set SIDECAR_SEEDS",
-            ),
-            (
-                "sidecar --node-name=a",
-                "unknown flag --node-name; set the variable SIDECAR_NODE_NAME",
-            ),
-            (
-                "sidecar members --addres x",
-                "unknown flag --addres; did you mean --addr?",
-            ),
-            (
-                "sidecar --frobnicate",
-                "unknown flag --frobnicate; `sidecar --help` lists all flags, `sidecar help variables` all settings",
-            ),
-            (
-                "sidecar --jsn",
-                "unknown flag --jsn; `sidecar --help` lists all flags, `sidecar help variables` all settings",
-            ),
-            (
-                "sidecar --clustr-name a",
-                "unknown flag --clustr-name; use --cluster-name, or set SIDECAR_CLUSTER_NAME",
-            ),
-            (
-                "sidecar config --jsn",
-                "unknown flag --jsn; did you mean --json?",
-            ),
-            (
-                "sidecar join-token --json",
-                "unknown flag --json; `sidecar join-token --help` lists all flags",
-            ),
-            (
-                "sidecar static check --seeds",
-                "unknown flag --seeds; `sidecar static check --help` lists all flags",
-            ),
-            (
-                "sidecar start",
-                "unknown command start; `sidecar` without a command starts the agent",
-            ),
-            (
-                "sidecar membrs",
-                "unknown command membrs; did you mean members?",
-            ),
-            (
-                "sidecar stop",
-                "unknown command stop; `sidecar --help` lists all commands",
-            ),
-            (
-                "sidecar static chek",
-                "unknown command chek; did you mean check?",
-            ),
-        ] {
-            assert_eq!(complaint(line).as_deref(), Some(expected), "{line}");
-        }
+        let lines = [
+            "sidecar --seeds 10.0.0.1",
+            "sidecar --node-name=a",
+            "sidecar members --addres x",
+            "sidecar --frobnicate",
+            "sidecar --jsn",
+            "sidecar --clustr-name a",
+            "sidecar config --jsn",
+            "sidecar join-token --json",
+            "sidecar static check --seeds",
+            "sidecar start",
+            "sidecar membrs",
+            "sidecar stop",
+            "sidecar static chek",
+        ];
+        expect_test::expect![[r#"
+            unknown flag --seeds; use --cluster-ip, or set SIDECAR_SEEDS
+            unknown flag --node-name; set the variable SIDECAR_NODE_NAME
+            unknown flag --addres; did you mean --addr?
+            unknown flag --frobnicate; `sidecar --help` lists all flags, `sidecar help variables` all settings
+            unknown flag --jsn; `sidecar --help` lists all flags, `sidecar help variables` all settings
+            unknown flag --clustr-name; use --cluster-name, or set SIDECAR_CLUSTER_NAME
+            unknown flag --jsn; did you mean --json?
+            unknown flag --json; `sidecar join-token --help` lists all flags
+            unknown flag --seeds; `sidecar static check --help` lists all flags
+            unknown command start; `sidecar` without a command starts the agent
+            unknown command membrs; did you mean members?
+            unknown command stop; `sidecar --help` lists all commands
+            unknown command chek; did you mean check?"#]]
+        .assert_eq(&lines.map(|line| complaint(line).unwrap()).join("\n"));
         for line in ["sidecar keygen --bytes 7", "sidecar keygen 7"] {
             assert_eq!(complaint(line), None, "{line}");
         }
@@ -323,15 +295,5 @@ mod tests {
             });
             assert_eq!(bytes, expected, "{line}");
         }
-    }
-
-    #[test]
-    fn go_sidecars_flags_are_supported() {
-        let line = "sidecar -a 10.0.0.1 -c a -c b:7000 -n prod -d docker -d static -l debug -p";
-        let cli = Cli::parse_from(line.split(' '));
-        let flags = cli.agent.given();
-        assert_eq!(flags["cluster-ip"], ["a", "b:7000"]);
-        assert_eq!(flags["discover"], ["docker", "static"]);
-        assert_eq!(flags["cpuprofile"], ["true"]);
     }
 }

@@ -18,6 +18,8 @@ use sidecar::{
     static_check,
 };
 
+const UNUSABLE: &str = "the configuration is not usable";
+
 fn main() -> ExitCode {
     let exit = match Cli::try_parse() {
         Ok(cli) => run(&cli).unwrap_or_else(|error| {
@@ -49,12 +51,8 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
     match &cli.command {
         None => run_agent(cli)?,
         Some(Command::Client(command)) => {
-            return Ok(block_on(client::run(
-                command,
-                &cli.agent,
-                Cli::command,
-                output,
-            ))??);
+            let running = client::run(command, &cli.agent, Cli::command, output);
+            return Ok(block_on(running)??);
         }
         Some(Command::Config { json }) => block_on(print_config(cli, *json, output))??,
         Some(Command::Keygen { bytes }) => {
@@ -137,7 +135,7 @@ fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
 
 fn unusable(errors: &[ConfigError]) -> anyhow::Error {
     let lines: Vec<String> = errors.iter().map(|error| format!("\n  {error}")).collect();
-    anyhow::anyhow!("the configuration is not usable:{}", lines.concat())
+    anyhow::anyhow!("{UNUSABLE}:{}", lines.concat())
 }
 
 /// Prints the settings. Refuses those with which the agent starts but is of no use to other hosts, too.
@@ -151,12 +149,9 @@ async fn print_config(cli: &Cli, json: bool, output: &mut Output) -> anyhow::Res
         Err(_) => None,
     };
     if json {
-        let printed = output.json(&config::print::json(&outcome, running.as_ref())?);
+        let printed = output.json(&config::print::json(&outcome, running.as_ref()));
         let problems = outcome.err().unwrap_or_default().len();
-        anyhow::ensure!(
-            problems == 0,
-            "the configuration is not usable: it has {problems} problems"
-        );
+        anyhow::ensure!(problems == 0, "{UNUSABLE}: it has {problems} problems");
         return Ok(printed?);
     }
     let config = outcome.map_err(|errors| unusable(&errors))?;

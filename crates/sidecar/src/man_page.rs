@@ -46,7 +46,7 @@ pub fn render(mut program: Command) -> String {
     page.heading("SH", "ENVIRONMENT");
     page.text("Settings of the agent. A flag overrides its variable.");
     for variable in VARIABLES {
-        let flag = variable.flag.map(|flag| format!("--{flag}"));
+        let flag = variable.flag.map(|flag| format!("--{}", flag.long));
         let notes = [
             ("Default", variable.default),
             ("Flag", &flag.unwrap_or_default()),

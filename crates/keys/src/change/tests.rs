@@ -7,7 +7,7 @@ use cluster::query::{QueryResponder, Topic};
 use memberlist::{Handle, Keyring};
 use tempfile::TempDir;
 
-use super::*;
+use super::{KeyChange::*, *};
 use crate::{document::tests::token, store::answer_with_own_keys};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -114,11 +114,8 @@ async fn simultaneous_rotations_agree_and_list_no_host() {
     let [a, b, c] = three().await;
     for _ in 0..10 {
         let before = a.store.document();
-        tokio::join!(
-            a.expect(KeyChange::Rotate, true, &[]),
-            b.expect(KeyChange::Rotate, true, &[]),
-        );
-        c.expect(KeyChange::Finish, true, &[]).await;
+        tokio::join!(a.expect(Rotate, true, &[]), b.expect(Rotate, true, &[]),);
+        c.expect(Finish, true, &[]).await;
         let after = a.store.document();
         assert_ne!(after.primary(), before.primary());
         assert!([&b, &c].iter().all(|it| it.store.document() == after));
@@ -133,11 +130,11 @@ async fn members_that_left_block_the_end_of_a_rotation_on_every_host() {
     a.until_members_are(2).await;
     b.until_members_are(2).await;
     let away = [("c", Problem::Away)];
-    a.expect(KeyChange::Rotate, true, &away).await;
+    a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
-    late.expect(KeyChange::Finish, false, &away).await;
+    late.expect(Finish, false, &away).await;
     let without = BTreeSet::from(["c".to_owned()]);
-    let finished = change(&late.store, KeyChange::Finish, &without).await;
+    let finished = change(&late.store, Finish, &without).await;
     assert!(finished.unwrap().is_done);
 }
 
@@ -146,34 +143,28 @@ async fn an_agent_that_cannot_save_is_listed_until_it_can() {
     let [a, b, _c] = three().await;
     let broken = a.break_disk();
     let here = [("a", Problem::NotStoredHere)];
-    a.expect(KeyChange::Rotate, false, &here).await;
+    a.expect(Rotate, false, &here).await;
     assert_eq!(*a.store.document().primary(), token(1).key);
     fs::remove_dir(broken).unwrap();
     let broken = b.break_disk();
     let there = [("b", Problem::NotStored)];
-    a.expect(KeyChange::Rotate, true, &there).await;
-    a.expect(KeyChange::Finish, false, &there).await;
+    a.expect(Rotate, true, &there).await;
+    a.expect(Finish, false, &there).await;
     fs::remove_dir(broken).unwrap();
-    a.expect(KeyChange::Finish, true, &[]).await;
+    a.expect(Finish, true, &[]).await;
 }
 
 #[tokio::test]
 async fn rotations_end_when_gossip_accepts_no_more_keys() {
     let a = Agent::start("a", &[]).await;
     for _ in 1..16 {
-        a.expect(KeyChange::Rotate, true, &[]).await;
+        a.expect(Rotate, true, &[]).await;
     }
     let before = a.store.document();
-    assert_eq!(
-        a.change(KeyChange::Rotate).await,
-        Err(ChangeError::Unfinished)
-    );
+    assert_eq!(a.change(Rotate).await, Err(ChangeError::Unfinished));
     assert_eq!(a.store.document(), before);
-    a.expect(KeyChange::Finish, true, &[]).await;
-    assert_eq!(
-        a.change(KeyChange::Finish).await,
-        Err(ChangeError::Finished)
-    );
+    a.expect(Finish, true, &[]).await;
+    assert_eq!(a.change(Finish).await, Err(ChangeError::Finished));
 }
 
 #[tokio::test]
@@ -188,24 +179,20 @@ async fn hosts_with_their_own_keys_follow_each_step_before_the_next() {
     let problem = |problem| [("own", Problem::Own(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
 
-    a.expect(KeyChange::Rotate, false, &problem(LacksNext))
-        .await;
+    a.expect(Rotate, false, &problem(LacksNext)).await;
     let document = a.store.document();
     let (old, new) = (document.primary(), document.next().unwrap());
     own.replace_keyring(keys([old, new])).unwrap();
-    a.expect(KeyChange::Rotate, true, &problem(EncryptsWithOld))
-        .await;
-    a.expect(KeyChange::Finish, false, &problem(EncryptsWithOld))
-        .await;
+    a.expect(Rotate, true, &problem(EncryptsWithOld)).await;
+    a.expect(Finish, false, &problem(EncryptsWithOld)).await;
     own.replace_keyring(keys([new, old])).unwrap();
-    a.expect(KeyChange::Finish, true, &[]).await;
+    a.expect(Finish, true, &[]).await;
 
-    a.expect(KeyChange::Open, false, &problem(IsPrivate)).await;
+    a.expect(Open, false, &problem(IsPrivate)).await;
     own.replace_encryption(keys([new, old]), false, false)
         .unwrap();
-    a.expect(KeyChange::Finish, false, &problem(SendsPlainText))
-        .await;
-    a.expect(KeyChange::Open, true, &[]).await;
+    a.expect(Finish, false, &problem(SendsPlainText)).await;
+    a.expect(Open, true, &[]).await;
     assert!(!a.gossip.is_encrypting());
 }
 
@@ -213,11 +200,11 @@ async fn hosts_with_their_own_keys_follow_each_step_before_the_next() {
 async fn a_rotation_can_be_finished_after_a_return_to_plain_text() {
     let a = Agent::start("a", &[]).await;
     let broken = a.break_disk();
-    a.expect(KeyChange::Rotate, false, &[("a", Problem::NotStoredHere)])
+    a.expect(Rotate, false, &[("a", Problem::NotStoredHere)])
         .await;
     fs::remove_dir(broken).unwrap();
-    a.expect(KeyChange::Open, true, &[]).await;
-    assert_eq!(a.change(KeyChange::Finish).await, Err(ChangeError::Unused));
-    a.expect(KeyChange::Rotate, true, &[]).await;
-    a.expect(KeyChange::Finish, true, &[]).await;
+    a.expect(Open, true, &[]).await;
+    assert_eq!(a.change(Finish).await, Err(ChangeError::Unused));
+    a.expect(Rotate, true, &[]).await;
+    a.expect(Finish, true, &[]).await;
 }

@@ -63,16 +63,10 @@ fn errors_contain_the_line_number_but_no_key() {
 
 #[test]
 fn first_key_is_never_made_a_comment() {
-    let command = |text: String| {
-        parse_file(Path::new("/my keys"), &text)
-            .unwrap_err()
-            .command
-    };
-    assert_eq!(command(format!("# keys\nwrong\n{KEY_1}")), "");
-    assert_eq!(
-        command(format!("{KEY_1}\nwrong")),
-        "sudo sed -i '2s/^/#/' '/my keys'"
-    );
+    let error = |text: String| parse_file(Path::new("/my keys"), &text).unwrap_err();
+    assert_eq!(error(format!("# keys\nwrong\n{KEY_1}")).command, "");
+    let command = error(format!("{KEY_1}\nwrong")).command;
+    assert_eq!(command, "sudo sed -i '2s/^/#/' '/my keys'");
 }
 
 struct NoState;
@@ -98,7 +92,7 @@ async fn until_keys_are(gossip: &Handle, expected: &[&str]) {
     let expected: Vec<Key> = expected.iter().map(|text| key(text)).collect();
     let reached = async {
         while *gossip.keys() != *expected {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     let reached = tokio::time::timeout(PATIENCE, reached).await;
@@ -116,12 +110,10 @@ async fn key_file_changes_are_applied_to_a_running_member() {
     let shutdown = CancellationToken::new();
     let following = tokio::spawn(follow(path.clone(), gossip.clone(), shutdown.clone()));
 
-    write(&[KEY_1, KEY_2]);
-    until_keys_are(&gossip, &[KEY_1, KEY_2]).await;
-    write(&[KEY_2, KEY_1]);
-    until_keys_are(&gossip, &[KEY_2, KEY_1]).await;
-    write(&[KEY_2]);
-    until_keys_are(&gossip, &[KEY_2]).await;
+    for keys in [&[KEY_1, KEY_2][..], &[KEY_2, KEY_1], &[KEY_2]] {
+        write(keys);
+        until_keys_are(&gossip, keys).await;
+    }
     // Orchestrators replace files by rename.
     let new = folder.path().join("new");
     std::fs::write(&new, KEY_3).unwrap();
@@ -141,10 +133,7 @@ async fn a_missing_or_invalid_file_leaves_the_keys_unchanged() {
     for wrong in ["", "# empty", "rubbish!", "AQEB"] {
         std::fs::write(&path, wrong).unwrap();
         let error = take(&path, &gossip, secret_file::read(&path).await).unwrap_err();
-        assert!(
-            error.cause.contains("the previous gossip keys stay in use"),
-            "{error}"
-        );
+        assert!(error.cause.contains("the previous gossip keys stay in use"));
         assert_eq!(*gossip.keys(), [key(KEY_1)]);
     }
     std::fs::remove_file(&path).unwrap();

@@ -8,14 +8,14 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Service, Snapshot};
+use catalog::Snapshot;
 use routes::View;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Agent;
-use crate::config::{Config, Setting};
+use crate::config::{Config, Setting, variables};
 use keys::key_file::GossipKeys;
 use net::advertise::Advertised;
 use problem::shell_word;
@@ -23,12 +23,12 @@ use problem::shell_word;
 /// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left out, as secrets are
 /// not logged.
 const SHARED_SETTINGS: [&str; 6] = [
-    "SIDECAR_CLUSTER_NAME",
-    "SIDECAR_GOSSIP_KEY_FILE",
-    "SIDECAR_GOSSIP_VERIFY_INCOMING",
-    "SIDECAR_GOSSIP_VERIFY_OUTGOING",
-    "SIDECAR_GOSSIP_LABEL",
-    "SIDECAR_GOSSIP_DELEGATE_VERSIONS",
+    variables::CLUSTER_NAME.name(),
+    variables::GOSSIP_KEY_FILE.name(),
+    variables::GOSSIP_VERIFY_INCOMING.name(),
+    variables::GOSSIP_VERIFY_OUTGOING.name(),
+    variables::GOSSIP_LABEL.name(),
+    variables::GOSSIP_DELEGATE_VERSIONS.name(),
 ];
 
 /// Logs the version and the changed settings, before any socket is opened.
@@ -90,16 +90,11 @@ impl Agent {
 
 /// Logs the last line of the start-up: the numbers of hosts and instances that this host knows.
 fn log_ready(snapshot: &Snapshot) {
-    let count = |is_counted: fn(&Service) -> bool| {
-        let instances = snapshot.services();
-        instances.filter(|it| is_counted(it)).count()
-    };
-    info!(
-        hosts = snapshot.members.size(),
-        instances = count(|it| !it.is_tombstone()),
-        healthy = count(Service::is_alive),
-        "ready"
-    );
+    let instances = || snapshot.services();
+    let healthy = instances().filter(|service| service.is_alive()).count();
+    let instances = instances().filter(|service| !service.is_tombstone());
+    let (hosts, instances) = (snapshot.members.size(), instances.count());
+    info!(hosts, instances, healthy, "ready");
 }
 
 /// Returns the command that starts another host and joins it to this one; `None` if other hosts cannot reach this
@@ -109,10 +104,8 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
         return None;
     }
     let port = config.gossip_bind.port();
-    let is_usual = config
-        .setting("SIDECAR_BIND_PORT")
-        .is_some_and(Setting::is_default);
-    let seed = if is_usual {
+    let setting = config.setting(variables::BIND_PORT.name());
+    let seed = if setting.is_some_and(Setting::is_default) {
         advertised.to_string()
     } else {
         SocketAddr::new(advertised, port).to_string()
@@ -147,57 +140,35 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::config::Flags;
-
-    fn invited(advertised: &str, settings: &[(&str, &str)]) -> Option<String> {
-        let settings = settings.iter();
-        let settings: BTreeMap<String, String> = settings
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect();
-        let config = Config::resolve(&Flags::new(), &settings, "box").unwrap();
-        join_command(&config, advertised.parse().unwrap())
-    }
+    use crate::config::tests::config;
 
     #[test]
     fn the_join_command_has_shared_settings_but_no_secret() {
-        for (advertised, settings, expected) in [
-            (
-                "10.0.0.1",
-                &[][..],
-                ", run there: SIDECAR_SEEDS=10.0.0.1 sidecar",
-            ),
-            (
-                "10.0.0.1",
-                &[
-                    ("SIDECAR_CLUSTER_NAME", "two words"),
-                    ("SIDECAR_BIND_PORT", "7000"),
-                    ("SIDECAR_SEEDS", "10.0.0.9"),
-                    ("SIDECAR_GOSSIP_LABEL", ""),
-                ],
-                ", run there: SIDECAR_SEEDS=10.0.0.1:7000 SIDECAR_CLUSTER_NAME='two words' sidecar",
-            ),
-            (
-                "fd00::1",
-                &[("SIDECAR_GOSSIP_KEY_FILE", "/etc/keys")],
-                " with a copy of the key file, run there: SIDECAR_SEEDS=fd00::1 \
-                 SIDECAR_GOSSIP_KEY_FILE=/etc/keys sidecar",
-            ),
-            (
-                "10.0.0.1",
-                &[
-                    ("SIDECAR_GOSSIP_KEY", "MDEyMzQ1Njc4OWFiY2RlZg=="),
-                    ("SIDECAR_GOSSIP_VERIFY_INCOMING", "false"),
-                ],
-                " with the same SIDECAR_GOSSIP_KEY, run there: SIDECAR_SEEDS=10.0.0.1 \
-                 SIDECAR_GOSSIP_VERIFY_INCOMING=false sidecar",
-            ),
-        ] {
-            let text = invited(advertised, settings).unwrap();
-            assert_eq!(text, format!("to add a host{expected}"));
-        }
-        assert_eq!(invited("127.0.0.1", &[]), None);
+        let command = |advertised: &str, settings: &[(&str, &str)]| {
+            join_command(&config(settings), advertised.parse().unwrap())
+        };
+        let expected = "to add a host, run there: SIDECAR_SEEDS=10.0.0.1 sidecar";
+        assert_eq!(command("10.0.0.1", &[]).unwrap(), expected);
+        let named = [
+            ("SIDECAR_CLUSTER_NAME", "two words"),
+            ("SIDECAR_BIND_PORT", "7000"),
+            ("SIDECAR_SEEDS", "10.0.0.9"),
+            ("SIDECAR_GOSSIP_LABEL", ""),
+        ];
+        let expected = "to add a host, run there: SIDECAR_SEEDS=10.0.0.1:7000 SIDECAR_CLUSTER_NAME='two words' sidecar";
+        assert_eq!(command("10.0.0.1", &named).unwrap(), expected);
+        let file = [("SIDECAR_GOSSIP_KEY_FILE", "/etc/keys")];
+        let expected = "to add a host with a copy of the key file, run there: SIDECAR_SEEDS=fd00::1 \
+                        SIDECAR_GOSSIP_KEY_FILE=/etc/keys sidecar";
+        assert_eq!(command("fd00::1", &file).unwrap(), expected);
+        let key = [
+            ("SIDECAR_GOSSIP_KEY", "MDEyMzQ1Njc4OWFiY2RlZg=="),
+            ("SIDECAR_GOSSIP_VERIFY_INCOMING", "false"),
+        ];
+        let expected = "to add a host with the same SIDECAR_GOSSIP_KEY, run there: SIDECAR_SEEDS=10.0.0.1 \
+                        SIDECAR_GOSSIP_VERIFY_INCOMING=false sidecar";
+        assert_eq!(command("10.0.0.1", &key).unwrap(), expected);
+        assert_eq!(command("127.0.0.1", &[]), None);
     }
 }

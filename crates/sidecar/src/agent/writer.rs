@@ -20,7 +20,7 @@ use routes::{RouteDeriver, View};
 use tokio::sync::{broadcast, mpsc, watch};
 
 use super::{Agent, gossip::Gossip};
-use crate::config::Origin;
+use crate::config::{Origin, variables::STATE_DIR};
 
 /// State that the previous agent has left.
 pub(super) struct StoredState {
@@ -51,9 +51,8 @@ impl Agent {
     /// Opens the state directory.
     pub(super) async fn load_state(&self) -> StoredState {
         let wanted = self.config.state_dir.clone();
-        let is_chosen = self.config.settings.iter().any(|setting| {
-            setting.name == "SIDECAR_STATE_DIR" && setting.origin != Origin::Default
-        });
+        let setting = self.config.setting(STATE_DIR.name());
+        let is_chosen = setting.is_some_and(|setting| setting.origin != Origin::Default);
         let config = &self.config;
         let mut members = KnownMembers::new(
             &config.cluster_name,

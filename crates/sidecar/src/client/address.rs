@@ -264,134 +264,107 @@ pub(super) fn reachable(bound: SocketAddr) -> SocketAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::tests::environment;
 
-    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<String, String> {
+    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<Place, Failure> {
         let connection = Connection {
             addr: addr.map(str::to_owned),
             ..Connection::default()
         };
-        let variables = variables
-            .iter()
-            .map(|(name, value)| (name.to_string(), value.to_string()));
-        let place = connection.place(&variables.collect(), &[]);
-        place.map(|it| it.url("")).map_err(|it| it.to_string())
+        connection.place(&environment(variables), &[])
+    }
+
+    fn url(addr: Option<&str>, variables: &[(&str, &str)]) -> String {
+        place(addr, variables).unwrap().url("")
     }
 
     #[test]
     fn the_local_agent_is_reached_at_its_bind_address() {
-        for (bind, url) in [
+        for (bind, expected) in [
             ("", "http://127.0.0.1:7777"),
             ("0.0.0.0:8080", "http://127.0.0.1:8080"),
             ("[::]:8080", "http://[::1]:8080"),
             ("10.0.0.1:1", "http://10.0.0.1:1"),
         ] {
-            assert_eq!(
-                place(None, &[("SIDECAR_HTTP_BIND", bind)]),
-                Ok(url.to_owned())
-            );
+            assert_eq!(url(None, &[("SIDECAR_HTTP_BIND", bind)]), expected);
         }
         let error = place(None, &[("SIDECAR_HTTP_BIND", "here")]).unwrap_err();
-        assert!(error.contains("SIDECAR_HTTP_BIND=\"here\""), "{error}");
+        assert!(error.to_string().contains("SIDECAR_HTTP_BIND=\"here\""));
     }
 
     #[test]
     fn the_only_local_agent_is_found_at_any_port() {
-        let place = |bind: &str, agents: &[&str]| {
-            let variables = BTreeMap::from([("SIDECAR_HTTP_BIND".to_owned(), bind.to_owned())]);
-            let agents: Vec<SocketAddr> = agents.iter().map(|it| it.parse().unwrap()).collect();
+        let select = |bind: &str, agents: &[&str]| {
+            let variables = environment(&[("SIDECAR_HTTP_BIND", bind)]);
+            let agents = Vec::from_iter(agents.iter().map(|agent| agent.parse().unwrap()));
             let place = Connection::default().place(&variables, &agents).unwrap();
-            let others: Vec<String> = place.others.iter().map(ToString::to_string).collect();
-            (place.to_string(), others.join(" "))
+            format!("{place} {:?}", place.others)
         };
-        let is = |address: &str, others: &str| (address.to_owned(), others.to_owned());
-        assert_eq!(place("", &["0.0.0.0:7070"]), is("127.0.0.1:7070", ""));
+        assert_eq!(select("", &["0.0.0.0:7070"]), "127.0.0.1:7070 []");
         let two = ["0.0.0.0:7070", "10.0.0.1:7071"];
-        let all = "127.0.0.1:7070 10.0.0.1:7071";
-        assert_eq!(place("", &two), is("127.0.0.1:7777", all));
+        let both = "[127.0.0.1:7070, 10.0.0.1:7071]";
+        assert_eq!(select("", &two), format!("127.0.0.1:7777 {both}"));
         let with_default = ["0.0.0.0:7070", "0.0.0.0:7777"];
-        assert_eq!(
-            place("", &with_default),
-            is("127.0.0.1:7777", "127.0.0.1:7070")
-        );
+        assert_eq!(select("", &with_default), "127.0.0.1:7777 [127.0.0.1:7070]");
         // An explicit setting takes precedence.
-        assert_eq!(place("0.0.0.0:1", &two), is("127.0.0.1:1", all));
+        assert_eq!(select("0.0.0.0:1", &two), format!("127.0.0.1:1 {both}"));
     }
 
     #[test]
     fn flags_take_precedence_and_the_port_is_optional() {
         let variables = [("SIDECAR_ADDR", "b"), ("SIDECAR_HTTP_BIND", "0.0.0.0:1")];
-        assert_eq!(place(Some("a"), &variables), Ok("http://a:7777".to_owned()));
-        assert_eq!(place(None, &variables), Ok("http://b:7777".to_owned()));
-        for (text, url) in [
+        assert_eq!(url(None, &variables), "http://b:7777");
+        for (addr, expected) in [
+            ("a", "http://a:7777"),
             ("10.0.0.1:80", "http://10.0.0.1:80"),
             ("[fd00::1]:80", "http://[fd00::1]:80"),
             ("fd00::1", "http://[fd00::1]:7777"),
             ("http://a/", "http://a:7777"),
             ("https://a:8443", "https://a:8443"),
         ] {
-            assert_eq!(place(Some(text), &[]), Ok(url.to_owned()), "{text}");
+            assert_eq!(url(Some(addr), &variables), expected);
         }
-        for text in ["", "ftp://a", "a:b", "a/b", "user@a", "a b", "http://a?x"] {
-            let error = place(Some(text), &[]).unwrap_err();
-            assert!(error.contains(&format!("--addr={text:?}")), "{error}");
+        for addr in ["", "ftp://a", "a:b", "a/b", "user@a", "a b", "http://a?x"] {
+            let error = place(Some(addr), &[]).unwrap_err().to_string();
+            assert!(error.contains(&format!("--addr={addr:?}")), "{error}");
         }
     }
 
     #[test]
     fn the_local_agents_certificate_is_pinned() {
-        let environment =
-            BTreeMap::from([("SIDECAR_API_TLS_CERT".to_owned(), "/a.pem".to_owned())]);
-        let place = Connection::default().place(&environment, &[]).unwrap();
-        assert_eq!(place.url(""), "https://127.0.0.1:7777");
-        assert_eq!(place.trust, Trust::Certificate("/a.pem".into()));
-        let other = Connection {
-            addr: Some("https://web-02".to_owned()),
-            ..Connection::default()
-        };
-        assert_eq!(other.place(&environment, &[]).unwrap().trust, Trust::System);
+        let variables = [("SIDECAR_API_TLS_CERT", "/a.pem")];
+        let local = place(None, &variables).unwrap();
+        assert_eq!(local.url(""), "https://127.0.0.1:7777");
+        assert_eq!(local.trust, Trust::Certificate("/a.pem".into()));
+        let remote = place(Some("https://web-02"), &variables).unwrap();
+        assert_eq!(remote.trust, Trust::System);
     }
 
     #[test]
     fn the_token_has_an_order_of_sources_and_stays_hidden() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("token");
+        let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "# one, and the one before\n of-the-file \nolder\n").unwrap();
-        let variables = |list: &[(&str, &str)]| {
-            let list = list
-                .iter()
-                .map(|(name, value)| (name.to_string(), value.to_string()));
-            list.collect::<BTreeMap<_, _>>()
-        };
-        let path = file.to_str().unwrap();
-        let both = variables(&[
-            ("SIDECAR_API_TOKEN", "of-the-variable"),
-            ("SIDECAR_API_TOKEN_FILE", path),
-        ]);
-        let token = |connection: &Connection, variables: &BTreeMap<_, _>| {
-            let place = connection.place(variables, &[]).unwrap();
-            assert!(!format!("{place:?}{place}").contains("of-the"), "{place:?}");
-            place
-                .token
-                .map(|token| token.to_str().unwrap().replace("Bearer ", ""))
-        };
-        // The agent of this host needs none.
-        assert_eq!(token(&Connection::default(), &both), None);
-        let plain = Connection {
-            addr: Some("web-02".to_owned()),
-            ..Connection::default()
-        };
-        assert_eq!(token(&plain, &both).as_deref(), Some("of-the-variable"));
-        let by_file = variables(&[("SIDECAR_API_TOKEN_FILE", path)]);
-        assert_eq!(token(&plain, &by_file).as_deref(), Some("of-the-file"));
+        let by_file = ("SIDECAR_API_TOKEN_FILE", file.path().to_str().unwrap());
+        let both = [("SIDECAR_API_TOKEN", "of-the-variable"), by_file];
+        let remote = |variables: &[(&str, &str)]| place(Some("web-02"), variables);
         let by_flag = Connection {
-            token_file: Some(file),
+            token_file: Some(file.path().into()),
             ..Connection::default()
         };
-        assert_eq!(token(&by_flag, &both).as_deref(), Some("of-the-file"));
-        assert_eq!(token(&plain, &variables(&[])), None);
-        let error = plain
-            .place(&variables(&[("SIDECAR_API_TOKEN", "s3cret\nline")]), &[])
-            .unwrap_err();
+        let by_flag = by_flag.place(&environment(&both), &[]);
+        for (place, expected) in [
+            // The agent of this host needs none.
+            (place(None, &both), None),
+            (remote(&both), Some("Bearer of-the-variable")),
+            (remote(&[by_file]), Some("Bearer of-the-file")),
+            (by_flag, Some("Bearer of-the-file")),
+            (remote(&[]), None),
+        ] {
+            let place = place.unwrap();
+            assert!(!format!("{place:?}{place}").contains("of-the"), "{place:?}");
+            assert_eq!(place.token, expected.map(HeaderValue::from_static));
+        }
+        let error = remote(&[("SIDECAR_API_TOKEN", "s3cret\nline")]).unwrap_err();
         assert!(!error.to_string().contains("s3cret"), "{error}");
     }
 }

@@ -289,17 +289,12 @@ mod tests {
         let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
         agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
         agent.get("/api/v2/hosts").await.unwrap();
-        let head = heads_rx.recv().await.unwrap();
-        assert!(head.starts_with("GET /api/v2/hosts HTTP/1.1\r\n"), "{head}");
-        assert!(head.contains("authorization: Bearer s3cret\r\n"), "{head}");
-        let path = "/api/v2/instances/x/drain";
-        agent.command(path, Duration::ZERO).await.unwrap();
-        let head = heads_rx.recv().await.unwrap();
-        assert!(
-            head.starts_with("POST /api/v2/instances/x/drain HTTP/1.1\r\n"),
-            "{head}"
-        );
-        assert!(head.contains("authorization: Bearer s3cret\r\n"), "{head}");
+        agent.command("/drain", Duration::ZERO).await.unwrap();
+        for line in ["GET /api/v2/hosts HTTP/1.1\r\n", "POST /drain HTTP/1.1\r\n"] {
+            let head = heads_rx.recv().await.unwrap();
+            assert!(head.starts_with(line), "{head}");
+            assert!(head.contains("authorization: Bearer s3cret\r\n"), "{head}");
+        }
     }
 
     #[tokio::test]
@@ -321,49 +316,38 @@ mod tests {
 
     #[tokio::test]
     async fn connection_errors_have_cause_and_remedy() {
-        let (agent, _heads_rx) = scripted::agent(Script::json("{}")).await;
-        let mut place = agent.place.clone();
+        let (mut agent, _heads_rx) =
+            scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
+        let failure = agent.get("/x").await.unwrap_err();
+        assert_eq!(failure.exit, Exit::Unreachable);
+        assert!(failure.to_string().contains("is it an agent's API"));
         // No process listens on this port.
-        place.address.port = 1;
-        let nobody = Agent::at(place);
-        let failure = nobody.unwrap().get("/x").await.unwrap_err();
+        agent.place.address.port = 1;
+        let failure = agent.get("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert_eq!(
             failure.to_string(),
             "cannot reach the agent at 127.0.0.1:1: connection refused; is it running? start it, or \
              select another with --addr HOST[:PORT]"
         );
-        let (agent, _heads_rx) = scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
-        let failure = agent.get("/x").await.unwrap_err();
-        assert_eq!(failure.exit, Exit::Unreachable);
-        assert!(
-            failure.to_string().contains("is it an agent's API"),
-            "{failure}"
-        );
     }
 
     #[tokio::test]
     async fn redirects_are_not_followed_with_a_token() {
-        let (mut agent, mut heads_rx) = scripted::agent(Script::raw(
-            "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n",
-        ))
-        .await;
+        let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
+        let (mut agent, mut heads_rx) = scripted::agent(Script::raw(redirect)).await;
         agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
         let failure = agent.command("/x", Duration::ZERO).await.unwrap_err();
         assert!(failure.to_string().contains("it redirects to"), "{failure}");
         heads_rx.recv().await.unwrap();
-        assert!(heads_rx.try_recv().is_err(), "nothing else was asked");
+        assert!(heads_rx.try_recv().is_err(), "a second request");
     }
 
     #[tokio::test]
     async fn only_the_given_certificate_authority_is_trusted() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        let root = include_bytes!("../../../net/tests/vectors/tls/root.der");
-        let dir = tempfile::tempdir().unwrap();
-        let ca = dir.path().join("ca.pem");
-        let pem = data_encoding::BASE64.encode(root);
-        let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
-        std::fs::write(&ca, pem).unwrap();
+        let root = &include_bytes!("../../../net/tests/vectors/tls/root.der")[..];
+        let leaf = &include_bytes!("../../../net/tests/vectors/tls/localhost.der")[..];
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
@@ -380,37 +364,30 @@ mod tests {
                 let _ = stream.shutdown().await;
             }
         });
-        let mut place = Place::at(net::connector::Address {
-            host: "127.0.0.1".to_owned(),
-            port,
-        });
+        let host = "127.0.0.1".to_owned();
+        let mut place = Place::at(net::connector::Address { host, port });
         place.scheme = "https";
-        place.trust = Trust::Authorities(ca.clone());
-        let agent = Agent::at(place.clone()).unwrap();
-        assert_eq!(agent.get("/x").await.unwrap().text, "{}");
-        place.trust = Trust::System;
-        let failure = Agent::at(place.clone())
-            .unwrap()
-            .get("/x")
-            .await
-            .unwrap_err();
-        assert_eq!(failure.exit, Exit::Unreachable);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let authorities = Trust::Authorities(file.path().into());
         // With a pinned certificate the server name does not matter, but any other certificate is rejected.
-        let leaf = include_bytes!("../../../net/tests/vectors/tls/localhost.der");
-        for (certificate, is_good) in [(&leaf[..], true), (&root[..], false)] {
+        let pinned = Trust::Certificate(file.path().into());
+        for (trust, certificate, expected) in [
+            (&authorities, root, Ok("{}")),
+            (&Trust::System, root, Err(Exit::Unreachable)),
+            (&pinned, leaf, Ok("{}")),
+            (&pinned, root, Err(Exit::Unreachable)),
+        ] {
             let pem = data_encoding::BASE64.encode(certificate);
             let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
-            std::fs::write(&ca, pem).unwrap();
-            place.trust = Trust::Certificate(ca.clone());
-            let answer = Agent::at(place.clone()).unwrap().get("/x").await;
-            assert_eq!(answer.is_ok(), is_good, "{answer:?}");
+            std::fs::write(&file, pem).unwrap();
+            place.trust = trust.clone();
+            let response = Agent::at(place.clone()).unwrap().get("/x").await;
+            let body = response.as_ref().map(|document| &*document.text);
+            assert_eq!(body.map_err(|failure| failure.exit), expected, "{trust:?}");
         }
-        std::fs::write(&ca, "nothing").unwrap();
-        place.trust = Trust::Authorities(ca);
-        let failure = Agent::at(place).unwrap_err();
-        assert!(
-            failure.to_string().contains("no certificate in it"),
-            "{failure}"
-        );
+        std::fs::write(&file, "nothing").unwrap();
+        place.trust = authorities;
+        let failure = Agent::at(place).unwrap_err().to_string();
+        assert!(failure.contains("no certificate in it"), "{failure}");
     }
 }

@@ -138,8 +138,8 @@ async fn elsewhere(agent: &Agent, instance: &Instance, asked: &str, command: &st
 /// Returns the IP address of a host, as the agent knows it.
 async fn address_of(agent: &Agent, host: &str) -> Option<String> {
     let hosts: Hosts = agent.read("/api/v2/hosts").await.ok()?;
-    let found = hosts.hosts.iter().find(|it| it.name == host)?;
-    found.ip().map(|it| it.to_string())
+    let member = hosts.hosts.iter().find(|member| member.name == host)?;
+    Some(member.ip()?.to_string())
 }
 
 /// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
@@ -190,9 +190,9 @@ mod tests {
 
     fn script(answer: &str) -> Script {
         Script::default()
-            .at("/api/v2/overview", 200, OVERVIEW)
-            .at("/api/v2/instances", 200, INSTANCES)
-            .at("/api/v2/hosts", 200, HOSTS)
+            .v2("overview", OVERVIEW)
+            .v2("instances", INSTANCES)
+            .v2("hosts", HOSTS)
             .at("/api/v2/instances/aaaa1111/drain", 202, answer)
             .at("/api/v2/instances/aaaa1111/undrain", 202, answer)
     }
@@ -249,10 +249,9 @@ mod tests {
             assert_eq!(found, Ok(exit), "{applied}");
             let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00Z\n";
             assert_eq!(output.text(), format!("{first}{lines}"));
-            let mut last = String::new();
-            while let Ok(head) = heads_rx.try_recv() {
-                last = head;
-            }
+            let last = std::iter::from_fn(|| heads_rx.try_recv().ok())
+                .last()
+                .unwrap();
             let waits = if wait.is_some() { "&wait=30s" } else { "" };
             let line =
                 format!("POST /api/v2/instances/aaaa1111/drain?timeout=10m0s{waits} HTTP/1.1\r\n");
@@ -263,19 +262,13 @@ mod tests {
     #[tokio::test]
     async fn an_instance_on_another_host_fails_with_the_right_command() {
         let (agent, _heads_rx) = scripted::agent(script("{}")).await;
-        let mut output = Output::kept();
-        let failure = drained(&agent, "cart", WAIT, &mut output)
-            .await
-            .unwrap_err();
+        let failure = drained(&agent, "cart", WAIT, &mut Output::kept()).await;
         let port = agent.place.address.port;
-        assert_eq!(
-            failure,
-            Failure::no(format!(
-                "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 \
-                 --timeout 10m0s --wait=30s --addr 10.0.0.2:{port} --token-file FILE`, or `sidecar \
-                 drain cccc1111 --timeout 10m0s --wait=30s` there"
-            ))
+        let expected = format!(
+            "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \
+             10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` there"
         );
+        assert_eq!(failure, Err(Failure::no(expected)));
     }
 
     #[test]
@@ -306,10 +299,7 @@ mod tests {
             assert!(duration(text).is_err(), "{text}");
         }
         assert_eq!(duration_up_to(WAIT_MAX, "5m"), Ok(WAIT_MAX));
-        assert!(
-            duration_up_to(WAIT_MAX, "11m")
-                .unwrap_err()
-                .contains("5m0s")
-        );
+        let error = duration_up_to(WAIT_MAX, "11m").unwrap_err();
+        assert_eq!(error, "expected at most 5m0s");
     }
 }

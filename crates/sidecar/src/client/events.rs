@@ -134,16 +134,14 @@ mod tests {
 
     #[test]
     fn an_endless_event_is_an_error() {
-        let piece = vec![b'x'; 1024 * 1024];
-        let mut events = Events::default();
-        let error = (0..40).find_map(|_| events.take(&piece).err());
-        assert_eq!(error, Some(TooLong));
-        let mut line = b"data: ".to_vec();
-        line.extend_from_slice(&piece);
-        line.push(b'\n');
-        let mut events = Events::default();
-        let error = (0..40).find_map(|_| events.take(&line).err());
-        assert_eq!(error, Some(TooLong));
+        // An unterminated line, and data without the empty line that ends the event.
+        let longest = &*"x".repeat(EVENT_BYTES_MAX);
+        for (line, data, piece) in [(longest, "", "x"), ("", longest, "data: x\n")] {
+            let (line, pending) = (line.into(), event("", "", data));
+            let mut events = Events { line, pending };
+            assert_eq!(events.take(b""), Ok(Vec::new()));
+            assert_eq!(events.take(piece.as_bytes()), Err(TooLong));
+        }
     }
 
     proptest::proptest! {

@@ -69,17 +69,7 @@ mod tests {
     #[test]
     fn help_and_docs_list_every_exit_code() {
         let docs = include_str!("../../../../docs/command-line.md");
-        for exit in [
-            Exit::Ok,
-            Exit::No,
-            Exit::Usage,
-            Exit::Unreachable,
-            Exit::Refused,
-            Exit::Unconfirmed,
-            Exit::Unhealthy,
-            Exit::Unrouted,
-        ] {
-            let code = exit as u8;
+        for code in Exit::Ok as u8..=Exit::Unrouted as u8 {
             assert!(EXIT_CODES_HELP.contains(&format!("\n  {code}  ")), "{code}");
             assert!(docs.contains(&format!("\n| {code} | ")), "{code}");
         }

@@ -166,9 +166,7 @@ mod tests {
 
     async fn printed(script: Script, subject: &str) -> String {
         let (agent, _heads_rx) = scripted::agent(script).await;
-        let command = AgentFlags::augment_args(clap::Command::new("sidecar"));
-        let flags = clap::FromArgMatches::from_arg_matches(&command.get_matches_from(["sidecar"]));
-        let explanation = fetch(&agent, subject, &flags.unwrap()).await;
+        let explanation = fetch(&agent, subject, &AgentFlags::default()).await;
         lines(&explanation.unwrap(), &Output::kept()).join("\n")
     }
 
@@ -176,7 +174,7 @@ mod tests {
     async fn prints_the_explanation_of_the_agent_without_control_characters() {
         let document = r#"{"subject":"..","host":"web-01","routed":false,"parts":[{"title":"a\u001b[2J",
             "routed":false,"steps":[{"step":"record","state":"failed","what":"gone\u001b[1m"}]}]}"#;
-        let script = Script::default().at("/api/v2/explain/%2E%2E", 200, document);
+        let script = Script::default().v2("explain/%2E%2E", document);
         expect![[r#"
             a\u{1b}[2J: not routed on web-01
               ✗ record   gone\u{1b}[1m"#]]
@@ -191,30 +189,17 @@ mod tests {
             "ports":[{"type":"tcp","port":80,"service_port":10080,"ip":"10.0.0.2"}]}]}"#;
         let hosts = r#"{"hosts":[{"name":"web-02","address":"10.0.0.2:7946","state":"alive"}]}"#;
         let script = Script::default()
-            .at(
-                "/api/v2/explain/web",
-                404,
-                r#"{"message":"there is no such path"}"#,
-            )
-            .at("/api/v2/overview", 200, overview)
-            .at("/api/v2/instances", 200, instances)
-            .at(
-                "/api/v2/instances/web-02/aaaa1111",
-                200,
-                r#"{"failure":"status 503"}"#,
-            )
-            .at("/api/v2/hosts", 200, hosts)
-            .at("/api/v2/routes", 200, r#"{"routes":[]}"#)
-            .at("/api/v2/local", 200, "{}")
-            .at("/api/v2/proxy", 200, "{}");
+            .v2("overview", overview)
+            .v2("instances", instances)
+            .v2("instances/web-02/aaaa1111", r#"{"failure":"status 503"}"#)
+            .v2("hosts", hosts)
+            .v2("routes", r#"{"routes":[]}"#)
+            .v2("local", "{}")
+            .v2("proxy", "{}");
         let printed = printed(script, "web").await;
-        assert!(
-            printed.starts_with("web aaaa1111 at web-02: not routed on web-01"),
-            "{printed}"
-        );
-        assert!(
-            printed.contains("its check at web-02 fails: status 503"),
-            "{printed}"
-        );
+        let title = "web aaaa1111 at web-02: not routed on web-01";
+        let step = "its check at web-02 fails: status 503";
+        assert!(printed.starts_with(title), "{printed}");
+        assert!(printed.contains(step), "{printed}");
     }
 }

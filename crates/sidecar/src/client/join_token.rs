@@ -368,17 +368,7 @@ async fn configured(
     }
     let keyring = key_file::load(keys).await;
     let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
-    Ok(keyring.map(|keyring| document(keyring.primary().clone(), false)))
-}
-
-fn document(key: memberlist::Key, is_open: bool) -> KeyDocument {
-    KeyDocument::of(&JoinToken {
-        key,
-        is_open,
-        is_private: false,
-        cluster_name: String::new(),
-        seeds: Vec::new(),
-    })
+    Ok(keyring.map(|keyring| KeyDocument::new(keyring.primary().clone(), false)))
 }
 
 fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
@@ -395,7 +385,7 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure
         return Ok(keys);
     }
     let key = new_key().map_err(|error| Failure::no(error.to_string()))?;
-    let keys = document(key, is_open);
+    let keys = KeyDocument::new(key, is_open);
     store::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
     Ok(keys)
 }
@@ -416,13 +406,13 @@ fn trouble(directory: &Path, error: &io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, fs};
+    use std::fs;
 
     use keys::store::KeyStore;
     use serde_json::json;
 
     use super::*;
-    use crate::config::Flags;
+    use crate::config::tests::config;
 
     /// A host with a state directory.
     struct OwnHost(tempfile::TempDir);
@@ -438,9 +428,7 @@ mod tests {
                 ("SIDECAR_STATE_DIR", directory),
                 ("SIDECAR_ADVERTISE_IP", "10.77.0.1"),
             ];
-            let variables = own.iter().chain(more).copied();
-            let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-            Config::resolve(&Flags::new(), &BTreeMap::from_iter(variables), "h1").unwrap()
+            config(&[&own, more].concat())
         }
 
         async fn token(&self) -> JoinToken {
@@ -544,9 +532,7 @@ mod tests {
         let line = printed.encode();
         let reader = host.config(&[(VARIABLE, &line), ("SIDECAR_BIND_PORT", "7950")]);
         let seeds: Vec<String> = reader.seeds.iter().map(ToString::to_string).collect();
-        assert_eq!(
-            seeds,
-            ["10.77.0.1:7946", "10.77.0.10:7946", "10.77.0.2:7950"]
-        );
+        let expected = ["10.77.0.1:7946", "10.77.0.10:7946", "10.77.0.2:7950"];
+        assert_eq!(seeds, expected);
     }
 }

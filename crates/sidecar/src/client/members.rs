@@ -79,10 +79,9 @@ mod tests {
 
     #[tokio::test]
     async fn hosts_are_printed_as_a_table_or_as_json() {
-        let script =
-            Script::default()
-                .at("/api/v2/hosts", 200, HOSTS)
-                .at("/api/v2/overview", 200, OVERVIEW);
+        let script = Script::default()
+            .v2("hosts", HOSTS)
+            .v2("overview", OVERVIEW);
         let (agent, _heads_rx) = scripted::agent(script).await;
         let mut options = Options {
             connection: scripted::connection(&agent),

@@ -34,6 +34,12 @@ impl Script {
         Self::status(200, body)
     }
 
+    /// Adds a document at this path below `/api/v2`.
+    #[must_use]
+    pub(super) fn v2(self, path: &str, body: &str) -> Self {
+        self.at(&format!("/api/v2/{path}"), 200, body)
+    }
+
     /// Adds a response for this path.
     #[must_use]
     pub(super) fn at(mut self, path: &str, status: u16, body: &str) -> Self {
@@ -64,11 +70,10 @@ pub(super) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<Str
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut head = Vec::new();
-            while !head.ends_with(b"\r\n\r\n") {
-                match stream.read_u8().await {
-                    Ok(byte) => head.push(byte),
-                    Err(_) => break,
-                }
+            while !head.ends_with(b"\r\n\r\n")
+                && let Ok(byte) = stream.read_u8().await
+            {
+                head.push(byte);
             }
             let head = String::from_utf8(head).unwrap();
             let path = head.split([' ', '?']).nth(1).unwrap_or_default();
@@ -80,7 +85,7 @@ pub(super) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<Str
             let _ = stream.shutdown().await;
         }
     });
-    let variables = BTreeMap::from([("SIDECAR_HTTP_BIND".to_owned(), http_bind)]);
+    let variables = crate::config::tests::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
     let place = Connection::default().place(&variables, &[]).unwrap();
     (Agent::at(place).unwrap(), heads_rx)
 }

@@ -17,7 +17,7 @@ use api::selection::similar;
 use problem::shell_word;
 
 /// Command line options.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub struct Options {
     /// Show the instances of this service.
     name: Option<String>,
@@ -220,21 +220,26 @@ mod tests {
 
     fn script(instances: &str) -> Script {
         Script::default()
-            .at("/api/v2/services", 200, SERVICES)
-            .at("/api/v2/instances", 200, instances)
-            .at("/api/v2/overview", 200, OVERVIEW)
+            .v2("services", SERVICES)
+            .v2("instances", instances)
+            .v2("overview", OVERVIEW)
     }
 
-    async fn shown(script: Script, options: &Options) -> Result<String, Failure> {
+    fn options(arguments: &[&str]) -> Options {
+        let command = Options::augment_args(clap::Command::new("services").no_binary_name(true));
+        clap::FromArgMatches::from_arg_matches(&command.get_matches_from(arguments)).unwrap()
+    }
+
+    async fn printed(script: Script, arguments: &[&str]) -> Result<String, Failure> {
         let (agent, _heads_rx) = scripted::agent(script).await;
         let mut output = Output::kept();
-        show(&agent, options, &mut output).await?;
+        show(&agent, &options(arguments), &mut output).await?;
         Ok(output.text())
     }
 
     #[tokio::test]
     async fn services_are_counted_by_health() {
-        let text = shown(script(WEB), &Options::default()).await.unwrap();
+        let text = printed(script(WEB), &[]).await.unwrap();
         expect![[r#"
             SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
             orders-db  1      0          0        0         0     1      10432        tcp   -
@@ -246,31 +251,18 @@ mod tests {
     #[tokio::test]
     async fn removed_instances_are_shown_on_request() {
         let removed = WEB.replace("Unhealthy", "Tombstone");
-        let mut options = Options {
-            name: Some("web".to_owned()),
-            ..Options::default()
-        };
-        let text = shown(script(&removed), &options).await.unwrap();
-        assert!(
-            text.contains("Alive") && !text.contains("Tombstone"),
-            "{text}"
-        );
-        let removed = removed.replace("Alive", "Tombstone");
-        let text = shown(script(&removed), &options).await.unwrap();
+        let text = printed(script(&removed), &["web"]).await.unwrap();
+        assert!(text.contains("Alive") && !text.contains("Tombstone"));
+        let script = script(&removed.replace("Alive", "Tombstone"));
+        let text = printed(script.clone(), &["web"]).await.unwrap();
         assert_eq!(text, "2 removed; --all shows them\n");
-        options.all = true;
-        let text = shown(script(&removed), &options).await.unwrap();
+        let text = printed(script, &["web", "--all"]).await.unwrap();
         assert_eq!(text.matches("Tombstone").count(), 2, "{text}");
     }
 
     #[tokio::test]
     async fn instances_are_listed_with_the_apis_filters() {
-        let options = Options {
-            name: Some("web".to_owned()),
-            host: Some("a b".to_owned()),
-            status: Some(Status::Alive),
-            ..Options::default()
-        };
+        let options = options(&["web", "--host", "a b", "--status", "alive"]);
         let (agent, mut heads_rx) = scripted::agent(script(WEB)).await;
         let mut output = Output::kept();
         show(&agent, &options, &mut output).await.unwrap();
@@ -288,19 +280,10 @@ mod tests {
     async fn services_that_are_down_are_listed_with_the_reason() {
         let failure = r#"{"failure":"exited with code 1: docker logs web"}"#;
         let services = SERVICES.replace(r#""alive":2,"#, "");
-        let script = script(WEB).at("/api/v2/services", 200, &services).at(
-            "/api/v2/instances/web-02/b",
-            200,
-            failure,
-        );
-        let mut text = String::new();
-        for name in [None, Some("web".to_owned())] {
-            let options = Options {
-                name,
-                ..Options::default()
-            };
-            text += &shown(script.clone(), &options).await.unwrap();
-        }
+        let script = script(WEB).v2("services", &services);
+        let script = script.v2("instances/web-02/b", failure);
+        let mut text = printed(script.clone(), &[]).await.unwrap();
+        text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
             SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
             orders-db  1      0          0        0         0     1      10432        tcp   -
@@ -313,22 +296,12 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_service_fails_with_similar_names() {
-        let nothing = r#"{"version":7,"instances":[]}"#;
-        let mut options = Options {
-            name: Some("order-db".to_owned()),
-            ..Options::default()
-        };
-        let failure = shown(script(nothing), &options).await.unwrap_err();
-        assert_eq!(
-            failure,
-            Failure::no("no instances of \"order-db\"; did you mean orders-db?")
-        );
-        options.name = Some("web".to_owned());
-        options.status = Some(Status::Draining);
-        let failure = shown(script(nothing), &options).await.unwrap_err();
-        assert_eq!(
-            failure,
-            Failure::no("no instances of \"web\" that are Draining")
-        );
+        let script = script(r#"{"version":7,"instances":[]}"#);
+        let outcome = printed(script.clone(), &["order-db"]).await;
+        let expected = r#"no instances of "order-db"; did you mean orders-db?"#;
+        assert_eq!(outcome, Err(Failure::no(expected)));
+        let outcome = printed(script, &["web", "--status", "draining"]).await;
+        let expected = r#"no instances of "web" that are Draining"#;
+        assert_eq!(outcome, Err(Failure::no(expected)));
     }
 }

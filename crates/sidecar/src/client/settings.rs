@@ -13,11 +13,11 @@ use super::{address::Connection, api::Agent, text::printable};
 use crate::{
     api_beacon,
     config::{
-        Config, ConfigError, Flags, HIDDEN, Purpose, environment, print,
-        variables::{SECRETS, VARIABLES},
+        Config, ConfigError, Flags, HIDDEN, Purpose, environment, print, variables::is_setting,
     },
 };
 use keys::key_file::GossipKeys;
+use net::command::SECRETS;
 
 /// Document with the agent's settings.
 #[derive(Debug, Clone, Deserialize)]
@@ -46,10 +46,6 @@ impl Settings {
         &self,
         environment: &BTreeMap<String, String>,
     ) -> Result<Config, Vec<ConfigError>> {
-        let is_setting = |name: &str| {
-            let mut all = VARIABLES.iter();
-            all.any(|it| it.name == name || it.fallbacks.contains(&name))
-        };
         let mut variables = environment.clone();
         variables.retain(|name, _| !is_setting(name));
         let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN);
@@ -74,12 +70,8 @@ impl Settings {
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        let found = self
-            .0
-            .settings
-            .iter()
-            .find(|setting| setting.name == name)?;
-        Some(&found.value)
+        let mut settings = self.0.settings.iter();
+        Some(&settings.find(|setting| setting.name == name)?.value)
     }
 
     fn absolute(&self, path: &Path) -> PathBuf {
@@ -145,16 +137,11 @@ impl Comparison {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-
-    fn config(variables: &[(&str, &str)], hostname: &str) -> Config {
-        let variables = variables.iter();
-        let variables = variables.map(|(name, value)| (name.to_string(), value.to_string()));
-        Config::resolve(&Flags::new(), &variables.collect(), hostname).unwrap()
-    }
+    use crate::config::tests::config;
 
     /// Returns the settings document of an agent with these variables.
     pub(in crate::client) fn document(variables: &[(&str, &str)]) -> String {
-        print::document(&config(variables, "web-01"))
+        print::document(&config(variables))
     }
 
     fn settings(variables: &[(&str, &str)]) -> Settings {
@@ -164,7 +151,7 @@ pub(super) mod tests {
     #[test]
     fn the_agents_configuration_is_restored_from_its_settings() {
         let key = crate::keygen::generate(32).unwrap();
-        let told = settings(&[
+        let published = settings(&[
             ("SIDECAR_GOSSIP_KEY", key.as_str()),
             ("SIDECAR_PRIVATE", "true"),
             ("SIDECAR_API_TOKEN", "0123456789abcdef0123456789abcdef"),
@@ -175,44 +162,39 @@ pub(super) mod tests {
             ("BIND_IP", "10.0.0.9"),
         ]);
         let shell = BTreeMap::from([("SIDECAR_SEEDS".to_owned(), "10.0.0.1".to_owned())]);
-        let made = told.config(&shell).unwrap();
-        assert_eq!(made.node_name, "web-01");
-        assert!(made.gossip_security.is_private);
-        assert_eq!(made.seeds, [], "the shell's setting does not count");
-        assert_eq!(made.discovery, crate::config::Discovery::Chosen(Vec::new()));
-        assert_eq!(made.proxy.name, "haproxy");
-        assert_eq!(made.bind_ip.to_string(), "10.0.0.9");
-        assert!(made.static_file.is_absolute());
-        assert!(!told.is_of_another_network());
+        let restored = published.config(&shell).unwrap();
+        assert_eq!(restored.node_name, "web-01");
+        assert!(restored.gossip_security.is_private);
+        assert_eq!(restored.seeds, [], "the shell's setting does not count");
+        assert_eq!(
+            restored.discovery,
+            crate::config::Discovery::Chosen(Vec::new())
+        );
+        assert_eq!(restored.proxy.name, "haproxy");
+        assert_eq!(restored.bind_ip.to_string(), "10.0.0.9");
+        assert!(restored.static_file.is_absolute());
+        assert!(!published.is_of_another_network());
     }
 
     #[test]
     fn differing_settings_are_listed_without_secrets() {
-        let told = settings(&[
+        let published = settings(&[
             ("SIDECAR_SEEDS", "10.0.0.1"),
             ("SIDECAR_API_TOKEN", "0123456789abcdef0123456789abcdef"),
             ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
         ]);
         let names = |own: &Config| {
-            let found = told.differing(own).into_iter();
+            let found = published.differing(own).into_iter();
             found.map(|it| it.name.clone()).collect::<Vec<_>>()
         };
-        let same = config(
-            &[
-                ("SIDECAR_SEEDS", "10.0.0.1"),
-                ("SIDECAR_API_TOKEN", "fedcba9876543210fedcba9876543210"),
-                ("HAPROXY_RELOAD_COMMAND", "another"),
-            ],
-            "web-01",
-        );
+        let same = config(&[
+            ("SIDECAR_SEEDS", "10.0.0.1"),
+            ("SIDECAR_API_TOKEN", "fedcba9876543210fedcba9876543210"),
+            ("HAPROXY_RELOAD_COMMAND", "another"),
+        ]);
         assert_eq!(names(&same), [""; 0]);
-        let bare = config(&[], "web-01");
-        let all = [
-            "SIDECAR_SEEDS",
-            "SIDECAR_API_TOKEN",
-            "SIDECAR_PROXY",
-            "HAPROXY_RELOAD_COMMAND",
-        ];
-        assert_eq!(names(&bare), all);
+        let bare = config(&[]);
+        let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
+        assert_eq!(names(&bare).join(" "), all);
     }
 }

@@ -86,16 +86,10 @@ mod tests {
     #[test]
     fn columns_are_aligned_and_cells_escaped() {
         let mut table = Table::new(["NAME", "PORT"]);
-        table.row(["a".to_owned(), "80".to_owned()]);
-        table.row(["red\u{1b}[31m".to_owned(), String::new()]);
-        assert_eq!(
-            table.lines(usize::MAX),
-            [
-                "NAME           PORT",
-                "a              80",
-                "red\\u{1b}[31m  -"
-            ]
-        );
+        table.row(["a", "80"]);
+        table.row(["red\u{1b}[31m", ""]);
+        let expected = r"NAME           PORT|a              80|red\u{1b}[31m  -";
+        assert_eq!(table.lines(usize::MAX).join("|"), expected);
     }
 
     #[test]
@@ -103,19 +97,12 @@ mod tests {
         let mut table = Table::new(["NAME", "GONE", "MODE", "REASON"]);
         table.row(["web", "0", "http", "status 503"]);
         table.row(["db", "0", "tcp", ""]);
-        let text = |width| table.lines(width).join("|");
-        assert!(text(28).starts_with("NAME  GONE  MODE  REASON|"));
-        assert_eq!(
-            text(27),
-            "NAME  MODE  REASON|web   http  status 503|db    tcp   -"
-        );
-        assert_eq!(
-            text(21),
-            "NAME  MODE|web   http|    reason: status 503|db    tcp"
-        );
-        assert_eq!(
-            text(1),
-            "NAME|web|    mode: http|    reason: status 503|db|    mode: tcp"
-        );
+        let texts = [28, 27, 21, 1].map(|width| table.lines(width).join("|"));
+        expect_test::expect![[r#"
+            NAME  GONE  MODE  REASON|web   0     http  status 503|db    0     tcp   -
+            NAME  MODE  REASON|web   http  status 503|db    tcp   -
+            NAME  MODE|web   http|    reason: status 503|db    tcp
+            NAME|web|    mode: http|    reason: status 503|db|    mode: tcp"#]]
+        .assert_eq(&texts.join("\n"));
     }
 }

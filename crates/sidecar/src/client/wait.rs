@@ -134,7 +134,7 @@ fn line(waited: &WaitedInstance) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use expect_test::{Expect, expect};
+    use expect_test::expect;
 
     use super::*;
     use crate::client::scripted::{self, Script};
@@ -149,7 +149,8 @@ mod tests {
         Line::parse_from(format!("wait {words}").split(' ')).options
     }
 
-    async fn check(words: &str, outcome: &str, rest: &str, exit: Exit, expected: Expect) {
+    /// Returns the request line, the output and the exit code.
+    async fn transcript(words: &str, outcome: &str, rest: &str) -> String {
         let document = format!(
             r#"{{"outcome":"{outcome}","instances":[
                 {{"id":"aaaa1111","name":"web","hostname":"web-01","status":"Alive","reason":null}},
@@ -160,10 +161,10 @@ mod tests {
         let mut options = options(words);
         options.connection.addr = Some(agent.place.address.to_string());
         let mut output = Output::kept();
-        assert_eq!(run(&options, &mut output).await, Ok(exit));
+        let exit = run(&options, &mut output).await.unwrap();
         let head = heads_rx.recv().await.unwrap();
         let line = head.lines().next().unwrap_or_default();
-        expected.assert_eq(&format!("{line}\n{}", output.text()));
+        format!("{line}\n{}exit: {exit:?}\n", output.text())
     }
 
     #[tokio::test]
@@ -172,45 +173,32 @@ mod tests {
         let all = format!("{hosts},\"unconfirmed\":[],\"not_asked\":[]");
         let some = format!("{hosts},\"unconfirmed\":[\"web-03\"],\"not_asked\":[\"old\"]");
         let none = r#""hosts":[],"unconfirmed":[],"not_asked":[]"#;
-        check(
-            "web --version 1.4/2 --count 1 --timeout 30s",
-            "confirmed",
-            &all,
-            Exit::Ok,
-            expect![[r#"
-                GET /api/v2/wait/web?timeout=30s&version=1.4%2F2&count=1 HTTP/1.1
-                web 1.4/2: healthy are aaaa1111 on web-01
-                routed by web-01 after 3 ms, web-02 after 12 ms
-            "#]],
-        )
-        .await;
-        check(
-            "web --gone",
-            "unconfirmed",
-            &some,
-            Exit::Unrouted,
-            expect![[r#"
-                GET /api/v2/wait/web?timeout=1m0s&gone=true HTTP/1.1
-                web: no instance is healthy
-                out of traffic on web-01 after 3 ms, web-02 after 12 ms
-                not confirmed to be out of traffic by web-03
-                cannot confirm: old
-            "#]],
-        )
-        .await;
-        check(
-            "web --count 2",
-            "unhealthy",
-            none,
-            Exit::Unhealthy,
-            expect![[r#"
-                GET /api/v2/wait/web?timeout=1m0s&count=2 HTTP/1.1
-                web: fewer than 2 healthy instances within 1m0s
-                  aaaa1111 on web-01 is Alive
-                  aaaa2222 on web-02 is Unhealthy: status 503: busy\u{1b}[2J
-            "#]],
-        )
-        .await;
+        let versioned = "web --version 1.4/2 --count 1 --timeout 30s";
+        let transcripts = [
+            transcript(versioned, "confirmed", &all).await,
+            transcript("web --gone", "unconfirmed", &some).await,
+            transcript("web --count 2", "unhealthy", none).await,
+        ];
+        expect![[r#"
+            GET /api/v2/wait/web?timeout=30s&version=1.4%2F2&count=1 HTTP/1.1
+            web 1.4/2: healthy are aaaa1111 on web-01
+            routed by web-01 after 3 ms, web-02 after 12 ms
+            exit: Ok
+
+            GET /api/v2/wait/web?timeout=1m0s&gone=true HTTP/1.1
+            web: no instance is healthy
+            out of traffic on web-01 after 3 ms, web-02 after 12 ms
+            not confirmed to be out of traffic by web-03
+            cannot confirm: old
+            exit: Unrouted
+
+            GET /api/v2/wait/web?timeout=1m0s&count=2 HTTP/1.1
+            web: fewer than 2 healthy instances within 1m0s
+              aaaa1111 on web-01 is Alive
+              aaaa2222 on web-02 is Unhealthy: status 503: busy\u{1b}[2J
+            exit: Unhealthy
+        "#]]
+        .assert_eq(&transcripts.join("\n"));
     }
 
     #[test]

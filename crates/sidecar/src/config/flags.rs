@@ -2,66 +2,65 @@
 
 use std::collections::BTreeMap;
 
-use clap::Args;
-
-use super::{Config, ConfigError, Flags, Purpose};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use net::invisible::is_invisible;
 
-/// Flags that override variables. They do not read variables themselves: `config` does, and knows
-/// where each value came from.
-#[derive(Debug, Args)]
+use super::{Config, ConfigError, Flags, Purpose, row::Argument, variables::VARIABLES};
+
+/// Flags of the agent.
+#[derive(Debug, Default, Args)]
 pub struct AgentFlags {
-    /// Address at which other hosts reach this one.
-    #[arg(short = 'a', long, value_name = "IP")]
-    advertise_ip: Option<String>,
-    /// Host to join; may be repeated.
-    #[arg(short = 'c', long, value_name = "HOST[:PORT]")]
-    cluster_ip: Vec<String>,
-    /// Name of the cluster.
-    #[arg(short = 'n', long, value_name = "NAME")]
-    cluster_name: Option<String>,
-    /// docker, static or kubernetes_api; repeatable.
-    #[arg(short = 'd', long, value_name = "SOURCE")]
-    discover: Vec<String>,
-    /// Well-known address of the services.
-    #[arg(long, value_name = "IP")]
-    bind_ip: Option<String>,
-    /// Log level: debug, info, warn or error.
-    #[arg(short = 'l', long, value_name = "LEVEL")]
-    logging_level: Option<String>,
-    /// Enable the profiler (SIDECAR_PROFILER).
-    #[arg(short = 'p', long)]
-    cpuprofile: bool,
+    #[command(flatten)]
+    settings: SettingFlags,
     /// Stop when the parent process ends (Linux); the demo starts its agents with it.
     #[arg(long, hide = true, global = true)]
     pub with_parent: bool,
 }
 
-impl AgentFlags {
-    /// Returns the given flags by name.
-    pub fn given(&self) -> Flags {
-        let one = |value: &Option<String>| value.iter().cloned().collect();
-        let flags = [
-            ("advertise-ip", one(&self.advertise_ip)),
-            ("cluster-ip", self.cluster_ip.clone()),
-            ("cluster-name", one(&self.cluster_name)),
-            ("discover", self.discover.clone()),
-            (
-                "cpuprofile",
-                one(&self.cpuprofile.then(|| "true".to_owned())),
-            ),
-            ("bind-ip", one(&self.bind_ip)),
-            ("logging-level", one(&self.logging_level)),
-        ];
-        // An empty flag does not override the variable, as in the original.
-        let is_given = |values: &[String]| values.iter().any(|value| !value.is_empty());
-        let given = flags.into_iter().filter(|(_, values)| is_given(values));
-        let visible = |value: String| without_invisible_edges(&value).to_owned();
-        given
-            .map(|(flag, values)| (flag, values.into_iter().map(visible).collect()))
-            .collect()
+/// Given flags of the table of settings. They do not read variables themselves: `Reader` does, and knows where each value
+/// came from.
+#[derive(Debug, Default)]
+struct SettingFlags(Flags);
+
+impl Args for SettingFlags {
+    fn augment_args(command: Command) -> Command {
+        let mut flags = Vec::from_iter(VARIABLES.iter().filter_map(|variable| variable.flag));
+        flags.sort_by_key(|flag| flag.position);
+        command.args(flags.into_iter().map(|flag| {
+            let arg = Arg::new(flag.long).long(flag.long).short(flag.short);
+            let arg = match flag.argument {
+                Argument::Nothing => arg.action(ArgAction::SetTrue),
+                Argument::One(name) => arg.value_name(name),
+                Argument::Many(name) => arg.value_name(name).action(ArgAction::Append),
+            };
+            arg.help(flag.help)
+        }))
     }
 
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SettingFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given = VARIABLES.iter().filter_map(|variable| {
+            let name = variable.flag?.long;
+            (matches.value_source(name)? == ValueSource::CommandLine).then_some(())?;
+            let values = matches.get_raw(name)?.filter_map(|value| value.to_str());
+            let values = Vec::from_iter(values.map(without_invisible_edges).map(str::to_owned));
+            // An empty flag does not override the variable, as in the original.
+            (!values.concat().is_empty()).then_some((name, values))
+        });
+        Ok(Self(given.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|flags| self.0.extend(flags.0))
+    }
+}
+
+impl AgentFlags {
     /// Resolves the configuration from these flags and the environment of this process.
     ///
     /// # Errors
@@ -72,23 +71,13 @@ impl AgentFlags {
 
     /// Like [`Self::resolve`], with the requirements of a purpose.
     pub(crate) fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
-        let config = Config::resolve_for(purpose, &self.given(), &environment(), &hostname())?;
+        let mut config =
+            Config::resolve_for(purpose, &self.settings.0, &environment(), &hostname())?;
         // An absolute path is clear in the log without the working directory of this process.
-        let static_file = std::path::absolute(&config.static_file);
-        Ok(Config {
-            static_file: static_file.unwrap_or_else(|_| config.static_file.clone()),
-            ..config
-        })
+        config.static_file = std::path::absolute(&config.static_file).unwrap_or(config.static_file);
+        Ok(config)
     }
 }
-
-/// Variables with shell commands, in which quotes have a meaning.
-const COMMANDS: [&str; 4] = [
-    "HAPROXY_RELOAD_COMMAND",
-    "HAPROXY_VERIFY_COMMAND",
-    "HAPROXY_API_HAPROXY_RELOADCMD",
-    "HAPROXY_API_HAPROXY_VERIFYCMD",
-];
 
 /// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8, so that
 /// [`ConfigError::of_odd_character`] finds them.
@@ -96,18 +85,17 @@ const COMMANDS: [&str; 4] = [
 /// Container engines and systemd pass the values of environment files with their quotes, so these are removed, as are
 /// invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
-    let variables = std::env::vars_os();
-    variables
-        .map(|(name, value)| {
-            let name = name.to_string_lossy().into_owned();
-            let value = value.to_string_lossy();
-            let mut value = without_invisible_edges(&value);
-            if !COMMANDS.contains(&name.as_str()) {
-                value = without_invisible_edges(unquoted(value));
-            }
-            (name, value.to_owned())
-        })
-        .collect()
+    let commands = VARIABLES.iter().filter(|variable| variable.is_command);
+    let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
+    let variables = std::env::vars_os().map(|(name, value)| {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let mut value = without_invisible_edges(&value);
+        if !commands.contains(&Some(&name)) {
+            value = without_invisible_edges(unquoted(value));
+        }
+        (name.to_string(), value.to_owned())
+    });
+    variables.collect()
 }
 
 /// Removes invisible characters at both edges. A value that has no others stays, as an empty one has another meaning.
@@ -129,15 +117,24 @@ fn unquoted(value: &str) -> &str {
 
 /// Returns the hostname of the system.
 pub fn hostname() -> String {
-    rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned()
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+
+    #[test]
+    fn go_sidecars_flags_are_supported() {
+        let line =
+            "sidecar -a 10.0.0.1 -c a -c b:7000 -n prod -d docker -d static -l debug -p --bind-ip=";
+        let flags = crate::cli::Cli::parse_from(line.split(' ')).agent.settings;
+        let expected = r#"{"advertise-ip": ["10.0.0.1"], "cluster-ip": ["a", "b:7000"], "cluster-name": ["prod"], "cpuprofile": ["true"], "discover": ["docker", "static"], "logging-level": ["debug"]}"#;
+        assert_eq!(format!("{:?}", flags.0), expected);
+    }
 
     #[test]
     fn invisible_characters_are_removed_at_the_edges_of_a_value() {

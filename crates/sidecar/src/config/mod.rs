@@ -1,71 +1,58 @@
 //! Configuration: parses flags and variables into validated values.
 //!
+//! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
+//! are in `security`, `planes` and `sources`.
+//!
 //! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
 //! format, before any file or socket is opened.
 
-mod api;
-mod dns;
-mod envoy;
 mod flags;
-mod gossip;
-mod haproxy;
-mod kubernetes;
+pub(crate) mod parse;
+mod planes;
 pub mod print;
 mod reader;
+pub(crate) mod row;
+mod security;
+mod sources;
 pub mod variables;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     num::NonZeroUsize,
     path::PathBuf,
     time::Duration,
 };
 
 use catalog::Locality;
-use serde::{Deserialize, Serialize};
-
-pub use self::{
-    api::ApiConfig,
-    flags::{AgentFlags, environment, hostname},
-};
 pub use cluster::seeds::Seed;
 use discovery::{
-    SourceName,
     docker::{Endpoint, Naming},
     kubernetes::KubernetesConfig,
 };
-pub use dns::DnsConfig;
-pub use envoy::EnvoyConfig;
-pub use gossip::GossipSecurity;
-use keys::{
-    key_file::GossipKeys,
-    token::{SEED_PORT, VARIABLE},
+use keys::{key_file::GossipKeys, token::SEED_PORT};
+use net::{http_client::without_credentials, invisible, suggest::Vocabulary};
+use serde::{Deserialize, Serialize};
+
+use self::variables::*;
+pub use self::{
+    flags::{AgentFlags, environment, hostname},
+    planes::EnvoyConfig,
+    security::{ApiConfig, GossipSecurity},
+    sources::Discovery,
 };
-use net::{invisible, suggest::Vocabulary};
-pub(crate) use reader::parse_level;
-use reader::{ADVERTISED, Reader, is_unicast, parse_seed, parse_versions};
-use variables::{COMMAND_LINE, VARIABLES, WITHOUT_EFFECT};
+pub(crate) use self::{parse::HIDDEN, reader::Reader};
 
 /// Prefix of the variables of this program.
 const PREFIX: &str = "SIDECAR_";
-/// Placeholder for a secret.
-pub(crate) const HIDDEN: &str = "(hidden)";
-/// Push/pull interval for a configured 0: the original's alive lifespan less 1 s.
-const PUSH_PULL_ZERO: Duration = Duration::from_secs(79);
-/// Packets per gossip round for a configured 0: the default of the original's gossip library.
-const GOSSIP_MESSAGES_ZERO: usize = 3;
 
-/// Default port of statsd.
-const STATSD_PORT: u16 = 8125;
-
-/// Discovery sources of this host's services.
+/// Settings of the DNS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Discovery {
-    /// All sources found on this host: the socket of a container engine, a static file.
-    Automatic,
-    /// Only these sources; an empty list for a host that only consumes services.
-    Chosen(Vec<SourceName>),
+pub struct DnsConfig {
+    /// `SIDECAR_DNS_BIND`; `None` disables the server.
+    pub bind: Option<SocketAddr>,
+    /// `SIDECAR_DNS_TTL`, in seconds.
+    pub ttl: u32,
 }
 
 /// Format of log lines.
@@ -78,7 +65,7 @@ pub enum LogFormat {
 }
 
 /// Configuration of the agent. Fields carry the meaning of the variable they are named after; see
-/// [`variables::VARIABLES`].
+/// [`variables`].
 #[derive(Clone)]
 pub struct Config {
     /// `SIDECAR_SEEDS`.
@@ -196,21 +183,24 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
+    fn new(name: &str, value: &str, expected: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            expected: expected.to_owned(),
+        }
+    }
+
     /// Returns the error of a value with an invisible character or with U+FFFD, which stands for bytes that are not
     /// UTF-8. It does not repeat the value, which may be a secret.
     pub(crate) fn of_odd_character(name: &str, value: &str) -> Option<Self> {
-        let replaced = value
-            .chars()
-            .position(|char| char == char::REPLACEMENT_CHARACTER);
+        let replaced = value.chars().position(|char| char == '\u{fffd}');
         let problem = match replaced {
             Some(index) => format!("character {} is not UTF-8", index + 1),
             None => invisible::find(value)?.to_string(),
         };
-        Some(Self {
-            name: name.to_owned(),
-            value: HIDDEN.to_owned(),
-            expected: format!("visible text in UTF-8; {problem}"),
-        })
+        let expected = format!("visible text in UTF-8; {problem}");
+        Some(Self::new(name, HIDDEN, &expected))
     }
 }
 
@@ -260,149 +250,137 @@ impl Config {
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
         let mut reader = Reader::new(flags, environment);
-        let token = reader.join_token();
-        let bind_port = reader.number("SIDECAR_BIND_PORT", 1..=65535);
-        let gossip_ip = reader.bind_ip("SIDECAR_GOSSIP_BIND_IP");
+        let token = reader.get(&JOIN);
+        let gossip_port = reader.get(&BIND_PORT);
+        let gossip_bind = SocketAddr::new(reader.get(&GOSSIP_BIND_IP), gossip_port);
         let node_name = reader.node_name(hostname);
+        let seeds = reader.get(&SEEDS).into_iter();
         let mut config = Self {
-            seeds: reader.list(
-                "SIDECAR_SEEDS",
-                "HOST, HOST:PORT, IP or [IPv6]:PORT",
-                |text| parse_seed(text, bind_port),
-            ),
-            cluster_name: reader.cluster_name(),
-            node_name: node_name.clone(),
+            seeds: seeds.map(|address| seed(address, gossip_port)).collect(),
+            cluster_name: reader.get(&CLUSTER_NAME),
             locality: Locality {
-                zone: reader.place("SIDECAR_ZONE"),
-                region: reader.place("SIDECAR_REGION"),
+                zone: reader.get(&ZONE),
+                region: reader.get(&REGION),
             },
-            advertise_ip: reader.advertise_ip(),
-            exclude_ips: reader.list("SIDECAR_EXCLUDE_IPS", "IP addresses", |it| it.parse().ok()),
-            gossip_bind: SocketAddr::new(gossip_ip, bind_port),
-            http_bind: reader.parsed("SIDECAR_HTTP_BIND", "IP:PORT of this host", |text| {
-                let bind = text.parse().ok();
-                bind.filter(|bind: &SocketAddr| is_unicast(&bind.ip()))
-            }),
-            api: ApiConfig::read(&mut reader, &[hostname, &node_name]),
-            state_dir: reader.absolute_path("SIDECAR_STATE_DIR"),
-            bind_ip: reader.parsed("SIDECAR_BIND_IP", "an IP address for this host", |text| {
-                match text {
-                    "" => Some(Ipv4Addr::UNSPECIFIED.into()),
-                    text => text.parse().ok().filter(is_unicast),
-                }
-            }),
-            proxy: reader.proxy(),
-            control_group: reader.absolute_path("SIDECAR_CGROUP"),
-            proxy_threads: NonZeroUsize::new(reader.number("SIDECAR_PROXY_THREADS", 0..=256)),
-            proxy_response_timeout: reader
-                .duration("SIDECAR_PROXY_RESPONSE_TIMEOUT", Duration::ZERO),
-            // The proxy process, which writes the log, has another working directory.
-            proxy_access_log: reader.absolute_path("SIDECAR_PROXY_ACCESS_LOG"),
-            haproxy: haproxy::read(&mut reader),
-            envoy: EnvoyConfig::read(&mut reader),
-            dns: DnsConfig::read(&mut reader),
+            advertise_ip: reader.get(&ADVERTISE_IP),
+            exclude_ips: reader.get(&EXCLUDE_IPS),
+            gossip_bind,
+            http_bind: reader.get(&HTTP_BIND),
+            api: reader.api([hostname, &node_name]),
+            node_name,
+            state_dir: reader.get(&STATE_DIR),
+            bind_ip: reader.get(&BIND_IP),
+            proxy: reader.data_plane(),
+            control_group: reader.get(&CGROUP),
+            proxy_threads: NonZeroUsize::new(reader.get(&PROXY_THREADS)),
+            proxy_response_timeout: reader.get(&PROXY_RESPONSE_TIMEOUT),
+            proxy_access_log: reader.get(&PROXY_ACCESS_LOG),
+            haproxy: reader.haproxy(),
+            envoy: reader.envoy(),
+            dns: DnsConfig {
+                bind: reader.get(&DNS_BIND),
+                ttl: reader.get(&DNS_TTL),
+            },
             discovery: reader.discovery(),
             docker: reader.docker(),
             docker_naming: reader.naming(),
-            docker_hold: reader.time_limit("SIDECAR_DOCKER_HOLD"),
-            kubernetes: kubernetes::read(&mut reader),
-            static_file: PathBuf::from(reader.text("STATIC_CONFIG_FILE")),
-            listeners: reader.listeners(),
-            leave_on_stop: reader.switch("SIDECAR_LEAVE_ON_STOP"),
-            default_check_endpoint: reader.text("SIDECAR_DEFAULT_CHECK_ENDPOINT"),
-            gossip_interval: reader.duration("SIDECAR_GOSSIP_INTERVAL", Duration::from_millis(1)),
-            gossip_messages: match reader.number("SIDECAR_GOSSIP_MESSAGES", 0..=1000) {
-                0 => GOSSIP_MESSAGES_ZERO,
-                number => number,
-            },
-            push_pull_interval: match reader.duration("SIDECAR_PUSH_PULL_INTERVAL", Duration::ZERO)
-            {
-                Duration::ZERO => PUSH_PULL_ZERO,
-                interval => interval,
-            },
-            handoff_queue_depth: reader.number("SIDECAR_HANDOFF_QUEUE_DEPTH", 1..=1_000_000),
-            delegate_versions: reader.parsed(
-                "SIDECAR_GOSSIP_DELEGATE_VERSIONS",
-                "three numbers from 0 to 255: min,max,current, with min <= current <= max",
-                parse_versions,
-            ),
-            gossip_security: GossipSecurity::read(&mut reader, token),
-            stats: reader.optional(
-                "SIDECAR_STATS_ADDR",
-                "HOST:PORT of a statsd server",
-                |text| parse_seed(text, STATSD_PORT).map(|it| (it.host, it.port)),
-            ),
-            log_level: reader.parsed(
-                "SIDECAR_LOGGING_LEVEL",
-                "debug, info, warn or error",
-                parse_level,
-            ),
-            log_format: match reader.text("SIDECAR_LOGGING_FORMAT").as_str() {
-                "json" => LogFormat::Json,
-                _ => LogFormat::Text,
-            },
+            docker_hold: reader.get(&DOCKER_HOLD),
+            kubernetes: reader.kubernetes(),
+            static_file: reader.get(&STATIC_CONFIG_FILE),
+            listeners: reader.get(&LISTENERS_URLS),
+            leave_on_stop: reader.get(&LEAVE_ON_STOP),
+            default_check_endpoint: reader.get(&DEFAULT_CHECK_ENDPOINT),
+            gossip_interval: reader.get(&GOSSIP_INTERVAL),
+            gossip_messages: reader.get(&GOSSIP_MESSAGES),
+            push_pull_interval: reader.get(&PUSH_PULL_INTERVAL),
+            handoff_queue_depth: reader.get(&HANDOFF_QUEUE_DEPTH),
+            delegate_versions: reader.get(&GOSSIP_DELEGATE_VERSIONS),
+            gossip_security: reader.gossip_security(token),
+            stats: reader.get(&STATS_ADDR),
+            log_level: reader.get(&LOGGING_LEVEL),
+            log_format: reader.get(&LOGGING_FORMAT),
             settings: Vec::new(),
             warnings: warnings(environment),
         };
-        if purpose == Purpose::Agent {
-            reader.require_key(&config.gossip_security);
+        if purpose == Purpose::Agent && config.gossip_security.is_private {
+            reader.require_key();
         }
-        if !reader.errors.is_empty() {
-            return Err(reader.errors);
+        if reader.errors.is_empty() {
+            config.complete(reader);
+            return Ok(config);
         }
-        config.warnings.extend(config.gossip_security.warnings());
-        if let GossipKeys::Token(token) = &config.gossip_security.keys {
-            let seeds = token.seeds.iter();
-            let seeds = seeds.filter_map(|seed| parse_seed(seed, SEED_PORT));
-            for seed in seeds.collect::<Vec<_>>() {
-                if !config.seeds.contains(&seed) {
-                    config.seeds.push(seed);
+        Err(reader.errors)
+    }
+
+    /// Adds the content of the join token, the printed settings, and the warnings about valid values.
+    fn complete(&mut self, mut reader: Reader<'_>) {
+        if let GossipKeys::Token(token) = &self.gossip_security.keys {
+            let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
+            for seed in addresses.map(|address| seed(address, SEED_PORT)) {
+                if !self.seeds.contains(&seed) {
+                    self.seeds.push(seed);
                 }
             }
-            let name = reader.settings.iter_mut();
-            let mut name = name.filter(|it| it.name == "SIDECAR_CLUSTER_NAME");
-            if let Some(setting) = name.next().filter(|it| it.origin == Origin::Default) {
-                config.cluster_name.clone_from(&token.cluster_name);
-                setting.value.clone_from(&token.cluster_name);
-                setting.origin = Origin::Variable(VARIABLE.to_owned());
+            if let Some(name) = reader.imply(&CLUSTER_NAME, &token.cluster_name, JOIN.name()) {
+                self.cluster_name = name;
             }
         }
-        let mut settings = reader.settings;
-        settings.sort_by_key(|setting| VARIABLES.iter().position(|it| it.name == setting.name));
-        if config.proxy.name != "haproxy" {
-            config.warnings.extend(unused_haproxy_settings(&settings));
-        }
-        let unreachable = config.unreachable_address();
-        config
-            .warnings
-            .extend(unreachable.map(|error| error.to_string()));
-        Ok(Self { settings, ..config })
+        let urls = self.listeners.iter().map(|url| without_credentials(url));
+        reader.setting(&LISTENERS_URLS).value = Vec::from_iter(urls).join(" ");
+        let position = |name| VARIABLES.iter().position(|variable| variable.name == name);
+        self.settings = reader.settings;
+        self.settings.sort_by_key(|setting| position(setting.name));
+        self.warnings.extend(self.gossip_security.warnings());
+        self.warnings.extend(self.unused_haproxy_settings());
+        let unreachable = self.unreachable_address().map(|error| error.to_string());
+        self.warnings.extend(unreachable);
     }
 
     /// Returns the error of an advertised address that no other host can reach. An agent on its own works with it. Agents
     /// that share a host use its loopback addresses, and bind gossip there.
     pub fn unreachable_address(&self) -> Option<ConfigError> {
-        let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?;
-        (!self.gossip_bind.ip().is_loopback()).then(|| ConfigError {
-            name: "SIDECAR_ADVERTISE_IP".to_owned(),
-            value: advertised.to_string(),
-            expected: ADVERTISED.to_owned(),
+        let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
+        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISED);
+        (!self.gossip_bind.ip().is_loopback()).then_some(error)
+    }
+
+    /// Returns a warning about the settings for HAProxy, if another data plane is in use.
+    fn unused_haproxy_settings(&self) -> Option<String> {
+        let mut names = Vec::from_iter(self.changed().map(|setting| setting.name));
+        names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
+        let names = names.join(", ");
+        (self.proxy.name != "haproxy" && !names.is_empty()).then(|| {
+            format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
         })
     }
 }
 
-/// Returns whether a variable of this name is read, or ignored for a known reason.
-fn is_known(name: &str) -> bool {
-    let is_read = |it: &variables::Variable| it.name == name || it.fallbacks.contains(&name);
-    VARIABLES.iter().any(is_read) || WITHOUT_EFFECT.contains(&name) || COMMAND_LINE.contains(&name)
+impl Reader<'_> {
+    /// Reads the node name. The hostname, which is its default, has to be a valid one, too.
+    fn node_name(&mut self, hostname: &str) -> String {
+        let mut name = self.get(&NODE_NAME);
+        if !self.is_filled(&NODE_NAME) {
+            name = self.accept(NODE_NAME.name(), hostname, parse::node_name(hostname));
+        }
+        self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
+        name.unwrap_or_default()
+    }
 }
 
+fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {
+    let port = port.unwrap_or(default_port);
+    Seed { host, port }
+}
+
+/// Returns warnings about the names of variables: unknown, without effect, or deprecated.
 fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let ours = VARIABLES.iter().map(|it| it.name);
-    let ours: Vocabulary<'_> = ours.filter(|it| it.starts_with(PREFIX)).collect();
+    let is_known =
+        |name: &str| is_setting(name) || WITHOUT_EFFECT.contains(&name) || name == COMMAND_ADDRESS;
+    let own = VARIABLES.iter().map(|variable| variable.name);
+    let own: Vocabulary<'_> = own.filter(|name| name.starts_with(PREFIX)).collect();
     for name in environment.keys().filter(|name| !is_known(name)) {
-        let remedy = match ours.closest(name) {
+        let remedy = match own.closest(name) {
             Some(meant) => format!("did you mean {meant}?"),
             None if name.starts_with(PREFIX) => "`sidecar help variables` lists all".to_owned(),
             None => continue,
@@ -410,35 +388,14 @@ fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
         let name = name.escape_debug();
         warnings.push(format!("{name} is not a known setting; {remedy}"));
     }
-    let unused = WITHOUT_EFFECT.iter();
-    let unused = unused.filter(|name| environment.contains_key(**name));
+    let is_set = |name: &&str| environment.contains_key(*name);
+    let unused = WITHOUT_EFFECT.iter().copied().filter(is_set);
     warnings.extend(unused.map(|name| format!("{name} of Go Sidecar has no effect; remove it")));
-    if environment.contains_key("BIND_IP")
-        && !["SIDECAR_BIND_IP", "HAPROXY_BIND_IP", "ENVOY_BIND_IP"]
-            .iter()
-            .any(|name| environment.contains_key(*name))
-    {
+    if BIND_IP.variable.names().find(is_set) == Some("BIND_IP") {
         warnings.push("BIND_IP is deprecated; use SIDECAR_BIND_IP".to_owned());
     }
     warnings
 }
 
-/// Returns a warning about the settings for HAProxy, if another data plane is in use.
-fn unused_haproxy_settings(settings: &[Setting]) -> Option<String> {
-    let is_unused = |it: &&Setting| {
-        let is_given = it.origin != Origin::Default && !it.is_default();
-        is_given && it.name.starts_with("HAPROXY_") && it.name != "HAPROXY_DISABLE"
-    };
-    let names = settings
-        .iter()
-        .filter(is_unused)
-        .map(|setting| setting.name);
-    let names: Vec<&str> = names.collect();
-    (!names.is_empty()).then(|| {
-        let names = names.join(", ");
-        format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
-    })
-}
-
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -11,32 +11,30 @@ use problem::shell_word;
 
 /// Width of the title and of the closing line, in characters.
 const WIDTH: usize = 50;
-/// Settings with shell commands. Commands can contain passwords, and other hosts can read the API.
-const COMMANDS: [&str; 2] = ["HAPROXY_RELOAD_COMMAND", "HAPROXY_VERIFY_COMMAND"];
 
 impl Config {
     /// Returns the setting of a variable.
     pub fn setting(&self, name: &str) -> Option<&Setting> {
-        self.settings.iter().find(|it| it.name == name)
+        self.settings.iter().find(|setting| setting.name == name)
+    }
+
+    /// Returns the settings that differ from their defaults.
+    pub(super) fn changed(&self) -> impl Iterator<Item = &Setting> {
+        let settings = self.settings.iter();
+        settings.filter(|setting| setting.origin != Origin::Default && !setting.is_default())
     }
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
     pub fn chosen(&self) -> String {
-        let is_chosen = |it: &&Setting| it.origin != Origin::Default && !it.is_default();
-        let chosen = self.settings.iter().filter(is_chosen);
-        let words: Vec<String> = chosen.map(Setting::in_shell).collect();
-        words.join(" ")
+        Vec::from_iter(self.changed().map(Setting::in_shell)).join(" ")
     }
 
     /// Returns the lines that `sidecar config` prints.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("{:-<WIDTH$}", "Sidecar ")];
         for setting in &self.settings {
-            let origin = origin(setting);
-            lines.push(format!(
-                "  * {}: {} ({origin})",
-                setting.name, setting.value
-            ));
+            let (name, value) = (setting.name, &setting.value);
+            lines.push(format!("  * {name}: {value} ({})", origin(setting)));
         }
         lines.push("-".repeat(WIDTH));
         lines
@@ -64,7 +62,7 @@ impl Setting {
 
     /// Returns the value for the API, with commands hidden.
     pub fn public_value(&self) -> &str {
-        if COMMANDS.contains(&self.name) && !self.value.is_empty() {
+        if find(self.name).is_some_and(|variable| variable.is_command) && !self.value.is_empty() {
             return HIDDEN;
         }
         &self.value
@@ -116,21 +114,18 @@ pub fn network_namespace() -> Option<String> {
 
 /// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the warnings and the
 /// comparison with the running agent (`null` if there is none), or all errors.
-///
-/// # Errors
-/// None in practice: encoding plain values does not fail.
 pub fn json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,
-) -> Result<String, serde_json::Error> {
+) -> String {
     let document = match outcome {
         Ok(config) => {
-            let settings = settings(config, |it| &it.value);
+            let settings = settings(config, |setting| &setting.value);
             json!({
                 "valid": true, "settings": settings, "warnings": config.warnings, "running": running,
             })
         }
         Err(errors) => json!({ "valid": false, "errors": errors }),
     };
-    serde_json::to_string_pretty(&document)
+    format!("{document:#}")
 }

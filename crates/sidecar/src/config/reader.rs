@@ -1,50 +1,26 @@
-//! Parser of single settings, with the precedence of flags, variables and defaults.
+//! Reader of settings, with the precedence of flags, variables and defaults.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    ops::RangeInclusive,
-    path::PathBuf,
-    time::Duration,
-};
+use std::collections::BTreeMap;
 
-use catalog::Locality;
-use memberlist::CLUSTER_NAME_BYTES_MAX;
-
-use gotemplate::values::{parse_bool, parse_duration, parse_int, parse_list};
+use net::{command::SECRETS, http_client::without_credentials};
 
 use super::{
-    ConfigError, Discovery, Flags, HIDDEN, Origin, Seed, Setting,
-    variables::{self, find},
+    ConfigError, Flags, HIDDEN, Origin, Setting,
+    parse::Parsed,
+    row::{Row, Variable},
 };
-use discovery::{
-    SourceName,
-    docker::{Encryption, Endpoint, Naming},
-};
-use net::http_client::{check_url, without_credentials};
-
-/// A secret, or the file that holds it.
-pub(super) enum Secret {
-    None,
-    Text {
-        text: String,
-        /// Flag or variable that holds the text.
-        given_as: String,
-    },
-    File(PathBuf),
-}
 
 /// Reads settings by precedence and collects errors. An invalid value is replaced by the default, so that the other
-/// settings are checked, too; the replacement never leaves `resolve`.
-pub(super) struct Reader<'a> {
+/// settings are checked, too; the caller must not use any value while there are errors.
+pub(crate) struct Reader<'a> {
     flags: &'a Flags,
     pub(super) environment: &'a BTreeMap<String, String>,
     pub(super) settings: Vec<Setting>,
-    pub(super) errors: Vec<ConfigError>,
+    pub(crate) errors: Vec<ConfigError>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(flags: &'a Flags, environment: &'a BTreeMap<String, String>) -> Self {
+    pub(crate) fn new(flags: &'a Flags, environment: &'a BTreeMap<String, String>) -> Self {
         Self {
             flags,
             environment,
@@ -53,394 +29,84 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the effective value, and the name of the flag or variable that holds it.
-    pub(super) fn take(&mut self, name: &'static str) -> (String, String) {
-        let variable = find(name).expect("invariant: every name asked for is in the table");
-        let flag = variable
-            .flag
-            .and_then(|flag| Some((flag, self.flags.get(flag)?)));
-        let (value, given_as, origin) = if let Some((flag, values)) = flag {
-            (values.join(","), format!("--{flag}"), Origin::Flag(flag))
-        } else if let Some((name, value)) = self.variable(variable) {
-            (value, name.to_owned(), Origin::Variable(name.to_owned()))
-        } else {
-            (
-                variable.default.to_owned(),
-                name.to_owned(),
-                Origin::Default,
-            )
+    /// Returns the value of a setting, and records it for printing. No part of a secret appears in a recorded setting or in
+    /// an error.
+    pub(crate) fn get<T>(&mut self, row: &Row<T>) -> T {
+        let Variable { name, default, .. } = row.variable;
+        let (mut text, given_as, origin) = self.find(&row.variable);
+        if let Some(error) = ConfigError::of_odd_character(&given_as, &text) {
+            self.errors.push(error);
+            text = default.to_owned();
+        }
+        let value = match &*text {
+            _ if SECRETS.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
+            // Only URLs: a pattern may contain a colon and an `@`, too.
+            url if url.contains("://") => without_credentials(url),
+            text => text.to_owned(),
         };
-        let error = ConfigError::of_odd_character(&given_as, &value);
-        let value = match error {
-            Some(_) => variable.default.to_owned(),
-            None => value,
-        };
-        self.errors.extend(error);
-        // Only URLs: a pattern may contain a colon and an `@`, too.
-        let shown = match value.contains("://") {
-            true => without_credentials(&value),
-            false => value.clone(),
-        };
+        let parsed = self.accept(&given_as, &value, (row.parse)(&text));
         self.settings.push(Setting {
             name,
-            value: shown,
+            value,
             origin,
         });
-        (value, given_as)
+        parsed.unwrap_or_else(|| (row.parse)(default).expect("invariant: defaults parse"))
     }
 
-    pub(super) fn variable(
-        &self,
-        variable: &variables::Variable,
-    ) -> Option<(&'static str, String)> {
-        let mut names = std::iter::once(&variable.name).chain(variable.fallbacks);
-        names.find_map(|name| {
-            let value = self.environment.get(*name)?;
-            // An empty `DOCKER_URL` falls back to the engine's own variable, `DOCKER_HOST`.
-            let is_set = !value.is_empty() || *name != "DOCKER_URL";
-            is_set.then(|| (*name, value.clone()))
-        })
-    }
-
-    pub(super) fn wrong(&mut self, name: String, value: &str, expected: impl Into<String>) {
-        self.errors.push(ConfigError {
-            name,
-            value: without_credentials(value),
-            expected: expected.into(),
-        });
-    }
-
-    pub(super) fn text(&mut self, name: &'static str) -> String {
-        self.take(name).0
-    }
-
-    /// Reads a text; `None` if it is empty.
-    pub(super) fn optional_text(&mut self, name: &'static str) -> Option<String> {
-        Some(self.text(name)).filter(|it| !it.is_empty())
-    }
-
-    /// Reads the path of a file with a secret. The content instead of the path is an error that does not repeat it.
-    pub(super) fn secret_path(&mut self, name: &'static str) -> String {
-        let (path, given_as) = self.take(name);
-        if !path.contains("-----BEGIN ") {
-            return path;
+    /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
+    fn find(&self, variable: &Variable) -> (String, String, Origin) {
+        let flag = variable.flag_name();
+        if let Some(values) = self.flags.get(flag) {
+            return (values.join(","), format!("--{flag}"), Origin::Flag(flag));
         }
-        self.hide_setting();
-        self.wrong(given_as, HIDDEN, "the path of the file, not its content");
-        HIDDEN.to_owned()
-    }
-
-    /// Hides the value of the setting that was read last.
-    pub(super) fn hide_setting(&mut self) {
-        if let Some(setting) = self.settings.last_mut() {
-            HIDDEN.clone_into(&mut setting.value);
-        }
-    }
-
-    /// Reads a secret, or the path of a file with it. No part of the secret may appear in a published setting or in an
-    /// error.
-    pub(super) fn secret(&mut self, name: &'static str, file_name: &'static str) -> Secret {
-        let (text, given_as) = self.take(name);
-        if !text.is_empty() {
-            self.hide_setting();
-        }
-        let file = self.secret_path(file_name);
-        if text.is_empty() {
-            return match file.as_str() {
-                "" => Secret::None,
-                file => Secret::File(file.into()),
-            };
-        }
-        if !file.is_empty() {
-            let expected = format!("nothing while {name} is set: keep one of the two");
-            self.wrong(file_name.to_owned(), &file, expected);
-        }
-        Secret::Text { text, given_as }
-    }
-
-    pub(super) fn switch(&mut self, name: &'static str) -> bool {
-        self.parsed(name, "true or false", parse_bool)
-    }
-
-    pub(super) fn parsed<T>(
-        &mut self,
-        name: &'static str,
-        expected: &str,
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> T {
-        let (value, given_as) = self.take(name);
-        parse(&value).unwrap_or_else(|| {
-            self.wrong(given_as, &value, expected);
-            let default = find(name).map_or("", |variable| variable.default);
-            parse(default).expect("invariant: defaults parse")
-        })
-    }
-
-    /// Like [`Self::parsed`]; an empty value means `None`.
-    pub(super) fn optional<T>(
-        &mut self,
-        name: &'static str,
-        expected: &str,
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> Option<T> {
-        self.parsed(name, expected, |text| match text {
-            "" => Some(None),
-            text => parse(text).map(Some),
-        })
-    }
-
-    /// Reads an address to listen on.
-    pub(super) fn bind_ip(&mut self, name: &'static str) -> IpAddr {
-        self.parsed(name, "an IP address of this host, or 0.0.0.0", |text| {
-            text.parse().ok().filter(is_unicast)
-        })
-    }
-
-    /// Reads the advertised address.
-    pub(super) fn advertise_ip(&mut self) -> Option<IpAddr> {
-        self.optional("SIDECAR_ADVERTISE_IP", ADVERTISED, |text| {
-            let ip = text.parse().ok();
-            ip.filter(|ip: &IpAddr| is_unicast(ip) && !ip.is_unspecified())
-        })
-    }
-
-    pub(super) fn optional_ip(&mut self, name: &'static str) -> Option<IpAddr> {
-        self.optional(name, "an IP address of this host", |text| {
-            text.parse().ok().filter(is_unicast)
-        })
-    }
-
-    pub(super) fn number<T: TryFrom<u64>>(
-        &mut self,
-        name: &'static str,
-        range: RangeInclusive<u64>,
-    ) -> T {
-        let expected = format!("a whole number from {} to {}", range.start(), range.end());
-        self.parsed(name, &expected, |text| {
-            let number = parse_int(text).filter(|it| range.contains(it))?;
-            T::try_from(number).ok()
-        })
-    }
-
-    pub(super) fn duration(&mut self, name: &'static str, least: Duration) -> Duration {
-        let expected = if least.is_zero() {
-            "a duration such as 20s, 1m30s or 0"
-        } else {
-            "a duration of at least 1ms such as 200ms or 1s"
-        };
-        self.parsed(name, expected, |text| {
-            parse_duration(text).filter(|it| *it >= least)
-        })
-    }
-
-    /// Reads a duration; zero means no limit.
-    pub(super) fn time_limit(&mut self, name: &'static str) -> Option<Duration> {
-        Some(self.duration(name, Duration::ZERO)).filter(|it| !it.is_zero())
-    }
-
-    pub(super) fn list<T>(
-        &mut self,
-        name: &'static str,
-        expected: &str,
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> Vec<T> {
-        let (value, given_as) = self.take(name);
-        let mut items = Vec::new();
-        for item in parse_list(&value) {
-            match parse(&item) {
-                Some(parsed) => items.push(parsed),
-                None => {
-                    // A comma in a password ends the item, so the `@` may be in another one.
-                    let shown = match item.rsplit_once('@') {
-                        Some((_, host)) => format!("…@{host}"),
-                        None if value.contains('@') => HIDDEN.to_owned(),
-                        None => item,
-                    };
-                    self.wrong(given_as.clone(), &shown, expected);
-                }
+        for name in variable.names() {
+            if let Some(text) = self.environment.get(name)
+                && !(text.is_empty() && variable.is_unset_if_empty && name == variable.name)
+            {
+                return (text.clone(), name.into(), Origin::Variable(name.into()));
             }
         }
-        items
+        let (default, name) = (variable.default.into(), variable.name.into());
+        (default, name, Origin::Default)
     }
 
-    /// Reads the webhook URLs. Passwords in them are not printed.
-    pub(super) fn listeners(&mut self) -> Vec<String> {
-        let expected = "URLs such as http://HOST:PORT/PATH";
-        let usable = |url: &str| check_url(url).is_ok().then(|| url.to_owned());
-        let urls = self.list("LISTENERS_URLS", expected, usable);
-        if let Some(setting) = self.settings.last_mut() {
-            let shown: Vec<String> = urls.iter().map(|url| without_credentials(url)).collect();
-            setting.value = shown.join(" ");
+    /// Returns a parsed value, or records why `text` is invalid.
+    pub(super) fn accept<T>(&mut self, name: &str, text: &str, parsed: Parsed<T>) -> Option<T> {
+        for rejection in parsed.as_ref().err().into_iter().flatten() {
+            let quoted = rejection.quoted.as_deref().unwrap_or(text);
+            self.reject(name, quoted, &rejection.expected);
         }
-        urls
+        parsed.ok()
     }
 
-    pub(super) fn discovery(&mut self) -> Discovery {
-        let expected = "docker, static or kubernetes_api";
-        let mut chosen = self.list("SIDECAR_DISCOVERY", expected, |word| match word {
-            "docker" => Some(SourceName::Docker),
-            "kubernetes_api" => Some(SourceName::Kubernetes),
-            "static" => Some(SourceName::Static),
-            _ => None,
-        });
-        chosen.dedup();
-        match self.settings.last() {
-            Some(Setting {
-                origin: Origin::Default,
-                ..
-            }) => Discovery::Automatic,
-            _ => Discovery::Chosen(chosen),
-        }
+    pub(super) fn reject(&mut self, name: &str, value: &str, expected: &str) {
+        let error = ConfigError::new(name, &without_credentials(value), expected);
+        self.errors.push(error);
     }
 
-    /// Reads the endpoint of the container engine, and the variables of Docker's command line.
-    pub(super) fn docker(&mut self) -> Endpoint {
-        let verify = !self.text("DOCKER_TLS_VERIFY").is_empty();
-        let given = self.text("DOCKER_CERT_PATH");
-        let home = self.environment.get("HOME").filter(|it| !it.is_empty());
-        let certificates = match (given.as_str(), home) {
-            ("", None) => None,
-            ("", Some(home)) => Some(PathBuf::from(home).join(".docker")),
-            (given, _) => Some(PathBuf::from(given)),
-        };
-        // An https address without these variables uses the system's certificate authorities.
-        let encryption = if verify || !given.is_empty() {
-            Encryption::Tls { certificates }
-        } else {
-            Encryption::None
-        };
-        self.parsed(
-            "DOCKER_URL",
-            "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT",
-            |text| Endpoint::with_encryption(text, &encryption).ok(),
-        )
+    /// Returns the record of a setting that has been read.
+    pub(super) fn setting<T>(&mut self, row: &Row<T>) -> &mut Setting {
+        let mut settings = self.settings.iter_mut();
+        let setting = settings.find(|setting| setting.name == row.name());
+        setting.expect("invariant: a setting is read before others refer to it")
     }
 
-    pub(super) fn naming(&mut self) -> Naming {
-        let by_pattern = self.parsed(
-            "SERVICES_NAMER",
-            "docker_label or regex",
-            |word| match word {
-                "docker_label" => Some(false),
-                "regex" => Some(true),
-                _ => None,
-            },
-        );
-        let (label, given_as) = self.take("SERVICES_NAME_LABEL");
-        if label.is_empty() {
-            self.wrong(given_as, &label, "the name of a label");
-        }
-        let (pattern, given_as) = self.take("SERVICES_NAME_MATCH");
-        if !by_pattern {
-            return Naming::Label(label);
-        }
-        Naming::pattern(&pattern).unwrap_or_else(|reason| {
-            let expected = format!(
-                "a regular expression with a group, such as ^/(.+)(-[0-9a-z]{{7,14}})$: {reason}"
-            );
-            self.wrong(given_as, &pattern, expected);
-            Naming::default()
-        })
+    /// Returns whether neither a flag nor a variable gives a setting that has been read.
+    pub(super) fn is_unset<T>(&mut self, row: &Row<T>) -> bool {
+        self.setting(row).origin == Origin::Default
     }
 
-    /// Reads an absolute path; `None` if it is empty.
-    pub(super) fn absolute_path(&mut self, name: &'static str) -> Option<PathBuf> {
-        let expected = "an absolute path, or an empty value";
-        self.optional(name, expected, |text| {
-            text.starts_with('/').then(|| text.into())
-        })
+    /// Returns whether a setting that has been read has any text, even an invalid one.
+    pub(super) fn is_filled<T>(&mut self, row: &Row<T>) -> bool {
+        !self.setting(row).value.is_empty()
     }
 
-    pub(super) fn cluster_name(&mut self) -> String {
-        let expected = format!("at most {CLUSTER_NAME_BYTES_MAX} bytes");
-        self.parsed("SIDECAR_CLUSTER_NAME", &expected, |text| {
-            (text.len() <= CLUSTER_NAME_BYTES_MAX).then(|| text.to_owned())
-        })
-    }
-
-    /// Reads the name of a zone or region.
-    pub(super) fn place(&mut self, variable: &'static str) -> String {
-        let expected = format!(
-            "at most {} letters, digits and characters of \"._-\"",
-            Locality::NAME_BYTES_MAX
-        );
-        self.parsed(variable, &expected, |text| {
-            Locality::is_name(text).then(|| text.to_owned())
-        })
-    }
-
-    pub(super) fn node_name(&mut self, hostname: &str) -> String {
-        let (value, given_as) = self.take("SIDECAR_NODE_NAME");
-        let name = if value.is_empty() { hostname } else { &value };
-        if name.is_empty() || name.len() > 255 || name.chars().any(char::is_control) {
-            self.wrong(
-                given_as,
-                name,
-                "a name of 1 to 255 bytes without control characters",
-            );
-        }
-        if let Some(setting) = self.settings.last_mut() {
-            setting.value = name.to_owned();
-        }
-        name.to_owned()
-    }
-}
-
-/// Expected format of the advertised address.
-pub(super) const ADVERTISED: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
-                                     SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
-
-/// Whether an address is neither a multicast address nor the broadcast address.
-pub(super) fn is_unicast(ip: &IpAddr) -> bool {
-    !ip.is_multicast() && *ip != IpAddr::from(Ipv4Addr::BROADCAST)
-}
-
-pub(super) fn parse_seed(text: &str, default_port: u16) -> Option<Seed> {
-    if let Ok(address) = text.parse::<SocketAddr>() {
-        return Some(Seed {
-            host: address.ip().to_string(),
-            port: address.port(),
-        });
-    }
-    let bare = text
-        .strip_prefix('[')
-        .and_then(|it| it.strip_suffix(']'))
-        .unwrap_or(text);
-    if let Ok(ip) = bare.parse::<IpAddr>() {
-        return Some(Seed {
-            host: ip.to_string(),
-            port: default_port,
-        });
-    }
-    let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0)?),
-        None => (text, default_port),
-    };
-    let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    (!host.is_empty() && host.len() <= 253 && host.chars().all(is_name)).then(|| Seed {
-        host: host.to_owned(),
-        port,
-    })
-}
-
-pub(super) fn parse_versions(text: &str) -> Option<[u8; 3]> {
-    let numbers: Vec<u8> = parse_list(text)
-        .iter()
-        .map(|item| item.parse().ok())
-        .collect::<Option<_>>()?;
-    let versions: [u8; 3] = numbers.try_into().ok()?;
-    let [min, max, current] = versions;
-    (min <= current && current <= max).then_some(versions)
-}
-
-/// Parses the original's log levels, and the aliases of its log library.
-pub(crate) fn parse_level(text: &str) -> Option<tracing::Level> {
-    match text.to_ascii_lowercase().as_str() {
-        "trace" => Some(tracing::Level::TRACE),
-        "debug" => Some(tracing::Level::DEBUG),
-        "info" => Some(tracing::Level::INFO),
-        "warn" | "warning" => Some(tracing::Level::WARN),
-        "error" | "fatal" | "panic" => Some(tracing::Level::ERROR),
-        _ => None,
+    /// Replaces the default of a setting by a `text` that the variable `source` implies, and returns its value; `None` if
+    /// the setting is given.
+    pub(super) fn imply<T>(&mut self, row: &Row<T>, text: &str, source: &str) -> Option<T> {
+        self.is_unset(row).then_some(())?;
+        let setting = self.setting(row);
+        (setting.value, setting.origin) = (text.into(), Origin::Variable(source.into()));
+        (row.parse)(text).ok()
     }
 }

@@ -127,29 +127,22 @@ mod tests {
     use super::*;
 
     fn view(status: Status) -> Option<InstanceStatuses> {
-        Some(InstanceStatuses::from([(
-            ("h1".into(), "1".into()),
-            ("web".into(), status),
-        )]))
+        Some([(("h1".into(), "1".into()), ("web".into(), status))].into())
     }
 
     #[test]
     fn alive_instance_is_reported_once_its_own_agent_responds() {
         let mut observer = Observer::new(vec!["h1".into(), "h2".into(), "h3".into()]);
         let at = Instant::now();
+        let mut record = |agent, view| observer.record(agent, at, view).join("|");
         for agent in 0..3 {
-            observer.record(agent, at, view(Status::Tombstone));
+            record(agent, view(Status::Tombstone));
         }
-        observer.record(0, at, None);
-        assert!(observer.record(1, at, view(Status::Alive)).is_empty());
-        assert!(observer.record(2, at, view(Status::Alive)).is_empty());
-        assert_eq!(
-            observer.record(0, at, view(Status::Alive)),
-            [
-                "h1 responds",
-                "web on h1: Tombstone → Alive, on all 3 hosts in 0.0 ms"
-            ]
-        );
+        record(0, None);
+        assert_eq!(record(1, view(Status::Alive)), "");
+        assert_eq!(record(2, view(Status::Alive)), "");
+        let expected = "h1 responds|web on h1: Tombstone → Alive, on all 3 hosts in 0.0 ms";
+        assert_eq!(record(0, view(Status::Alive)), expected);
     }
 
     #[test]
@@ -157,45 +150,24 @@ mod tests {
         let mut observer = Observer::new(vec!["a".into(), "b".into(), "c".into()]);
         observer.complete = true;
         let start = Instant::now();
-        let at = |millis| start + Duration::from_millis(millis);
-        assert_eq!(
-            observer.record(0, at(0), Some(InstanceStatuses::new())),
-            ["a responds"]
-        );
-        assert_eq!(
-            observer.record(1, at(0), Some(InstanceStatuses::new())),
-            ["b responds"]
-        );
-        assert!(observer.record(0, at(5), view(Status::Unknown)).is_empty());
-        assert!(observer.record(0, at(10), view(Status::Alive)).is_empty());
-        assert_eq!(observer.all_alive(), None);
-        assert_eq!(
-            observer.record(1, at(12), view(Status::Alive)),
-            ["web on h1: new → Alive, on both hosts in 2.0 ms"]
-        );
-        assert_eq!(observer.all_alive(), Some(1));
-        // Another agent with the same view is no change.
-        assert_eq!(
-            observer.record(2, at(20), view(Status::Alive)),
-            ["c responds"]
-        );
-        assert!(
-            observer
-                .record(0, at(30), view(Status::Tombstone))
-                .is_empty()
-        );
-        assert!(
-            observer
-                .record(1, at(31), view(Status::Tombstone))
-                .is_empty()
-        );
-        // The third agent dies before it reports the change; the others agree.
-        assert_eq!(
-            observer.record(2, at(34), None),
-            [
-                "c no longer responds",
-                "web on h1: Alive → Tombstone, on both hosts in 4.0 ms"
-            ]
-        );
+        let started = "web on h1: new → Alive, on both hosts in 2.0 ms";
+        let removed = "c no longer responds|web on h1: Alive → Tombstone, on both hosts in 4.0 ms";
+        for (agent, millis, view, lines, all_alive) in [
+            (0, 0, Some([].into()), "a responds", Some(0)),
+            (1, 0, Some([].into()), "b responds", Some(0)),
+            (0, 5, view(Status::Unknown), "", None),
+            (0, 10, view(Status::Alive), "", None),
+            (1, 12, view(Status::Alive), started, Some(1)),
+            // Another agent with the same view is no change.
+            (2, 20, view(Status::Alive), "c responds", Some(1)),
+            (0, 30, view(Status::Tombstone), "", None),
+            (1, 31, view(Status::Tombstone), "", None),
+            // The third agent dies before it reports the change; the others agree.
+            (2, 34, None, removed, None),
+        ] {
+            let at = start + Duration::from_millis(millis);
+            assert_eq!(observer.record(agent, at, view).join("|"), lines);
+            assert_eq!(observer.all_alive(), all_alive, "at {millis} ms");
+        }
     }
 }

@@ -248,13 +248,8 @@ mod tests {
     }
 
     fn served(mirror: &StateMirror) -> Vec<String> {
-        let snapshot = mirror.snapshot().unwrap();
-        let routes = Routes::of(&snapshot);
-        routes
-            .by_port
-            .values()
-            .map(|it| it.service.clone())
-            .collect()
+        let routes = Routes::of(&mirror.snapshot().unwrap()).by_port;
+        routes.values().map(|route| route.service.clone()).collect()
     }
 
     #[test]
@@ -281,18 +276,14 @@ mod tests {
         // A fetched state is current, even after a clock has gone back.
         let fetched = |second| StateDocument::read(&state(second, &["d"]), Instant::now()).unwrap();
         let before = mirror.accepted_count;
-        assert_eq!(
-            mirror.apply_fetched(fetched(3), before),
-            ApplyOutcome::Accepted
-        );
+        let outcome = mirror.apply_fetched(fetched(3), before);
+        assert_eq!(outcome, ApplyOutcome::Accepted);
         assert_eq!(served(&mirror), ["d"]);
         assert_eq!(mirror.snapshot().unwrap().changes, 3);
         // It is ignored if a newer state was posted after the fetch started.
         assert_eq!(mirror.apply_post(post(4, &["e"])), ApplyOutcome::Accepted);
-        assert_eq!(
-            mirror.apply_fetched(fetched(3), before + 1),
-            ApplyOutcome::Stale
-        );
+        let outcome = mirror.apply_fetched(fetched(3), before + 1);
+        assert_eq!(outcome, ApplyOutcome::Stale);
         assert_eq!(served(&mirror), ["e"]);
     }
 

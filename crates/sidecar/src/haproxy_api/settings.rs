@@ -1,11 +1,11 @@
 //! Settings of the companion: the original's TOML file, its variables and its flags. Flags take precedence over
-//! variables, variables over the file, and the file over defaults. HAProxy's own settings are parsed as in the agent.
+//! variables, variables over the file, and the file over defaults. HAProxy's own settings are rows of the agent's table.
 
 use std::{
     collections::BTreeMap,
     fmt,
     io::ErrorKind::NotFound,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -13,7 +13,12 @@ use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use serde::Deserialize;
 
-use crate::config::{Config, ConfigError, Flags, parse_level};
+use crate::config::{
+    ConfigError, Flags, Reader,
+    parse::{level, one, optional, optional_text, standard},
+    row::{Row, row},
+    variables as agent,
+};
 use net::{invisible, user_file};
 use proxy::haproxy::HaproxyConfig;
 
@@ -23,12 +28,23 @@ pub const DEFAULT_FILE: &str = "haproxy-api.toml";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Variable with the path of the configuration file.
 const FILE_VARIABLE: &str = "HAPROXY_API_CONFIG_FILE";
-/// Variable with the address of the agent to follow.
-const FOLLOW_VARIABLE: &str = "HAPROXY_API_FOLLOW";
 /// Variable with the log level in the original's container.
 const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
 const API_PORT: u16 = 7777;
+
+const BIND_IP: Row<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
+    one(text, "an IP address", standard)
+});
+const BIND_PORT: Row<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
+    one(text, "a port", standard)
+});
+const LOGGING_LEVEL: Row<tracing::Level> =
+    row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", level).fallbacks(&[LEVEL_VARIABLE]);
+const FOLLOW: Row<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
+    optional(text, "HOST:PORT of an agent's API", authority)
+});
+const STATE_URL: Row<Option<String>> = row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
 
 type Variables = BTreeMap<String, String>;
 
@@ -124,17 +140,17 @@ impl Settings {
         let errors = own.filter_map(|(name, value)| ConfigError::of_odd_character(name, value));
         let errors: Vec<ConfigError> = errors.collect();
         ensure!(errors.is_empty(), invalid(&errors));
-        let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        let named = variable(FILE_VARIABLE).map(PathBuf::from);
-        let named = flags.config_file.or(named);
+        let named = environment
+            .get(FILE_VARIABLE)
+            .filter(|path| !path.is_empty());
+        let named = flags.config_file.clone().or_else(|| Some(named?.into()));
         let file = named.as_deref().unwrap_or_else(|| Path::new(DEFAULT_FILE));
         let document = match user_file::read(file, FILE_BYTES_MAX) {
             Ok(text) => parse(&text).map_err(|problem| anyhow!("{}, {problem}", file.display()))?,
             Err(error) if named.is_none() && error.kind() == NotFound => ConfigFile::default(),
             Err(error) => bail!("{}: {error}", file.display()),
         };
-        let follow = flags.follow.or_else(|| variable(FOLLOW_VARIABLE).cloned());
-        resolve(document, follow, flags.subscribe, environment)
+        resolve(document, flags, environment)
     }
 }
 
@@ -154,97 +170,59 @@ fn parse(text: &str) -> Result<ConfigFile, String> {
 }
 
 fn resolve(
-    document: ConfigFile,
-    follow: Option<String>,
-    subscribe: Vec<String>,
+    file: ConfigFile,
+    flags: HaproxyApiFlags,
     environment: &Variables,
 ) -> anyhow::Result<Settings> {
-    let text = |name: &str, file: Option<String>| {
-        let values = [environment.get(name).cloned(), file];
-        values.into_iter().flatten().find(|value| !value.is_empty())
-    };
-    let (server, haproxy, sidecar) = (document.haproxy_api, document.haproxy, document.sidecar);
-    let own = |name: &str, file| text(name, file).map(|value| (name.to_owned(), value));
-    let mut errors = Vec::new();
-    let ip = own("HAPROXY_API_HAPROXY_API_BIND_IP", server.bind_ip);
-    let ip = parsed(&mut errors, ip, "an IP address", |ip| ip.parse().ok());
+    let (server, haproxy, sidecar) = (file.haproxy_api, file.haproxy, file.sidecar);
     let port = server.bind_port.map(|port| port.to_string());
-    let port = own("HAPROXY_API_HAPROXY_API_BIND_PORT", port);
-    let port = parsed(&mut errors, port, "a port", |port| port.parse().ok());
-    let level = text(LEVEL_VARIABLE, server.logging_level);
-    let level = own("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", level);
-    let level = parsed(
-        &mut errors,
-        level,
-        "debug, info, warn or error",
-        parse_level,
-    );
-    let follow = follow.filter(|agent| !agent.is_empty());
-    let follow = follow.map(|agent| (FOLLOW_VARIABLE.to_owned(), agent));
-    let follow = parsed(
-        &mut errors,
-        follow,
-        "HOST:PORT of an agent's API",
-        authority,
-    );
-
-    // The agent has other names for HAProxy's settings, under which they are parsed.
-    let mut agents = environment.clone();
-    agents.retain(|name, _| name.starts_with("SIDECAR_HAPROXY_"));
-    let use_hostnames = haproxy.use_hostnames.map(|it| it.to_string());
-    for (name, own, value) in [
-        ("SIDECAR_BIND_IP", "BINDIP", haproxy.bind_ip),
-        ("HAPROXY_TEMPLATE_FILE", "TEMPLATE", haproxy.template),
-        ("HAPROXY_CONFIG_FILE", "CONFIGFILE", haproxy.config_file),
-        ("HAPROXY_PID_FILE", "PIDFILE", haproxy.pid_file),
-        ("HAPROXY_RELOAD_COMMAND", "RELOADCMD", haproxy.reload_cmd),
-        ("HAPROXY_VERIFY_COMMAND", "VERIFYCMD", haproxy.verify_cmd),
-        ("HAPROXY_USER", "USER", haproxy.user),
-        ("HAPROXY_GROUP", "GROUP", haproxy.group),
-        ("HAPROXY_USE_HOSTNAMES", "USEHOSTNAMES", use_hostnames),
+    let use_hostnames = haproxy.use_hostnames.map(|is_set| is_set.to_string());
+    // The text of each setting, under the name of its row. Empty texts count as not set.
+    let mut texts = environment.clone();
+    texts.retain(|name, _| name.starts_with("SIDECAR_HAPROXY_"));
+    for (variable, in_file) in [
+        (BIND_IP.variable, server.bind_ip),
+        (BIND_PORT.variable, port),
+        (LOGGING_LEVEL.variable, server.logging_level),
+        (FOLLOW.variable, None),
+        (STATE_URL.variable, sidecar.state_url),
+        (agent::BIND_IP.variable, haproxy.bind_ip),
+        (agent::HAPROXY_TEMPLATE_FILE.variable, haproxy.template),
+        (agent::HAPROXY_CONFIG_FILE.variable, haproxy.config_file),
+        (agent::HAPROXY_PID_FILE.variable, haproxy.pid_file),
+        (agent::HAPROXY_RELOAD_COMMAND.variable, haproxy.reload_cmd),
+        (agent::HAPROXY_VERIFY_COMMAND.variable, haproxy.verify_cmd),
+        (agent::HAPROXY_USER.variable, haproxy.user),
+        (agent::HAPROXY_GROUP.variable, haproxy.group),
+        (agent::HAPROXY_USE_HOSTNAMES.variable, use_hostnames),
     ] {
-        if let Some(value) = text(&format!("HAPROXY_API_HAPROXY_{own}"), value) {
-            agents.insert(name.to_owned(), value);
-        }
+        let names = variable
+            .names()
+            .map(|name| variable.companion.unwrap_or(name));
+        let given = names.filter_map(|name| environment.get(name).cloned());
+        let text = given.chain(in_file).find(|text| !text.is_empty());
+        texts.extend(text.map(|text| (variable.name.to_owned(), text)));
     }
+    texts.extend(flags.follow.map(|agent| (FOLLOW.name().to_owned(), agent)));
     // A named configuration file has to be written, so it selects the classic mode.
-    if agents.contains_key("HAPROXY_CONFIG_FILE") {
-        let mode = agents.entry("SIDECAR_HAPROXY_MODE".to_owned());
+    if texts.contains_key(agent::HAPROXY_CONFIG_FILE.name()) {
+        let mode = texts.entry(agent::HAPROXY_MODE.name().to_owned());
         mode.or_insert_with(|| "classic".to_owned());
     }
-    let config = Config::resolve(&Flags::new(), &agents, "haproxy-api");
-    let config = config.map_err(|more| errors.extend(more));
-    let (Ok(config), []) = (config, errors.as_slice()) else {
-        return Err(invalid(&errors));
+    let no_flags = Flags::new();
+    let mut reader = Reader::new(&no_flags, &texts);
+    let subscribe = Some(flags.subscribe).filter(|services| !services.is_empty());
+    let settings = Settings {
+        http_bind: SocketAddr::new(reader.get(&BIND_IP), reader.get(&BIND_PORT)),
+        log_level: reader.get(&LOGGING_LEVEL),
+        follow: reader.get(&FOLLOW),
+        state_url: reader.get(&STATE_URL),
+        bind_ip: reader.get(&agent::BIND_IP),
+        haproxy: reader.haproxy(),
+        subscribe: subscribe.unwrap_or(sidecar.subscribe),
     };
-    let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-    let given = Some(subscribe).filter(|services| !services.is_empty());
-    Ok(Settings {
-        http_bind: SocketAddr::new(ip, port.unwrap_or(7778)),
-        log_level: level.unwrap_or(tracing::Level::INFO),
-        bind_ip: config.bind_ip,
-        haproxy: config.haproxy,
-        state_url: text("HAPROXY_API_SIDECAR_STATE_URL", sidecar.state_url),
-        follow,
-        subscribe: given.unwrap_or(sidecar.subscribe),
-    })
-}
-
-/// Parses a setting, given by its name and value. An invalid one is added to `errors`.
-fn parsed<T>(
-    errors: &mut Vec<ConfigError>,
-    setting: Option<(String, String)>,
-    expected: &str,
-    parse: impl Fn(&str) -> Option<T>,
-) -> Option<T> {
-    let (name, value) = setting?;
-    let parsed = parse(&value);
-    errors.extend(parsed.is_none().then(|| ConfigError {
-        name,
-        value,
-        expected: expected.to_owned(),
-    }));
-    parsed
+    ensure!(reader.errors.is_empty(), invalid(&reader.errors));
+    Ok(settings)
 }
 
 /// Returns the authority (`HOST:PORT`) of an agent's address, with the default port if it has none.
@@ -261,15 +239,12 @@ fn authority(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::tests::environment;
     use proxy::haproxy::HaproxyMode;
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
-        let document = parse(file)?;
-        let environment = variables
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect();
-        resolve(document, None, Vec::new(), &environment).map_err(|error| error.to_string())
+        let flags = HaproxyApiFlags::default();
+        resolve(parse(file)?, flags, &environment(variables)).map_err(|error| error.to_string())
     }
 
     /// File of the original's container.
@@ -296,15 +271,10 @@ mod tests {
         assert_eq!(settings.bind_ip.to_string(), "192.168.168.168");
         let haproxy = settings.haproxy;
         assert_eq!(haproxy.mode, HaproxyMode::Classic);
-        assert_eq!(
-            haproxy.template_file,
-            Some(PathBuf::from("templates/haproxy.cfg"))
-        );
-        assert_eq!(haproxy.config_file, PathBuf::from("/etc/haproxy.cfg"));
-        assert_eq!(
-            settings.state_url.as_deref(),
-            Some("http://localhost:7777/state.json")
-        );
+        assert_eq!(haproxy.template_file, Some("templates/haproxy.cfg".into()));
+        assert_eq!(&haproxy.config_file, "/etc/haproxy.cfg");
+        let url = settings.state_url.unwrap();
+        assert_eq!(url, "http://localhost:7777/state.json");
     }
 
     #[test]
@@ -316,25 +286,19 @@ mod tests {
 
     #[test]
     fn variables_take_precedence_over_the_file() {
-        let settings = settings(
-            SHIPPED,
-            &[
-                ("HAPROXY_API_HAPROXY_API_BIND_PORT", "9000"),
-                ("HAPROXYAPI_LOGGING_LEVEL", "debug"),
-                ("HAPROXY_API_HAPROXY_USEHOSTNAMES", "true"),
-                ("HAPROXY_API_HAPROXY_CONFIGFILE", "/tmp/other.cfg"),
-                ("HAPROXY_API_SIDECAR_STATE_URL", "http://a:1/state.json"),
-                ("SIDECAR_SEEDS", "of no concern"),
-            ],
-        )
-        .unwrap();
+        let variables = [
+            ("HAPROXY_API_HAPROXY_API_BIND_PORT", "9000"),
+            ("HAPROXYAPI_LOGGING_LEVEL", "debug"),
+            ("HAPROXY_API_HAPROXY_USEHOSTNAMES", "true"),
+            ("HAPROXY_API_HAPROXY_CONFIGFILE", "/tmp/other.cfg"),
+            ("HAPROXY_API_SIDECAR_STATE_URL", "http://a:1/state.json"),
+            ("SIDECAR_SEEDS", "of no concern"),
+        ];
+        let settings = settings(SHIPPED, &variables).unwrap();
         assert_eq!(settings.http_bind.port(), 9000);
         assert_eq!(settings.log_level, tracing::Level::DEBUG);
         assert!(settings.haproxy.use_hostnames);
-        assert_eq!(
-            settings.haproxy.config_file,
-            PathBuf::from("/tmp/other.cfg")
-        );
+        assert_eq!(&settings.haproxy.config_file, "/tmp/other.cfg");
         assert_eq!(settings.state_url.as_deref(), Some("http://a:1/state.json"));
     }
 
@@ -355,7 +319,7 @@ mod tests {
             ("HAPROXYAPI_LOGGING_LEVEL", "debug\u{fffd}"),
             (FILE_VARIABLE, "a\u{200b}.toml"),
         ] {
-            let environment = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+            let environment = environment(&[(name, value)]);
             let error = Settings::read(HaproxyApiFlags::default(), &environment).unwrap_err();
             assert!(error.to_string().starts_with(name), "{error}");
         }
@@ -370,10 +334,7 @@ mod tests {
             ..HaproxyApiFlags::default()
         };
         let error = Settings::read(flags, &BTreeMap::new()).unwrap_err();
-        assert!(
-            error.to_string().starts_with("/nowhere/x.toml: "),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with("/nowhere/x.toml: "));
         Settings::read(HaproxyApiFlags::default(), &BTreeMap::new()).unwrap();
     }
 

@@ -20,7 +20,7 @@ pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
 /// First and longest delay between attempts. The original waits 5 s. One second costs little, and limits the delay
 /// until a returning agent is noticed.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// Time for a returning agent to learn the state of the cluster, if it does not report readiness. Go Sidecar does
 /// not, and joins within this time.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
@@ -125,7 +125,7 @@ impl StateClient {
         &mut self,
         known: impl Fn() -> Option<usize>,
     ) -> StateDocument {
-        let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
+        let mut retries = RETRY_DELAYS;
         let mut reporter = Reporter::default();
         loop {
             match self.fetch(known()).await {
@@ -171,7 +171,7 @@ pub(super) async fn watch(
 ) {
     let url = format!("http://{authority}/watch");
     let shown = without_credentials(&url);
-    let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
+    let mut retries = RETRY_DELAYS;
     let mut reporter = Reporter::default();
     loop {
         let trouble = match client.open(&url, FETCH_TIMEOUT).await {
@@ -216,14 +216,8 @@ mod tests {
     #[test]
     fn the_readiness_url_has_the_same_authority() {
         let ready = |url| sibling_url(url, "/ready");
-        assert_eq!(
-            ready("http://a:7777/state.json?x=1").as_deref(),
-            Some("http://a:7777/ready")
-        );
-        assert_eq!(
-            ready("https://[::1]").as_deref(),
-            Some("https://[::1]/ready")
-        );
+        assert_eq!(ready("http://a:1/state?x=1").unwrap(), "http://a:1/ready");
+        assert_eq!(ready("https://[::1]").unwrap(), "https://[::1]/ready");
         assert_eq!(ready("a:7777"), None);
     }
 
@@ -251,11 +245,11 @@ mod tests {
     }
 
     /// Starts a server that sends these statuses and bodies, one connection each.
-    async fn server(answers: Vec<(u16, String)>) -> String {
+    async fn server(responses: Vec<(u16, &'static str)>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/state.json", listener.local_addr().unwrap());
         tokio::spawn(async move {
-            for (status, body) in answers {
+            for (status, body) in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 1024];
                 let _ = stream.read(&mut request).await.unwrap();
@@ -273,12 +267,7 @@ mod tests {
 
     #[tokio::test]
     async fn states_of_an_unready_agent_are_rejected() {
-        let url = server(vec![
-            (503, "join".to_owned()),
-            (200, "ready".to_owned()),
-            (200, EMPTY.to_owned()),
-        ])
-        .await;
+        let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
         let mut source = StateClient::new(client(), &url);
         let error = source.fetch(Some(3)).await.unwrap_err();
         assert!(matches!(error, FetchError::NotReady(words) if words == "join"));
@@ -287,17 +276,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_returning_agent_without_readiness_has_time_to_settle() {
-        let no_such_path = (404, String::new());
-        let state = (200, EMPTY.to_owned());
-        let url = server(vec![
-            no_such_path.clone(),
-            state.clone(),
-            no_such_path.clone(),
-            state,
-        ])
-        .await;
+        let url = server([(404, ""), (200, EMPTY)].repeat(2)).await;
         let mut source = StateClient::new(client(), &url);
-        assert!(source.fetch(Some(3)).await.is_ok(), "it was there before");
+        assert!(source.fetch(Some(3)).await.is_ok(), "never unreachable");
         source.was_unreachable = true;
         source.responding_since = None;
         let error = source.fetch(Some(3)).await.unwrap_err();

@@ -1,11 +1,9 @@
-use std::collections::BTreeMap;
-
 use expect_test::expect;
 
 use super::*;
 use crate::{
     client::{Output, preview_lines},
-    config::Flags,
+    config::tests::config,
 };
 
 /// Returns the preview of a file on a host `web-01` at 10.77.0.1; the path is replaced by `FILE`.
@@ -13,11 +11,7 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("static.json");
     std::fs::write(&file, text).unwrap();
-    let environment = [("SIDECAR_ADVERTISE_IP", "10.77.0.1")];
-    let environment: BTreeMap<String, String> = environment
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .into();
-    let config = Config::resolve(&Flags::new(), &environment, "web-01").unwrap();
+    let config = config(&[("SIDECAR_ADVERTISE_IP", "10.77.0.1")]);
     let outcome = check(&config, file.clone()).await.unwrap();
     let document = serde_json::from_str(&json(&outcome).unwrap()).unwrap();
     let shown = match outcome {
@@ -86,12 +80,8 @@ async fn errors_have_line_and_column() {
     assert_eq!(document["valid"], false);
     assert_eq!(document["error"]["line"], 2);
     assert_eq!(document["error"]["column"], 3);
-    assert!(
-        document["error"]["message"]
-            .as_str()
-            .unwrap()
-            .contains("[0]")
-    );
+    let message = document["error"]["message"].as_str().unwrap();
+    assert!(message.contains("[0]"), "{message}");
 }
 
 #[tokio::test]
@@ -114,8 +104,6 @@ async fn a_missing_service_port_causes_a_remark_with_a_valid_suggestion() {
     let entry = remarks[1].1.split_once("such as ").unwrap().1;
     let service = format!(r#"[{{ "Service": {{ "Name": "portless", {entry} }} }}]"#);
     let (shown, document) = checked(&service).await;
-    assert_eq!(
-        document["routing"]["routes"][0]["service_port"], 10081,
-        "{shown}"
-    );
+    let route = &document["routing"]["routes"][0];
+    assert_eq!(route["service_port"], 10081, "{shown}");
 }

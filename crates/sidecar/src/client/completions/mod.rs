@@ -268,14 +268,13 @@ mod tests {
             {"name":"$(id)"},{"name":"--all"},{"name":"x\n\u001b"}]}"#;
         let own = r#"{"instances":[{"id":"1","name":"db","hostname":"h","status":"Alive"}]}"#;
         let script = Script::default()
-            .at("/api/v2/services", 200, services)
-            .at("/api/v2/hosts", 200, r#"{"hosts":[{"name":"web-01"}]}"#)
-            .at(
-                "/api/v2/overview",
-                200,
+            .v2("services", services)
+            .v2("hosts", r#"{"hosts":[{"name":"web-01"}]}"#)
+            .v2(
+                "overview",
                 r#"{"hostname":"h","now":"","ready":true,"awaited":[]}"#,
             )
-            .at("/api/v2/instances", 200, own);
+            .v2("instances", own);
         let (agent, _heads_rx) = scripted::agent(script).await;
         let (failing, _heads_rx) = scripted::agent(Script::status(500, "")).await;
         for (line, expected) in [

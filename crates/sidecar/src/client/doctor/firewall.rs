@@ -298,10 +298,7 @@ mod tests {
             kind: kind.to_owned(),
             master,
             is_up: true,
-            addresses: addresses
-                .iter()
-                .map(|address| address.parse().unwrap())
-                .collect(),
+            addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
             ..Interface::default()
         };
         let all = [
@@ -326,16 +323,9 @@ mod tests {
             prefix_bits,
             gateway: gateway.parse().unwrap(),
         };
-        let expected = [
-            (
-                subnets[0].to_owned(),
-                client(3, "172.17.255.254", 16, "172.17.0.1"),
-            ),
-            (
-                subnets[2].to_owned(),
-                client(5, "172.18.0.4", 29, "172.18.0.6"),
-            ),
-        ];
+        let first = client(3, "172.17.255.254", 16, "172.17.0.1");
+        let second = client(5, "172.18.0.4", 29, "172.18.0.6");
+        let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];
         assert_eq!(clients(&networks, &all), expected);
     }
 }

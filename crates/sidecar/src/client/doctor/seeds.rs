@@ -111,11 +111,7 @@ mod tests {
         assert_eq!(state(&[900.0, 0.1]), Some(Mark::Ok));
         assert_eq!(state(&[0.0, 5.0, 6.0]), Some(Mark::Warning));
         assert_eq!(state(&[-400.0]), Some(Mark::Failed));
-        assert!(
-            clock(vec![-400.0])
-                .unwrap()
-                .what
-                .contains("400.0 s ahead of")
-        );
+        let summary = clock(vec![-400.0]).unwrap().what;
+        assert!(summary.contains("400.0 s ahead of"), "{summary}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the diagnosis, with resources that the tests create and with scripted agents.
 
-use std::{collections::BTreeMap, net::TcpListener};
+use std::net::TcpListener;
 
 use super::*;
 use crate::{
@@ -8,32 +8,28 @@ use crate::{
         scripted::{self, Script},
         settings,
     },
-    config::Flags,
+    config::tests::{config, resolve},
 };
 
-fn config(variables: &[(&str, &str)]) -> Result<Config, Vec<ConfigError>> {
-    let environment: BTreeMap<String, String> = variables
-        .iter()
-        .map(|(name, value)| (name.to_string(), value.to_string()))
-        .collect();
-    Config::resolve(&Flags::new(), &environment, "here")
-}
-
 /// Returns a configuration that needs no resources of the machine, with these variables added.
-fn modest(others: &[(&'static str, &str)]) -> Config {
-    let mut variables = vec![
+fn modest(others: &[(&str, &str)]) -> Config {
+    let variables = [
         ("SIDECAR_DISCOVERY", ""),
         ("SIDECAR_BIND_IP", "127.0.0.1"),
         ("SIDECAR_ADVERTISE_IP", "127.0.0.1"),
         ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1"),
     ];
-    variables.retain(|(name, _)| others.iter().all(|(other, _)| other != name));
-    variables.extend(others);
-    config(&variables).unwrap()
+    config(&[&variables, others].concat())
 }
 
 fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
     findings.iter().filter(|it| it.step == step).collect()
+}
+
+/// Returns the only finding of a step, which is a failure.
+fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
+    assert_eq!(states(findings, step), [Mark::Failed], "{findings:?}");
+    of(findings, step)[0]
 }
 
 fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
@@ -42,7 +38,7 @@ fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
 
 #[tokio::test]
 async fn every_invalid_variable_is_reported() {
-    let bad = config(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
+    let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
     let findings = look(None, bad).await.unwrap();
     assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
     assert!(findings.iter().all(|it| it.fix.is_some()));
@@ -54,23 +50,15 @@ async fn a_busy_port_is_reported_with_its_owner() {
     let port = taken.local_addr().unwrap().port().to_string();
     let config = modest(&[
         ("SIDECAR_BIND_PORT", &port),
-        ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1"),
         ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{port}")),
         ("SIDECAR_DNS_BIND", &format!("127.0.0.1:{port}")),
     ]);
     let findings = host::look(&config).await;
     for step in ["gossip", "api", "dns"] {
-        let [finding] = of(&findings, step)[..] else {
-            panic!("{findings:?}");
-        };
-        assert_eq!(finding.state, Mark::Failed);
-        let cause = finding.cause.as_deref().unwrap();
-        if cfg!(target_os = "linux") {
-            assert!(
-                cause.contains(&format!("(pid {})", std::process::id())),
-                "{cause}"
-            );
-        }
+        let finding = failure(&findings, step);
+        let owner = format!("(pid {})", std::process::id());
+        let names_owner = finding.cause.as_ref().unwrap().contains(&owner);
+        assert!(names_owner || !cfg!(target_os = "linux"), "{finding:?}");
         assert!(finding.command.as_ref().unwrap().starts_with("SIDECAR_"));
     }
 }
@@ -104,20 +92,10 @@ async fn missing_programs_and_engines_are_reported() {
         ("SIDECAR_DISCOVERY", "docker"),
         ("DOCKER_URL", &socket),
     ]);
-    let findings = host::look(&config).await;
-    assert_eq!(states(&findings, "haproxy"), [Mark::Failed]);
+    failure(&host::look(&config).await, "haproxy");
     let findings = sources::look(&config).await;
-    let [engine] = of(&findings, "docker")[..] else {
-        panic!("{findings:?}");
-    };
-    assert_eq!(engine.state, Mark::Failed);
-    assert!(
-        engine
-            .fix
-            .as_deref()
-            .unwrap()
-            .contains("check that the engine runs")
-    );
+    let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
+    assert!(remedy.contains("check that the engine runs"), "{remedy}");
 }
 
 #[tokio::test]
@@ -136,31 +114,15 @@ async fn older_agent_has_its_failures_shown_and_no_assumed_facts() {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":false,"awaited":["checks"],
         "now":"2026-02-03T12:00:00Z","proxy":{"plane":"builtin","bind_ip":"192.168.168.168"},
         "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
-    let script =
-        Script::default()
-            .at("/api/v2/overview", 200, overview)
-            .at("/api/v2/local", 200, "{}");
+    let script = Script::default().v2("overview", overview).v2("local", "{}");
     let (agent, _heads_rx) = scripted::agent(script).await;
     let (findings, running) = agent::look(&agent).await;
     assert!(running.is_some());
-    let causes = findings
-        .iter()
-        .filter(|finding| finding.state == Mark::Failed);
-    let causes: Vec<_> = causes
-        .filter_map(|finding| finding.cause.as_deref())
-        .collect();
-    assert_eq!(
-        causes,
-        [
-            "it waits for: checks",
-            "docker: no answer",
-            "port 10080 (web): in use"
-        ]
-    );
-    assert!(
-        findings.iter().all(|finding| finding.state != Mark::Ok),
-        "{findings:?}"
-    );
+    let failures = findings.iter().filter(|step| step.state == Mark::Failed);
+    let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
+    let expected = "it waits for: checks|docker: no answer|port 10080 (web): in use";
+    assert_eq!(causes.join("|"), expected);
+    assert!(findings.iter().all(|finding| finding.state != Mark::Ok));
 }
 
 /// Returns a healthy agent with these settings and these keys of `/api/v2/local`.
@@ -168,18 +130,14 @@ fn running(settings: &[(&str, &str)], local: &str) -> Script {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
         "now":"2026-02-03T12:00:00Z","proxy":{"plane":"none","bind_ip":null},"trouble":[],"problems":0}"#;
     Script::default()
-        .at("/api/v2/overview", 200, overview)
-        .at("/api/v2/local", 200, &format!("{{{local}}}"))
-        .at(
-            "/api/v2/settings",
-            200,
-            &settings::tests::document(settings),
-        )
+        .v2("overview", overview)
+        .v2("local", &format!("{{{local}}}"))
+        .v2("settings", &settings::tests::document(settings))
 }
 
 async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
     let (agent, _heads_rx) = scripted::agent(script).await;
-    look(Some(agent.place), config(own)).await.unwrap()
+    look(Some(agent.place), resolve(own)).await.unwrap()
 }
 
 #[tokio::test]
@@ -199,19 +157,14 @@ async fn view_of_the_running_agent_replaces_tests_of_this_process() {
     assert_eq!(of(&findings, "docker"), [&Finding::from(problem)]);
 
     let older = running(&theirs, "").at("/api/v2/settings", 404, "404 page not found\n");
-    assert_eq!(
-        states(&diagnosis(older, &[]).await, "config"),
-        [Mark::Warning]
-    );
+    let findings = diagnosis(older, &[]).await;
+    assert_eq!(states(&findings, "config"), [Mark::Warning]);
 }
 
 #[tokio::test]
 async fn a_seed_with_the_api_port_is_corrected() {
     let config = modest(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
     let findings = seeds::look(&config.join_settings()).await;
-    assert_eq!(states(&findings, "seeds"), [Mark::Failed]);
-    assert_eq!(
-        findings[0].command.as_deref(),
-        Some("SIDECAR_SEEDS=127.0.0.1:7946")
-    );
+    let command = failure(&findings, "seeds").command.as_deref();
+    assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
 }

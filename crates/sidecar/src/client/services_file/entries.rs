@@ -71,38 +71,24 @@ fn add(entries: &mut Entries, protocol: &'static str, instances: &Instances, rou
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
 
-    fn documents(instances: &str, routes: &str) -> (Instances, Routes) {
-        let instances = format!("{{\"instances\":[{instances}]}}");
-        let routes = format!("{{\"routes\":[{routes}]}}");
-        (
-            serde_json::from_str(&instances).unwrap(),
-            serde_json::from_str(&routes).unwrap(),
-        )
-    }
-
-    fn instance(name: &str, status: &str, second: u8, ports: &[(&str, u16)]) -> String {
-        let ports: Vec<String> = ports
-            .iter()
-            .map(|(kind, port)| format!(r#"{{"type":"{kind}","service_port":{port}}}"#))
-            .collect();
-        format!(
-            r#"{{"id":"1","hostname":"h","name":"{name}","status":"{status}",
-                "created":"2026-02-03T12:00:{second:02}Z","ports":[{}]}}"#,
-            ports.join(",")
-        )
+    fn instance(name: &str, status: &str, second: u8, ports: &[(&str, u16)]) -> Value {
+        let port = |(kind, port): &(&str, u16)| json!({ "type": kind, "service_port": port });
+        json!({
+            "id": "1", "hostname": "h", "name": name, "status": status,
+            "created": format!("2026-02-03T12:00:{second:02}Z"),
+            "ports": Vec::from_iter(ports.iter().map(port)),
+        })
     }
 
     #[test]
     fn ports_are_named_after_their_owners() {
+        let web_ports = [("tcp", 10080), ("tcp", 10443), ("udp", 10053)];
         let instances = [
-            instance(
-                "web",
-                "Alive",
-                5,
-                &[("tcp", 10080), ("tcp", 10443), ("udp", 10053)],
-            ),
+            instance("web", "Alive", 5, &web_ports),
             instance("web", "Unhealthy", 1, &[("tcp", 10080)]),
             // The oldest claim, but the port is routed to the other service.
             instance("old_web", "Unhealthy", 0, &[("tcp", 10080)]),
@@ -113,9 +99,13 @@ mod tests {
             instance("gone", "Tombstone", 1, &[("tcp", 10600)]),
             instance("no-port", "Alive", 1, &[("tcp", 0)]),
         ];
-        let route = r#"{"service_port":10080,"service":"web","mode":"http","endpoints":[]}"#;
-        let (instances, routes) = documents(&instances.join(","), route);
-        let found = entries(&instances, &routes);
+        let route =
+            json!({ "service_port": 10080, "service": "web", "mode": "http", "endpoints": [] });
+        let instances = from_value(json!({ "instances": instances })).unwrap();
+        let named = entries(
+            &instances,
+            &from_value(json!({ "routes": [route] })).unwrap(),
+        );
         let ports = [
             ("orders-db", "tcp", 10432),
             ("web", "tcp", 10080),
@@ -124,14 +114,8 @@ mod tests {
             ("web-10443", "tcp", 10500),
         ];
         let ports = ports.map(|(name, protocol, port)| ((name.to_owned(), protocol), port));
-        assert_eq!(found.ports, ports.into());
-        assert_eq!(found.left_out.len(), 1);
-        assert!(
-            found
-                .left_out
-                .first()
-                .unwrap()
-                .starts_with("orders_db has no name: orders-db")
-        );
+        assert_eq!(named.ports, ports.into());
+        let [reason] = Vec::from_iter(named.left_out).try_into().unwrap();
+        assert!(reason.starts_with("orders_db has no name: orders-db"));
     }
 }

@@ -198,9 +198,9 @@ mod tests {
 
     fn script(routes: &str) -> Script {
         Script::default()
-            .at("/api/v2/overview", 200, OVERVIEW)
-            .at("/api/v2/routes", 200, routes)
-            .at("/api/v2/instances", 200, INSTANCES)
+            .v2("overview", OVERVIEW)
+            .v2("routes", routes)
+            .v2("instances", INSTANCES)
     }
 
     #[tokio::test]
@@ -215,12 +215,8 @@ mod tests {
         };
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         let printed = output.text();
-        assert!(
-            printed.contains(
-                "\nntp                     10123/tcp\nntp                     10124/udp\nweb "
-            ),
-            "{printed}"
-        );
+        let lines = "\nntp                     10123/tcp\nntp                     10124/udp\nweb ";
+        assert!(printed.contains(lines), "{printed}");
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("services");
@@ -233,10 +229,7 @@ mod tests {
         };
         file.update(&ask(&agent).await.unwrap()).unwrap();
         let written = fs::read_to_string(&path).unwrap();
-        assert!(
-            written.starts_with(theirs) && written.contains("\nweb "),
-            "{written}"
-        );
+        assert!(written.starts_with(theirs) && written.contains("\nweb "));
         assert!(!written.contains("10123"), "{written}");
         assert!(written.contains(" 10124/udp\n"), "{written}");
         assert_eq!(file.notices.0.len(), 1);
@@ -248,10 +241,7 @@ mod tests {
     #[tokio::test]
     async fn an_unready_agent_leaves_the_file_unchanged() {
         let (agent, _heads_rx) = scripted::agent(script(r#"{"routes":[]}"#)).await;
-        let failure = ask(&agent).await.unwrap_err();
-        assert!(
-            failure.to_string().ends_with("it waits for: join"),
-            "{failure}"
-        );
+        let failure = ask(&agent).await.unwrap_err().to_string();
+        assert!(failure.ends_with("it waits for: join"), "{failure}");
     }
 }

@@ -1,0 +1,161 @@
+//! Security settings of gossip and of the API, and the rules between them.
+
+use std::path::PathBuf;
+
+use api::{api_tokens::TokenSource, http::TlsFiles};
+use keys::{key_file::GossipKeys, token::JoinToken};
+use memberlist::Subnet;
+
+use super::{HIDDEN, Reader, row::Row, variables::*};
+
+/// Access control and TLS of the API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiConfig {
+    /// `SIDECAR_API_TOKEN` or `SIDECAR_API_TOKEN_FILE`.
+    pub tokens: TokenSource,
+    /// `SIDECAR_API_TOKEN_READS`.
+    pub token_reads: bool,
+    /// `SIDECAR_UI_DIR`.
+    pub page: Option<PathBuf>,
+    /// `SIDECAR_PROFILER`.
+    pub profiler: bool,
+    /// `SIDECAR_API_HOSTS`, and this host's own names; `*.NAME` stands for all names below.
+    pub names: Vec<String>,
+    /// `SIDECAR_API_TLS_CERT` and `SIDECAR_API_TLS_KEY`.
+    pub tls: Option<TlsFiles>,
+}
+
+/// Keys of gossip, the switches for enabling encryption in steps, the label, and the allowed networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GossipSecurity {
+    /// `SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or `SIDECAR_GOSSIP_KEY_FILE`.
+    pub keys: GossipKeys,
+    /// `SIDECAR_GOSSIP_VERIFY_INCOMING`.
+    pub verify_incoming: bool,
+    /// `SIDECAR_GOSSIP_VERIFY_OUTGOING`.
+    pub verify_outgoing: bool,
+    /// `SIDECAR_PRIVATE`, or without it the flag of the join token.
+    pub is_private: bool,
+    /// `SIDECAR_GOSSIP_LABEL`.
+    pub label: String,
+    /// `SIDECAR_GOSSIP_ALLOW`; empty for all networks.
+    pub allow_from: Vec<Subnet>,
+}
+
+impl Reader<'_> {
+    pub(super) fn api(&mut self, own_names: [&str; 2]) -> ApiConfig {
+        let tokens = match self.secret(&API_TOKEN, &API_TOKEN_FILE) {
+            (Some(tokens), _) => TokenSource::Given(tokens),
+            (None, file) => file.map_or(TokenSource::None, TokenSource::File),
+        };
+        let token_reads = self.get(&API_TOKEN_READS);
+        if token_reads && !self.is_filled(&API_TOKEN) && !self.is_filled(&API_TOKEN_FILE) {
+            let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
+            self.reject(API_TOKEN_READS.name(), "true", expected);
+        }
+        let mut names = vec!["localhost".to_owned()];
+        for name in own_names.map(str::to_lowercase) {
+            if !names.contains(&name) {
+                // The second name is resolved in the local network without a server (mDNS).
+                names.extend([name.clone(), format!("{name}.local")]);
+            }
+        }
+        names.extend(self.get(&API_HOSTS));
+        ApiConfig {
+            tokens,
+            token_reads,
+            page: self.get(&UI_DIR),
+            profiler: self.get(&PROFILER),
+            names,
+            tls: self.tls_files(),
+        }
+    }
+
+    fn tls_files(&mut self) -> Option<TlsFiles> {
+        let (certificate, key) = (self.get(&API_TLS_CERT), self.get(&API_TLS_KEY));
+        for (given, other) in [(API_TLS_CERT, API_TLS_KEY), (API_TLS_KEY, API_TLS_CERT)] {
+            if self.is_filled(&given) && !self.is_filled(&other) {
+                let expected = format!("a PEM file, as {} is set: both or neither", given.name());
+                self.reject(other.name(), "", &expected);
+            }
+        }
+        let (certificate, key) = certificate.zip(key)?;
+        Some(TlsFiles { certificate, key })
+    }
+
+    pub(super) fn gossip_security(&mut self, token: Option<JoinToken>) -> GossipSecurity {
+        let mut is_private = self.get(&PRIVATE);
+        if token.as_ref().is_some_and(|token| token.is_private) {
+            is_private |= self.imply(&PRIVATE, "true", JOIN.name()).is_some();
+        }
+        let keys = match self.secret(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {
+            (Some(keyring), _) => GossipKeys::Given(keyring),
+            (None, file) => file.map_or(GossipKeys::None, GossipKeys::File),
+        };
+        if token.is_some() && keys != GossipKeys::None {
+            let expected = "nothing while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
+            self.reject(JOIN.name(), HIDDEN, expected);
+        }
+        GossipSecurity {
+            keys: token.map_or(keys, GossipKeys::Token),
+            verify_incoming: self.get(&GOSSIP_VERIFY_INCOMING),
+            verify_outgoing: self.get(&GOSSIP_VERIFY_OUTGOING),
+            is_private,
+            label: self.get(&GOSSIP_LABEL),
+            allow_from: self.get(&GOSSIP_ALLOW),
+        }
+    }
+
+    /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own error.
+    pub(super) fn require_key(&mut self) {
+        let has_key = self.is_filled(&GOSSIP_KEY) || self.is_filled(&GOSSIP_KEY_FILE);
+        if !has_key && !self.is_filled(&JOIN) {
+            let expected = "a gossip key beside it: start the agent with the line that `sidecar join-token --private` prints";
+            self.reject(PRIVATE.name(), "true", expected);
+        }
+    }
+
+    /// Reads a secret and the path of a file with it, which exclude each other.
+    fn secret<T>(&mut self, secret: &Row<T>, file: &Row<Option<PathBuf>>) -> (T, Option<PathBuf>) {
+        let (value, path) = (self.get(secret), self.get(file));
+        if !self.is_filled(secret) || !self.is_filled(file) {
+            return (value, path);
+        }
+        let expected = format!(
+            "nothing while {} is set: keep one of the two",
+            secret.name()
+        );
+        let path = path.as_ref().and_then(|path| path.to_str());
+        self.reject(file.name(), path.unwrap_or(HIDDEN), &expected);
+        (value, None)
+    }
+}
+
+impl GossipSecurity {
+    /// Returns warnings about insecure settings.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut warn = |name: &str, effect: &str| {
+            let effect = match self.keys {
+                GossipKeys::Token(_) => ", which means nothing with SIDECAR_JOIN",
+                GossipKeys::None => ", which means nothing without gossip keys",
+                _ => &format!(": {effect}; meant for changing over to encryption"),
+            };
+            warnings.push(format!("{name} is false{effect}"));
+        };
+        if !self.verify_incoming {
+            let effect = "gossip in plain text is accepted from anybody";
+            warn(GOSSIP_VERIFY_INCOMING.name(), effect);
+        }
+        if !self.verify_outgoing {
+            let effect = "this host sends its gossip in plain text";
+            warn(GOSSIP_VERIFY_OUTGOING.name(), effect);
+        }
+        if matches!(&self.keys, GossipKeys::Token(token) if token.is_private && !self.is_private) {
+            let warning = "SIDECAR_PRIVATE=false overrides the private line in SIDECAR_JOIN: traffic to published ports \
+                           may be in plain text";
+            warnings.push(warning.to_owned());
+        }
+        warnings
+    }
+}

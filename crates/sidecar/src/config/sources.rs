@@ -1,0 +1,104 @@
+//! Settings of the discovery sources: their choice, Docker, and Kubernetes.
+
+use std::path::Path;
+
+use discovery::{
+    SourceName,
+    docker::{Encryption, Endpoint, Naming},
+    kubernetes::{Access, KubernetesConfig},
+};
+use net::{connector::Address, http_client::without_credentials};
+
+use super::{Reader, parse::name_pattern, variables::*};
+
+/// Variables with the address of the API server, which the kubelet sets in every container. This server has TLS.
+const POD_HOST: &str = "KUBERNETES_SERVICE_HOST";
+const POD_PORT: &str = "KUBERNETES_SERVICE_PORT";
+/// Ports at which any other API server has TLS. Go Sidecar knows only the first.
+const TLS_PORTS: [u16; 2] = [443, 6443];
+
+/// Discovery sources of this host's services.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Discovery {
+    /// All sources found on this host: the socket of a container engine, a static file.
+    Automatic,
+    /// Only these sources; an empty list for a host that only consumes services.
+    Chosen(Vec<SourceName>),
+}
+
+impl Reader<'_> {
+    pub(super) fn discovery(&mut self) -> Discovery {
+        let mut chosen = self.get(&DISCOVERY);
+        chosen.dedup();
+        match self.is_unset(&DISCOVERY) {
+            true => Discovery::Automatic,
+            false => Discovery::Chosen(chosen),
+        }
+    }
+
+    /// Reads the endpoint of the container engine, and the variables of Docker's command line.
+    pub(super) fn docker(&mut self) -> Endpoint {
+        let home = self.environment.get("HOME").filter(|home| !home.is_empty());
+        let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {
+            // An https address without these variables uses the system's certificate authorities.
+            (false, None) => Encryption::None,
+            (_, directory) => Encryption::Tls {
+                certificates: directory.or_else(|| Some(Path::new(home?).join(".docker"))),
+            },
+        };
+        let endpoint = Endpoint::with_encryption(&self.get(&DOCKER_URL), &encryption);
+        endpoint.expect("invariant: a valid URL is valid with any encryption")
+    }
+
+    pub(super) fn naming(&mut self) -> Naming {
+        let (is_regex, label) = (self.get(&SERVICES_NAMER), self.get(&SERVICES_NAME_LABEL));
+        let pattern = self.get(&SERVICES_NAME_MATCH);
+        if !is_regex {
+            return Naming::Label(label);
+        }
+        let naming = self.accept(SERVICES_NAME_MATCH.name(), &pattern, name_pattern(&pattern));
+        naming.unwrap_or_default()
+    }
+
+    /// The original's variables have short names that other programs may use, too. So invalid values are errors only if
+    /// Kubernetes is a discovery source.
+    pub(super) fn kubernetes(&mut self) -> KubernetesConfig {
+        let error_count = self.errors.len();
+        let (server, has_tls) = self.kubernetes_server();
+        let account = Access::Account {
+            server,
+            has_tls,
+            directory: self.get(&K8S_CREDS_PATH),
+        };
+        let config = KubernetesConfig {
+            access: self.get(&KUBECONFIG).map_or(account, Access::Kubeconfig),
+            namespace: self.get(&K8S_NAMESPACE),
+            all_nodes: self.get(&K8S_ANNOUNCE_ALL_NODES),
+            timeout: self.get(&K8S_KUBE_TIMEOUT),
+            hold: self.get(&KUBERNETES_HOLD),
+        };
+        if !self.setting(&DISCOVERY).value.contains("kubernetes_api") {
+            self.errors.truncate(error_count);
+        }
+        config
+    }
+
+    /// Returns the API server, and whether it has TLS.
+    fn kubernetes_server(&mut self) -> (Address, bool) {
+        let (host, port) = (self.get(&K8S_KUBE_API_IP), self.get(&K8S_KUBE_API_PORT));
+        // Unused settings are printed although they are invalid.
+        let setting = self.setting(&K8S_KUBE_API_IP);
+        setting.value = without_credentials(&setting.value);
+        let of_pod = [POD_HOST, POD_PORT].map(|name| self.environment.get(name).cloned());
+        if let [Some(host), Some(port_text)] = of_pod
+            && let Ok(port) = port_text.parse()
+            && self.is_unset(&K8S_KUBE_API_IP)
+            && self.is_unset(&K8S_KUBE_API_PORT)
+        {
+            self.imply(&K8S_KUBE_API_IP, &host, POD_HOST);
+            self.imply(&K8S_KUBE_API_PORT, &port_text, POD_PORT);
+            return (Address { host, port }, true);
+        }
+        (Address { host, port }, TLS_PORTS.contains(&port))
+    }
+}
