@@ -161,13 +161,13 @@ impl<'t> Executor<'t, '_> {
             }
             None => {}
         }
-        let found = match receiver {
+        let field = match receiver {
             Value::Object(object) => object.field(name),
             // As in Go, a missing key has no value here, regardless of the element type.
             Value::Map(map) => Some(map.entries.get(name).cloned().unwrap_or_default()),
             _ => None,
         };
-        match found {
+        match field {
             Some(value) if arguments.is_empty() => Ok(value),
             Some(_) => {
                 let message = format!("{name} has arguments but cannot be invoked as function");

@@ -117,7 +117,7 @@ impl<'t> Executor<'t, '_> {
         self.variables
             .iter()
             .rev()
-            .find(|(known, _)| *known == name)
+            .find(|(declared, _)| *declared == name)
             .map(|(_, value)| value)
     }
 
@@ -138,7 +138,7 @@ impl<'t> Executor<'t, '_> {
             .variables
             .iter_mut()
             .rev()
-            .find(|(known, _)| *known == name)
+            .find(|(declared, _)| *declared == name)
         {
             Some((_, kept)) => {
                 *kept = value;

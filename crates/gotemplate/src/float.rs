@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shortest_form_takes_an_exponent_from_a_million_on() {
+    fn shortest_form_uses_exponent_from_one_million() {
         for (number, text) in [
             (0.0, "0"),
             (1.5, "1.5"),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_precision_counts_significant_digits_for_g_and_decimals_for_e_and_f() {
+    fn precision_counts_digits_for_g_and_decimals_otherwise() {
         assert_eq!(format(1234.5678, 'g', Some(3)), "1.23e+03");
         assert_eq!(format(100.0, 'g', Some(3)), "100");
         assert_eq!(format(0.5, 'g', Some(3)), "0.5");

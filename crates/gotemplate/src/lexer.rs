@@ -135,11 +135,11 @@ impl Lexer<'_> {
     }
 
     fn accept(&mut self, signs: &str) -> bool {
-        let found = self.peek().is_some_and(|c| signs.contains(c));
-        if found {
+        let is_accepted = self.peek().is_some_and(|c| signs.contains(c));
+        if is_accepted {
             self.position += 1;
         }
-        found
+        is_accepted
     }
 
     fn accept_run(&mut self, signs: &str) {
@@ -149,14 +149,14 @@ impl Lexer<'_> {
     /// Reads literal text and the actions within it.
     fn text(&mut self) -> Lexed {
         loop {
-            let Some(found) = self.source[self.position..].find(LEFT) else {
+            let Some(offset) = self.source[self.position..].find(LEFT) else {
                 self.position = self.bytes.len();
                 if self.position > self.start {
                     self.emit(TokenKind::Text);
                 }
                 return Ok(());
             };
-            let delim = self.position + found;
+            let delim = self.position + offset;
             let mut text_end = delim;
             if has_left_trim(&self.bytes[delim + LEFT.len()..]) {
                 while text_end > self.start && is_space(self.bytes[text_end - 1]) {
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minus_without_space_is_a_sign_of_a_number() {
+    fn minus_without_space_is_a_sign() {
         assert_eq!(kinds("{{-3}}")[1], (TokenKind::Number, "-3"));
         assert_eq!(kinds("{{3 -}} x")[3], (TokenKind::Text, "x"));
     }

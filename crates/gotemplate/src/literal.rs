@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_float_with_an_integral_value_is_an_integer_too() {
+    fn integral_float_is_also_an_integer() {
         let thousand = number("1e3").unwrap();
         assert_eq!((thousand.integer, thousand.float), (Some(1000), 1000.0));
         assert!(thousand.written_as_float);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_character_is_its_code_point() {
+    fn character_literal_yields_code_point() {
         assert_eq!(character("'a'").unwrap().integer, Some(97));
         assert_eq!(character(r"'\''").unwrap().integer, Some(39));
         assert_eq!(character("'é'").unwrap().integer, Some(233));

@@ -205,7 +205,7 @@ impl Parser<'_> {
             ),
             TokenKind::RawString => Expression::String(literal::raw(text).into()),
             TokenKind::Variable => {
-                if !self.variables.iter().any(|known| known == text) {
+                if !self.variables.iter().any(|declared| declared == text) {
                     return Err(self.failure(format!("undefined variable {text:?}")));
                 }
                 Expression::Variable(text.to_owned(), Vec::new())

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_directive_stops_at_the_limit() {
+    fn wide_directive_stops_at_the_limit() {
         let mut output = Output::new(100);
         printf("%1000000d%1000000d", &[1, 2].map(Value::Int), &mut output);
         assert!(output.overflowed());

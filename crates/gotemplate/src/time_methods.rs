@@ -152,7 +152,7 @@ fn floor(nanosecond: i128, unit: i64) -> i64 {
 fn none(method: &str, arguments: &[Value]) -> Result<(), String> {
     match arguments.len() {
         0 => Ok(()),
-        found => Err(argument_count(method, 0, found)),
+        count => Err(argument_count(method, 0, count)),
     }
 }
 
@@ -186,14 +186,14 @@ fn duration(value: &Value) -> Result<Duration, &'static str> {
     }
 }
 
-fn argument_count(method: &str, want: usize, found: usize) -> String {
-    format!("wrong number of args for {method}: want {want} got {found}")
+fn argument_count(method: &str, want: usize, count: usize) -> String {
+    format!("wrong number of args for {method}: want {want} got {count}")
 }
 
-fn wrong_type(method: &str, expected: &str, found: &Value) -> String {
+fn wrong_type(method: &str, expected: &str, value: &Value) -> String {
     format!(
         "wrong type for value of {method}; expected {expected}; got {}",
-        found.type_name()
+        value.type_name()
     )
 }
 
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn time_arithmetic_and_comparison() {
+    fn times_are_added_subtracted_and_compared() {
         let (early, late) = (at("2026-01-31T00:00:00Z"), at("2026-02-01T01:00:00Z"));
         assert_eq!(call(late, "Sub", &[early.into()]), "25h0m0s");
         assert_eq!(call(early, "Before", &[late.into()]), "true");

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_booleans_and_lists() {
+    fn parses_integers_booleans_and_lists() {
         let integers = ["7946", "0x1f0a", "0o17", "017", "0"].map(parse_int);
         assert_eq!(integers, [7946, 7946, 15, 15, 0].map(Some));
         assert_eq!(["08", "", "x"].map(parse_int), [None; 3]);

@@ -88,7 +88,7 @@ fn and_and_or_short_circuit() {
 }
 
 #[test]
-fn no_value_prints_as_such_and_has_no_fields() {
+fn nil_prints_no_value_and_has_no_fields() {
     render("{{ .Nil }} {{ .Nil.x.y }} {{ .Map.b }} {{ .Map.b.c }} {{ nothing }}")
         .gives("<no value> <no value> <no value> <no value> <no value>");
     render("{{ .Map.a }}{{ index .Map \"b\" }}{{ print nil .Nil }}")
@@ -231,7 +231,7 @@ fn source_is_bounded() {
 }
 
 #[test]
-fn a_large_haproxy_file_is_within_the_limits() {
+fn large_haproxy_file_is_within_the_limits() {
     let instance = |index: usize| {
         let fields = [
             ("Hostname", format!("node-{index}").into()),

@@ -59,17 +59,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn on_arbitrary_text(source in "\\PC{0,200}") {
+    fn arbitrary_text_never_panics(source in "\\PC{0,200}") {
         run(&source);
     }
 
     #[test]
-    fn on_an_arbitrary_action(inside in "\\PC{0,60}") {
+    fn arbitrary_action_never_panics(inside in "\\PC{0,60}") {
         run(&format!("{{{{{inside}}}}}"));
     }
 
     #[test]
-    fn on_words_of_the_language(
+    fn keyword_sequence_never_panics(
         pieces in prop::collection::vec(piece(), 0..40)
     ) {
         run(&pieces.concat());
@@ -77,7 +77,7 @@ proptest! {
     }
 
     #[test]
-    fn on_an_arbitrary_call(
+    fn arbitrary_call_never_panics(
         function in prop::sample::select(&["printf", "index", "slice", "eq", "lt", "print", "js"][..]),
         arguments in prop::collection::vec(
             prop::sample::select(&[
@@ -91,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn on_mutated_templates(
+    fn mutated_template_never_panics(
         source in source(),
         edits in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..6, piece()), 1..5),
     ) {

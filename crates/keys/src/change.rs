@@ -293,7 +293,7 @@ impl Run<'_> {
         let mut problems = Problems::new();
         let mut away = absent(gossip).await;
         let mut members = gossip.members();
-        let present: BTreeSet<String> = members.iter().map(|it| it.name.clone()).collect();
+        let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
         members.retain(|member| member.name != self.store.host());
         for (member, answer) in self.store.exchange(gossip, members).await {
             let problem = match answer {

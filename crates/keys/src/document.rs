@@ -38,8 +38,8 @@ impl StoredKeys {
     /// Returns the keys, unless `token` is of another cluster.
     fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
-        let mut known = document.keys().chain(&document.retired).chain(&self.token);
-        known.any(|key| *key == token.key).then_some(document)
+        let mut keys = document.keys().chain(&document.retired).chain(&self.token);
+        keys.any(|key| *key == token.key).then_some(document)
     }
 
     /// Returns the serialised form, which contains the keys.
@@ -280,7 +280,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_stored_document_outlives_an_old_token_but_not_another_cluster() {
+    fn stored_keys_resume_only_with_token_of_same_cluster() {
         let first = KeyDocument::of(&token(1));
         let rotated = rotate(&first, 2);
         assert_eq!(*rotated.primary(), token(2).key);
@@ -291,8 +291,8 @@ pub(crate) mod tests {
             document: finished.clone(),
             token: None,
         };
-        for known in [1, 2] {
-            let resumed = KeyDocument::resumed(Some(&stored), &token(known));
+        for fill in [1, 2] {
+            let resumed = KeyDocument::resumed(Some(&stored), &token(fill));
             assert_eq!(resumed, finished);
         }
         let other = KeyDocument::resumed(Some(&stored), &token(3));
@@ -306,7 +306,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_token_of_the_last_start_is_known_after_any_number_of_rotations() {
+    fn last_start_token_survives_any_number_of_rotations() {
         let mut document = KeyDocument::of(&token(0));
         for fill in 1..=100 {
             document = rotate(&document, fill).without_old_keys();
@@ -323,7 +323,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_as_many_keys_as_gossip_accepts_are_valid_at_a_time() {
+    fn at_most_sixteen_keys_are_valid() {
         let mut document = KeyDocument::of(&token(0));
         for fill in 1..16 {
             document = rotate(&document, fill);
@@ -333,7 +333,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_serialised_form_is_stable() {
+    fn serialised_form_is_stable() {
         let document = KeyDocument::new(Key::new(&[0; 16]).unwrap(), false);
         let text = r#"{"version":1,"revision":0,"protection":"private","key":"AAAAAAAAAAAAAAAAAAAAAA==","next":null,"old":[],"retired":[]}"#;
         assert_eq!(*document.encode(), text);

@@ -153,7 +153,8 @@ fn apply(gossip: &Handle, keyring: Keyring) {
     if *old == *keyring.keys() {
         return;
     }
-    let missing = |keys: &[Key], from: &[Key]| keys.iter().filter(|it| !from.contains(it)).count();
+    let missing =
+        |keys: &[Key], from: &[Key]| keys.iter().filter(|key| !from.contains(key)).count();
     let (installed, removed) = (missing(keyring.keys(), &old), missing(&old, keyring.keys()));
     let other_primary = old.first() != Some(keyring.primary());
     let unknown_primary = !old.contains(keyring.primary());

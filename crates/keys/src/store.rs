@@ -217,7 +217,7 @@ impl KeyStore {
             .decode(proof.as_bytes())
             .is_ok_and(|bytes| bytes.len() == PROOF_BYTES);
         let directory = self.directory.path().filter(|_| is_proof);
-        directory.is_some_and(|it| fs::remove_file(it.join(PROOFS).join(proof)).is_ok())
+        directory.is_some_and(|path| fs::remove_file(path.join(PROOFS).join(proof)).is_ok())
     }
 
     /// Returns the current document.
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_file_is_kept() {
+    fn unreadable_file_is_kept() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         fs::write(path(FILE), "of a later version").unwrap();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_another_cluster_are_kept() {
+    fn keys_of_another_cluster_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let open = |fill| open(directory.path(), fill);
         let text = |name| fs::read_to_string(directory.path().join(name)).unwrap();
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_secret_and_valid_once() {
+    fn proof_is_secret_and_valid_once() {
         let directory = tempfile::tempdir().unwrap();
         let missing = Proof::create(directory.path()).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
@@ -455,11 +455,11 @@ mod tests {
         let proof = Proof::create(directory.path()).unwrap();
         assert!(store.accepts(&proof.text) && !store.accepts(&proof.text));
         let unused = Proof::create(directory.path()).unwrap().text.clone();
-        assert!(!store.accepts(&unused), "it ends with its command");
+        assert!(!store.accepts(&unused), "expires with its command");
         for wrong in ["", "..", "../gossip-keys.json"] {
             assert!(!store.accepts(wrong), "{wrong}");
         }
         let killed = Proof::create(directory.path()).unwrap();
-        assert!(!open().accepts(&killed.text), "it ends with its agent");
+        assert!(!open().accepts(&killed.text), "expires with its agent");
     }
 }

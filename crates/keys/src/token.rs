@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_one_word_and_is_read_back() {
+    fn token_round_trips_as_one_shell_word() {
         for token in [
             token(&["10.0.0.1", "10.0.0.2:7000", "[fd00::1]:7946"]),
             JoinToken {
@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in "(sidecar1-)?[A-Za-z0-9_-]{0,200}") {
+        fn token_parser_never_panics(text in "(sidecar1-)?[A-Za-z0-9_-]{0,200}") {
             let _ = JoinToken::parse(&text);
         }
     }

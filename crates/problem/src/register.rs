@@ -110,7 +110,7 @@ mod tests {
 
     /// One test: `tracing` caches for all threads whether a line has a subscriber.
     #[test]
-    fn outage_is_listed_while_it_lasts_and_logged_once_for_each_remedy() {
+    fn outage_is_listed_and_logged_once_per_remedy() {
         let log = Log::default();
         let writer = log.clone();
         let format = tracing_subscriber::fmt().without_time().with_ansi(false);

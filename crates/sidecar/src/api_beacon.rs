@@ -46,13 +46,13 @@ fn addresses(table: &str) -> Vec<SocketAddr> {
         .lines()
         .filter_map(|line| line.split_once('@'))
         .filter_map(|(_, name)| name.strip_prefix(PREFIX)?.parse::<SocketAddr>().ok());
-    let mut found: Vec<SocketAddr> = names
-        .filter(|it| net::bind_address::is_present(it.ip()))
+    let mut addresses: Vec<SocketAddr> = names
+        .filter(|address| net::bind_address::is_present(address.ip()))
         .collect();
-    found.sort_unstable();
-    found.dedup();
-    found.truncate(AGENTS_MAX);
-    found
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses.truncate(AGENTS_MAX);
+    addresses
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_is_published_until_the_beacon_is_dropped() {
+    fn address_is_published_until_the_beacon_is_dropped() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let bound = listener.local_addr().unwrap();
         let beacon = publish(bound).unwrap();

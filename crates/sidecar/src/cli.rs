@@ -195,9 +195,9 @@ fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) 
     let mut command = Cli::command();
     let mut path = command.get_name().to_owned();
     for word in words {
-        if let Some(found) = command.find_subcommand(&word).cloned() {
-            path.push_str(&format!(" {}", found.get_name()));
-            command = found;
+        if let Some(subcommand) = command.find_subcommand(&word).cloned() {
+            path.push_str(&format!(" {}", subcommand.get_name()));
+            command = subcommand;
         }
     }
     (path, command)
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent_and_help_names_every_variable() {
+    fn help_names_every_variable_and_flag() {
         Cli::command().debug_assert();
         let help = Cli::try_parse_from(["sidecar", "help", "variables"]);
         let help = help.unwrap_err().to_string();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_flag_is_reported_with_a_suggestion() {
+    fn unknown_flag_is_reported_with_a_suggestion() {
         let complaint = |line: &str| {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
             complaint(&error, line.split(' ').skip(1).map(OsString::from))

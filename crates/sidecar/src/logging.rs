@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn every_crate_of_the_workspace_is_own_and_no_library() {
+    fn distinguishes_workspace_crates_from_libraries() {
         assert!(is_own(file!()));
         assert!(is_own("crates/future/src/lib.rs"));
         assert!(!is_own("cargo/registry/src/index/h2-0.4.20/src/lib.rs"));

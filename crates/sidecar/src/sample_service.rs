@@ -35,9 +35,9 @@ pub async fn run(listen: SocketAddr, name: &str) -> anyhow::Result<()> {
         .await
         .with_context(|| format!("sample service cannot listen on {listen}"))?;
     let health = Arc::new(AtomicU16::new(200));
-    let answer = format!("{name}\n");
+    let body = format!("{name}\n");
     let app = Router::new()
-        .route("/", get(move || async move { answer }))
+        .route("/", get(move || async move { body }))
         .route("/health", get(report_health).post(set_health))
         .with_state(health);
     tokio::select! {

@@ -84,7 +84,8 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
 
 /// Returns the first ServicePort from 10080 on that no service of the file uses.
 fn free_service_port(instances: &[Instance]) -> u16 {
-    let ports = instances.iter().flat_map(|it| it.service.port_list());
+    let services = instances.iter().map(|instance| &instance.service);
+    let ports = services.flat_map(Service::port_list);
     let taken: BTreeSet<u16> = ports.map(|port| port.service_port).collect();
     let mut ports = 10080..=u16::MAX;
     ports.find(|port| !taken.contains(port)).unwrap_or(10080)
@@ -92,7 +93,7 @@ fn free_service_port(instances: &[Instance]) -> u16 {
 
 /// Returns the remark on a service without a ServicePort; `free` is a port to suggest.
 fn unrouted(service: &Service, free: u16) -> Option<String> {
-    let tcp = |it: &&Port| it.protocol() == Some(Protocol::Tcp);
+    let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
     let mut ports = service.port_list().iter().filter(tcp);
     if ports.clone().any(|port| port.service_port != 0) {
         return None;

@@ -130,7 +130,8 @@ struct Log;
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        lock(&LOG).write(bytes)
+        lock(&LOG).extend_from_slice(bytes);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -454,7 +455,7 @@ async fn commands(dir: &Path, errors: &mut Errors) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_error_and_no_log_line_repeats_a_secret() {
+async fn errors_and_logs_contain_no_secret() {
     logging::start_with(tracing::Level::TRACE, LogFormat::Text, || Log);
     check("API certificate and key", api_certificate_and_key).await;
     check("API tokens", api_tokens).await;
@@ -665,7 +666,7 @@ async fn all_output(dir: &Path, variables: &Texts, port: u16) -> String {
 
 /// Runs itself in a network namespace of its own: a broken URL or check may name any host.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_output_of_an_agent_has_its_random_secrets() {
+async fn agent_output_contains_no_secret() {
     const ISOLATED: &str = "SIDECAR_TEST_IS_ISOLATED";
     if std::env::var_os(ISOLATED).is_some() {
         return search_output_of_agents().await;
@@ -674,7 +675,7 @@ async fn no_output_of_an_agent_has_its_random_secrets() {
     let mut isolated = Command::new("unshare");
     isolated.args(["--map-root-user", "--net", "sh", "-c", script]);
     isolated.arg(std::env::current_exe().unwrap());
-    isolated.arg("no_output_of_an_agent_has_its_random_secrets");
+    isolated.arg("agent_output_contains_no_secret");
     isolated.env(ISOLATED, "");
     let output = output_of(isolated).await;
     assert!(output.contains("test result: ok. 1 passed"), "{output}");

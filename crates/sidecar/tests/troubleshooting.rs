@@ -105,8 +105,8 @@ fn beginning(message: &str) -> String {
     while text.contains("… …") {
         text = text.replace("… …", "…");
     }
-    let ends = ["; ", ": ", " ("].iter().filter_map(|it| text.find(it));
-    let end = ends.min().unwrap_or(text.len());
+    let ends = ["; ", ": ", " ("].map(|separator| text.find(separator));
+    let end = ends.into_iter().flatten().min().unwrap_or(text.len());
     text[..end].to_owned()
 }
 
@@ -135,6 +135,6 @@ fn messages_are_extracted_from_fields_and_continued_lines() {
         warn!(seen = f("inner"), // "a comment"
             "{} of {{it}}", 1);
     "#;
-    let beginnings: Vec<String> = messages(code, "warn!(").map(|it| beginning(&it)).collect();
+    let beginnings = Vec::from_iter(messages(code, "warn!(").map(|message| beginning(&message)));
     assert_eq!(beginnings, ["cannot do … here", "… of"]);
 }

@@ -147,7 +147,7 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
                 return Ok("-1".into());
             };
             let ip = service.ports_of(number).next().map(|port| &port["IP"]);
-            Ok(text(ip.unwrap_or(&service.json["Hostname"])))
+            Ok(text(ip.unwrap_or_else(|| &service.json["Hostname"])))
         })
         .with("sanitizeName", &[Parameter::String], |arguments| {
             let is_invalid = |char| !matches!(char, 'a'..='z' | '0'..='9' | '-');

@@ -45,7 +45,7 @@ async fn member(name: &str, keyring: Keyring, others: &[&Agent]) -> (Handle, Arc
     let started = memberlist::start(config, responder.clone()).await;
     // Events are dropped without a receiver.
     let (gossip, _) = started.unwrap();
-    let seeds: Vec<_> = others.iter().map(|it| it.gossip.local_addr()).collect();
+    let seeds = Vec::from_iter(others.iter().map(|agent| agent.gossip.local_addr()));
     assert_eq!(gossip.join(&seeds).await.contacted, seeds.len());
     (gossip, responder)
 }
@@ -76,11 +76,9 @@ impl Agent {
     }
 
     async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, Problem)]) {
-        let problems = problems.iter().cloned();
-        let expected = ChangeReport {
-            is_done,
-            problems: problems.map(|(name, it)| (name.to_owned(), it)).collect(),
-        };
+        let owned = |(name, problem): &(&str, Problem)| (name.to_string(), problem.clone());
+        let problems = problems.iter().map(owned).collect();
+        let expected = ChangeReport { is_done, problems };
         assert_eq!(self.change(wanted).await, Ok(expected), "{}", self.name);
     }
 
@@ -88,7 +86,7 @@ impl Agent {
         let mut changed = self.gossip.members_changed();
         let reached = changed.wait_for(|members| members.len() == count);
         let reached = tokio::time::timeout(PATIENCE, reached).await;
-        reached.expect("in time").expect("it runs");
+        reached.expect("no timeout").expect("gossip is running");
     }
 
     /// Keeps this agent from saving its keys until the path is removed.
@@ -118,12 +116,12 @@ async fn simultaneous_rotations_agree_and_list_no_host() {
         c.expect(Finish, true, &[]).await;
         let after = a.store.document();
         assert_ne!(after.primary(), before.primary());
-        assert!([&b, &c].iter().all(|it| it.store.document() == after));
+        assert!([&b, &c].iter().all(|agent| agent.store.document() == after));
     }
 }
 
 #[tokio::test]
-async fn members_that_left_block_the_end_of_a_rotation_on_every_host() {
+async fn departed_members_block_finish_on_every_host() {
     let [a, b, c] = three().await;
     c.gossip.leave(PATIENCE).await;
     c.gossip.shutdown().await;
@@ -139,7 +137,7 @@ async fn members_that_left_block_the_end_of_a_rotation_on_every_host() {
 }
 
 #[tokio::test]
-async fn an_agent_that_cannot_save_is_listed_until_it_can() {
+async fn agent_that_cannot_save_is_listed_until_it_can() {
     let [a, b, _c] = three().await;
     let broken = a.break_disk();
     let here = [("a", Problem::NotStoredHere)];
@@ -168,7 +166,7 @@ async fn rotations_end_when_gossip_accepts_no_more_keys() {
 }
 
 #[tokio::test]
-async fn hosts_with_their_own_keys_follow_each_step_before_the_next() {
+async fn hosts_with_own_keys_block_each_step() {
     use OwnKeysProblem::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
     let a = Agent::start("a", &[]).await;
     let (own, responder) = member("own", Keyring::new(token(1).key), &[&a]).await;
@@ -197,7 +195,7 @@ async fn hosts_with_their_own_keys_follow_each_step_before_the_next() {
 }
 
 #[tokio::test]
-async fn a_rotation_can_be_finished_after_a_return_to_plain_text() {
+async fn rotation_can_finish_after_return_to_plain_text() {
     let a = Agent::start("a", &[]).await;
     let broken = a.break_disk();
     a.expect(Rotate, false, &[("a", Problem::NotStoredHere)])

@@ -34,7 +34,7 @@ fn keys_are_base64_with_one_of_three_lengths() {
 }
 
 #[test]
-fn a_key_file_has_one_key_per_line_and_comments() {
+fn key_file_has_one_key_per_line_and_comments() {
     let path = Path::new("/etc/keys");
     let text = format!("# since March\r\n{KEY_2}\r\n\n  {KEY_1}  \n#{KEY_3}\n");
     let keyring = parse_file(path, &text).unwrap();
@@ -44,7 +44,7 @@ fn a_key_file_has_one_key_per_line_and_comments() {
         let error = parse_file(path, text).unwrap_err().to_string();
         assert!(error.contains("no gossip key"), "{error}");
     }
-    let many: String = (0..17).map(|it| BASE64.encode(&[it; 16]) + "\n").collect();
+    let many = String::from_iter((0..17).map(|fill| BASE64.encode(&[fill; 16]) + "\n"));
     let error = parse_file(path, &many).unwrap_err().to_string();
     assert!(error.contains("more than 16"), "{error}");
 }
@@ -54,9 +54,9 @@ fn errors_contain_the_line_number_but_no_key() {
     let secret = "c2VjcmV0IHNlY3JldA";
     let text = format!("{KEY_1}\n{secret}\n");
     let error = parse_file(Path::new("/etc/keys"), &text).unwrap_err();
-    let (shown, debug) = (error.to_string(), format!("{error:?}"));
-    assert!(shown.contains("\"/etc/keys\", line 2"), "{shown}");
-    for text in [shown, debug] {
+    let (message, debug) = (error.to_string(), format!("{error:?}"));
+    assert!(message.contains("\"/etc/keys\", line 2"), "{message}");
+    for text in [message, debug] {
         assert!(!text.contains(&secret[..6]) && !text.contains(&KEY_1[..6]));
     }
 }
@@ -125,7 +125,7 @@ async fn key_file_changes_are_applied_to_a_running_member() {
 }
 
 #[tokio::test]
-async fn a_missing_or_invalid_file_leaves_the_keys_unchanged() {
+async fn missing_or_invalid_file_leaves_the_keys_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("keys");
     std::fs::write(&path, KEY_1).unwrap();
@@ -146,7 +146,7 @@ async fn a_missing_or_invalid_file_leaves_the_keys_unchanged() {
 }
 
 #[tokio::test]
-async fn a_missing_key_file_prevents_the_start() {
+async fn missing_key_file_prevents_the_start() {
     let missing = GossipKeys::File("/nowhere/keys".into());
     let error = load(&missing).await.unwrap_err().to_string();
     assert!(error.contains("/nowhere/keys"), "{error}");

@@ -107,11 +107,11 @@ impl AddressSelector {
         for seed in &self.seeds {
             let lookup = self.resolver.endpoints(&seed.host, seed.port);
             match tokio::time::timeout_at(deadline, lookup).await {
-                Ok(Ok(found)) => {
-                    let mut found: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
+                Ok(Ok(ips)) => {
+                    let mut ips: Vec<IpAddr> = ips.iter().map(SocketAddr::ip).collect();
                     // Name servers rotate their answers; the order has no meaning here.
-                    found.sort_unstable();
-                    addresses.extend(found);
+                    ips.sort_unstable();
+                    addresses.extend(ips);
                 }
                 Ok(Err(_)) | Err(_) => is_complete = false,
             }
@@ -157,22 +157,21 @@ pub(crate) fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
 
 /// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings have decided.
 pub(crate) fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
-    if !advertised(config).is_ok_and(|it| it.rule == Rule::Interface) {
+    if !advertised(config).is_ok_and(|address| address.rule == Rule::Interface) {
         return Vec::new();
     }
     let exclude = AddressSelector::new(config, Resolver::default()).exclude;
-    let mut found = equally_good(&interfaces(), &exclude);
-    found.retain(|ip| *ip != chosen);
-    found
+    let mut others = equally_good(&interfaces(), &exclude);
+    others.retain(|ip| *ip != chosen);
+    others
 }
 
 fn advertised(config: &Config) -> Result<Advertised, Problem> {
     let selector = AddressSelector::new(config, Resolver::default());
-    let seeds = config.seeds.iter().filter_map(|it| it.host.parse().ok());
-    let chosen = selector
-        .configured
-        .or_else(|| selector.best_address(seeds, None));
-    chosen.ok_or_else(no_address)
+    let seeds = config.seeds.iter();
+    let seeds = seeds.filter_map(|seed| seed.host.parse().ok());
+    let best = || selector.best_address(seeds, None);
+    selector.configured.or_else(best).ok_or_else(no_address)
 }
 
 /// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4 only, so an

@@ -28,7 +28,7 @@ impl Agent {
             one_machine: is_loopback(&self.chosen_address),
         };
         let board = Arc::new(Board::default());
-        let (shown, views_rx, shutdown) = (board.clone(), views_rx.clone(), self.shutdown.clone());
+        let (status, views_rx, shutdown) = (board.clone(), views_rx.clone(), self.shutdown.clone());
         #[cfg(target_os = "linux")]
         if let Some(ip) = services.filter(|ip| *ip == address.ip() || address.ip().is_unspecified())
         {
@@ -36,7 +36,7 @@ impl Agent {
         }
         self.tasks
             .spawn_blocking(move || dns::run(address, facts, views_rx, &board, &shutdown));
-        Some(shown)
+        Some(status)
     }
 
     /// Registers the zone with systemd-resolved until this host leaves. Only the address of the services, which is the agent's
@@ -87,7 +87,7 @@ mod tests {
             ("0.0.0.0", "2001:db8::1", "127.0.0.1"),
         ] {
             let [ip, advertised, expected] =
-                [ip, advertised, expected].map(|it| it.parse::<IpAddr>().unwrap());
+                [ip, advertised, expected].map(|text| text.parse::<IpAddr>().unwrap());
             assert_eq!(reachable_ip(ip, advertised), expected, "{ip} {advertised}");
         }
     }

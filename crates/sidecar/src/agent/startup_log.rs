@@ -114,7 +114,7 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
     let shared = SHARED_SETTINGS
         .iter()
         .filter_map(|name| config.setting(name));
-    for setting in shared.filter(|it| !it.is_default()) {
+    for setting in shared.filter(|setting| !setting.is_default()) {
         command.push_str(&format!(" {}", setting.in_shell()));
     }
     let security = &config.gossip_security;
@@ -144,7 +144,7 @@ mod tests {
     use crate::config::tests::config;
 
     #[test]
-    fn the_join_command_has_shared_settings_but_no_secret() {
+    fn join_command_has_shared_settings_but_no_secret() {
         let command = |advertised: &str, settings: &[(&str, &str)]| {
             join_command(&config(settings), advertised.parse().unwrap())
         };

@@ -247,7 +247,7 @@ fn own(
         (None, [only]) => *only,
         (None, _) => default,
     };
-    agents.retain(|it| *it != own);
+    agents.retain(|agent| *agent != own);
     Ok((own, agents))
 }
 
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_agent_is_reached_at_its_bind_address() {
+    fn local_agent_is_reached_at_its_bind_address() {
         for (bind, expected) in [
             ("", "http://127.0.0.1:7777"),
             ("0.0.0.0:8080", "http://127.0.0.1:8080"),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_local_agent_is_found_at_any_port() {
+    fn only_local_agent_is_found_at_any_port() {
         let select = |bind: &str, agents: &[&str]| {
             let variables = environment(&[("SIDECAR_HTTP_BIND", bind)]);
             let agents = Vec::from_iter(agents.iter().map(|agent| agent.parse().unwrap()));
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_agents_certificate_is_pinned() {
+    fn local_agents_certificate_is_pinned() {
         let variables = [("SIDECAR_API_TLS_CERT", "/a.pem")];
         let local = place(None, &variables).unwrap();
         assert_eq!(local.url(""), "https://127.0.0.1:7777");
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_has_an_order_of_sources_and_stays_hidden() {
+    fn token_sources_have_precedence_and_stay_hidden() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "# one, and the one before\n of-the-file \nolder\n").unwrap();
         let by_file = ("SIDECAR_API_TOKEN_FILE", file.path().to_str().unwrap());

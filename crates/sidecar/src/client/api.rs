@@ -139,11 +139,11 @@ impl Agent {
     pub(super) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Failure> {
         let path = "/api/v2/events?topics=changes";
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
-        let answer = self.request(path, false, after, Duration::ZERO).await?;
-        if answer.status != 200 {
+        let response = self.request(path, false, after, Duration::ZERO).await?;
+        if response.status != 200 {
             return Err(self.unexpected(path, "it did not return an event stream"));
         }
-        Ok(Subscription::new(answer))
+        Ok(Subscription::new(response))
     }
 
     async fn document(
@@ -152,9 +152,9 @@ impl Agent {
         is_command: bool,
         patience: Duration,
     ) -> Result<Document, Failure> {
-        let answer = self.request(path, is_command, None, patience).await?;
+        let response = self.request(path, is_command, None, patience).await?;
         let text = self
-            .body(answer, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
+            .body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
             .await?;
         let url = self.place.url(path);
         Ok(Document { text, url })
@@ -173,44 +173,45 @@ impl Agent {
         headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
         headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
         let (url, deadline) = (place.url(path), Deadline::after(ANSWER_WITHIN + patience));
-        let answer = self
-            .client
-            .open_directly(&url, is_command, headers, deadline);
-        let answer = answer.await.map_err(|error| self.unreachable(&error))?;
-        let status = answer.status;
+        let client = &self.client;
+        let response = client.open_directly(&url, is_command, headers, deadline);
+        let response = response.await.map_err(|error| self.unreachable(&error))?;
+        let status = response.status;
         if (200..300).contains(&status) {
-            return Ok(answer);
+            return Ok(response);
         }
-        let refusal = self.body(answer, REFUSAL_BYTES_MAX, ANSWER_WITHIN).await?;
+        let refusal = self
+            .body(response, REFUSAL_BYTES_MAX, ANSWER_WITHIN)
+            .await?;
         Err(match (status, message(&refusal)) {
             // The target does not exist, or does not permit the command now.
-            (404 | 409, Some(words)) if is_command => Failure::no(words),
-            (404 | 409, Some(words)) => Failure::no(format!("{place}: {words}")),
+            (404 | 409, Some(reason)) if is_command => Failure::no(reason),
+            (404 | 409, Some(reason)) => Failure::no(format!("{place}: {reason}")),
             (404 | 409, None) => {
                 self.unexpected(path, "no such path; is it an agent of this version?")
             }
-            (401 | 403 | 421, words) => {
-                let words = words.unwrap_or_else(|| format!("status {status}"));
-                let text = format!("the agent at {place} rejects the request: {words}");
+            (401 | 403 | 421, reason) => {
+                let reason = reason.unwrap_or_else(|| format!("status {status}"));
+                let text = format!("the agent at {place} rejects the request: {reason}");
                 Failure::new(Exit::Refused, text)
             }
-            (_, words) => {
-                let words = words.as_deref().unwrap_or("no reason given");
-                self.unexpected(path, &format!("status {status}: {words}"))
+            (_, reason) => {
+                let reason = reason.as_deref().unwrap_or("no reason given");
+                self.unexpected(path, &format!("status {status}: {reason}"))
             }
         })
     }
 
-    async fn body(&self, answer: Answer, limit: usize, time: Duration) -> Result<String, Failure> {
-        let body = answer.document(limit, Deadline::after(time)).await;
+    async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Failure> {
+        let body = head.document(limit, Deadline::after(time)).await;
         let body = body.map_err(|error| self.unreachable(&error))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    fn unexpected(&self, path: &str, words: &str) -> Failure {
+    fn unexpected(&self, path: &str, reason: &str) -> Failure {
         let (place, path) = (&self.place, path.split('?').next().unwrap_or(path));
         Failure::no(format!(
-            "the agent at {place} cannot answer {path}: {words}"
+            "the agent at {place} cannot answer {path}: {reason}"
         ))
     }
 
@@ -359,8 +360,8 @@ mod tests {
                 };
                 let mut request = [0; 1024];
                 let _ = stream.read(&mut request).await;
-                let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
-                let _ = stream.write_all(answer).await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
+                let _ = stream.write_all(response).await;
                 let _ = stream.shutdown().await;
             }
         });

@@ -51,7 +51,7 @@ pub struct Options {
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
-        .filter(|it| !it.is_zero())
+        .filter(|duration| !duration.is_zero())
         .ok_or_else(|| "expected a duration such as 30s, 10m or 1h30m".to_owned())
 }
 
@@ -77,8 +77,8 @@ impl Options {
     ) -> Result<Exit, Failure> {
         let agent = Agent::of(&self.connection)?;
         let overview: Overview = agent.read("/api/v2/overview").await?;
-        let known: Instances = agent.read("/api/v2/instances").await?;
-        let instance = select(&self.subject, &overview.hostname, &known.instances)?;
+        let all: Instances = agent.read("/api/v2/instances").await?;
+        let instance = select(&self.subject, &overview.hostname, &all.instances)?;
         let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
         if instance.hostname != overview.hostname {
             let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
@@ -89,10 +89,10 @@ impl Options {
         let id = percent_encoded(&instance.id);
         let path = format!("/api/v2/instances/{id}/{action}");
         let path = with_query(&path, [("timeout", timeout), ("wait", wait)]);
-        let answer = agent.command(&path, self.wait.unwrap_or_default()).await?;
-        let commanded: Commanded = answer.read()?;
+        let response = agent.command(&path, self.wait.unwrap_or_default()).await?;
+        let commanded: Commanded = response.read()?;
         if self.json {
-            output.json(&answer.text)?;
+            output.json(&response.text)?;
         } else {
             output.lines(&self.lines(&commanded, output))?;
         }
@@ -126,9 +126,9 @@ impl Options {
 }
 
 /// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
-async fn elsewhere(agent: &Agent, instance: &Instance, asked: &str, command: &str) -> Failure {
-    let (id, host) = (&instance.id, &instance.hostname);
-    let what = format!("{id} of {} runs on {host}, not on {asked}", instance.name);
+async fn elsewhere(agent: &Agent, instance: &Instance, agent_host: &str, command: &str) -> Failure {
+    let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
+    let what = format!("{id} of {name} runs on {host}, not on {agent_host}");
     let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
     let from_here = from_here.unwrap_or_default();
@@ -143,16 +143,16 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
 }
 
 /// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
-fn select<'a>(word: &str, host: &str, known: &'a [Instance]) -> Result<&'a Instance, Failure> {
-    let mut found = by_name(word, known);
-    found.retain(|instance| !instance.is_gone());
-    if found.is_empty() || known.iter().any(|instance| instance.id == word) {
-        found = by_id(word, known);
+fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Failure> {
+    let mut matching = by_name(word, all);
+    matching.retain(|instance| !instance.is_gone());
+    if matching.is_empty() || all.iter().any(|instance| instance.id == word) {
+        matching = by_id(word, all);
     }
-    if found.iter().any(|instance| instance.hostname == host) {
-        found.retain(|instance| instance.hostname == host);
+    if matching.iter().any(|instance| instance.hostname == host) {
+        matching.retain(|instance| instance.hostname == host);
     }
-    match found.as_slice() {
+    match matching.as_slice() {
         [] => {
             let mut text = format!("no instance has the ID or the name {word:?}");
             if word.chars().count() < PREFIX_CHARS_MIN {
@@ -188,16 +188,16 @@ mod tests {
     const HOSTS: &str = r#"{"version":7,"hosts":[
         {"name":"web-02","address":"10.0.0.2","state":"alive"}]}"#;
 
-    fn script(answer: &str) -> Script {
+    fn script(response: &str) -> Script {
         Script::default()
             .v2("overview", OVERVIEW)
             .v2("instances", INSTANCES)
             .v2("hosts", HOSTS)
-            .at("/api/v2/instances/aaaa1111/drain", 202, answer)
-            .at("/api/v2/instances/aaaa1111/undrain", 202, answer)
+            .at("/api/v2/instances/aaaa1111/drain", 202, response)
+            .at("/api/v2/instances/aaaa1111/undrain", 202, response)
     }
 
-    fn answer(applied: &str) -> String {
+    fn response(applied: &str) -> String {
         format!(
             r#"{{"id":"aaaa1111","name":"web","hostname":"web-01","status":"Draining",
                 "until":"2026-02-03T12:10:00Z","applied":{applied}}}"#
@@ -243,10 +243,10 @@ mod tests {
             ),
             ("null", WAIT, Exit::Unconfirmed, ""),
         ] {
-            let (agent, mut heads_rx) = scripted::agent(script(&answer(applied))).await;
+            let (agent, mut heads_rx) = scripted::agent(script(&response(applied))).await;
             let mut output = Output::kept();
-            let found = drained(&agent, "web", wait, &mut output).await;
-            assert_eq!(found, Ok(exit), "{applied}");
+            let outcome = drained(&agent, "web", wait, &mut output).await;
+            assert_eq!(outcome, Ok(exit), "{applied}");
             let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00Z\n";
             assert_eq!(output.text(), format!("{first}{lines}"));
             let last = std::iter::from_fn(|| heads_rx.try_recv().ok())
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_instance_on_another_host_fails_with_the_right_command() {
+    async fn instance_on_another_host_fails_with_the_right_command() {
         let (agent, _heads_rx) = scripted::agent(script("{}")).await;
         let failure = drained(&agent, "cart", WAIT, &mut Output::kept()).await;
         let port = agent.place.address.port;
@@ -272,9 +272,9 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_selects_exactly_one_instance() {
-        let known: Instances = serde_json::from_str(INSTANCES).unwrap();
-        let select = |word| select(word, "web-01", &known.instances);
+    fn argument_selects_exactly_one_instance() {
+        let all: Instances = serde_json::from_str(INSTANCES).unwrap();
+        let select = |word| select(word, "web-01", &all.instances);
         for word in ["aaaa1111", "aaaa1", "web"] {
             assert_eq!(select(word).unwrap().id, "aaaa1111", "{word}");
         }

@@ -26,19 +26,19 @@ pub(super) struct Event {
 
 /// An open event stream.
 pub(super) struct Subscription {
-    answer: Answer,
+    response: Answer,
     events: Events,
 }
 
 impl Subscription {
-    pub(super) fn new(answer: Answer) -> Self {
+    pub(super) fn new(response: Answer) -> Self {
         let events = Events::default();
-        Self { answer, events }
+        Self { response, events }
     }
 
     /// Returns the events that the next bytes complete, or the reason why the stream has ended. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Vec<Event>, String> {
-        match tokio::time::timeout(SILENCE_MAX, self.answer.next()).await {
+        match tokio::time::timeout(SILENCE_MAX, self.response.next()).await {
             Ok(Ok(Some(piece))) => self.events.take(&piece).map_err(|error| error.to_string()),
             Ok(Ok(None)) => Err("the agent closed it".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
@@ -127,13 +127,13 @@ mod tests {
         for size in 1..STREAM.len() {
             let mut events = Events::default();
             let pieces = STREAM.as_bytes().chunks(size);
-            let found: Vec<_> = pieces.flat_map(|it| events.take(it).unwrap()).collect();
-            assert_eq!(found, wanted, "{size}");
+            let parsed = Vec::from_iter(pieces.flat_map(|piece| events.take(piece).unwrap()));
+            assert_eq!(parsed, wanted, "{size}");
         }
     }
 
     #[test]
-    fn an_endless_event_is_an_error() {
+    fn endless_event_is_an_error() {
         // An unterminated line, and data without the empty line that ends the event.
         let longest = &*"x".repeat(EVENT_BYTES_MAX);
         for (line, data, piece) in [(longest, "", "x"), ("", longest, "data: x\n")] {

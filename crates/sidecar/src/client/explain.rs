@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn prints_the_explanation_of_the_agent_without_control_characters() {
+    async fn prints_explanation_without_control_characters() {
         let document = r#"{"subject":"..","host":"web-01","routed":false,"parts":[{"title":"a\u001b[2J",
             "routed":false,"steps":[{"step":"record","state":"failed","what":"gone\u001b[1m"}]}]}"#;
         let script = Script::default().v2("explain/%2E%2E", document);

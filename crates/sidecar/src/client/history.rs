@@ -63,7 +63,7 @@ fn table(events: &[ClusterEvent]) -> Table {
         "TIME", "HOST", "SERVICE", "ID", "VERSION", "EVENT", "KNOWN", "REASON",
     ]);
     for ClusterEvent { event, reached } in events {
-        let known = match reached {
+        let spread = match reached {
             Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
             Some(reached) => {
                 let after = millis(reached.delay_us as f64 / 1000.0);
@@ -82,15 +82,15 @@ fn table(events: &[ClusterEvent]) -> Table {
             Incident::Host { .. } => Default::default(),
         };
         let (at, host) = (to_millis(&event.at.to_string()), event.host.clone());
-        let what = what(&event.incident);
-        table.row([at, host, service, id, version, what, known, reason]);
+        let summary = summary(&event.incident);
+        table.row([at, host, service, id, version, summary, spread, reason]);
     }
     table
 }
 
-/// What has happened, in a few words.
-fn what(incident: &Incident) -> String {
-    let words = match *incident {
+/// Describes an event in a few words.
+fn summary(incident: &Incident) -> String {
+    let summary = match *incident {
         Incident::Host { state } => match state {
             HostState::Alive => "host joined",
             HostState::Dead => "host died",
@@ -105,7 +105,7 @@ fn what(incident: &Incident) -> String {
             _ => return format!("{previous} → {status}"),
         },
     };
-    words.to_owned()
+    summary.to_owned()
 }
 
 #[cfg(test)]

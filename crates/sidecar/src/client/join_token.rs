@@ -173,7 +173,7 @@ impl Options {
         let text = proof.as_ref().map_or("", |proof| &proof.text);
         let mut path = format!("/api/v2/gossip-keys/{change}?proof={text}");
         if !self.without.is_empty() {
-            let without: Vec<String> = self.without.iter().map(|it| percent_encoded(it)).collect();
+            let without = Vec::from_iter(self.without.iter().map(|host| percent_encoded(host)));
             path.push_str(&format!("&without={}", without.join(",")));
         }
         let report: ChangeReport = agent.command(&path, CHANGE_TIMEOUT).await?.read()?;
@@ -218,7 +218,7 @@ impl Running {
         let is_set = |name| self.settings.value(name) == Some(HIDDEN);
         // The agent hides its secrets, but this process may have the same variables.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
-        let (found, path) = match &self.config.gossip_security.keys {
+        let (of_agent, path) = match &self.config.gossip_security.keys {
             keys @ GossipKeys::File(path) => (configured(keys, None).await, Some(&**path)),
             _ if is_set("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
             _ if is_set(VARIABLE) => {
@@ -233,7 +233,7 @@ impl Running {
         let own = configured(&own, None).await.ok().flatten();
         let is_shared = path.and_then(|path| self.shares(path));
         let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
-        let candidates = [(found.clone().ok().flatten(), is_shared), (own, None)];
+        let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
             reason = match self.accepts(&keys).await {
@@ -248,7 +248,7 @@ impl Running {
                 }
             };
         }
-        Err(match found {
+        Err(match of_agent {
             Err(unreadable) if is_shared != Some(false) => unreadable,
             _ => self.refusal(reason, ""),
         })
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_of_an_earlier_private_cluster_are_not_used_in_a_conversion() {
+    async fn conversion_ignores_keys_of_earlier_private_cluster() {
         let host = OwnHost::new();
         let earlier = host.token().await;
         assert!(!earlier.is_open);
@@ -507,15 +507,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn private_line_makes_a_host_private_unless_the_variable_overrides_it() {
+    async fn private_token_applies_unless_variable_overrides() {
         let host = OwnHost::new();
         let mut token = host.token().await;
         assert!(!token.is_private);
         token.is_private = true;
         let line = token.encode();
         let private = host.config(&[(VARIABLE, &line)]);
-        let shown = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
-        assert!(private.lines().contains(&shown) && private.warnings.is_empty());
+        let setting = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
+        assert!(private.lines().contains(&setting) && private.warnings.is_empty());
         assert_eq!(token_without_agent(&private).await.unwrap(), token);
 
         let overridden = host.config(&[(VARIABLE, &line), ("SIDECAR_PRIVATE", "false")]);
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_has_all_seeds_with_their_ports() {
+    async fn token_has_all_seeds_with_their_ports() {
         let host = OwnHost::new();
         let config = host.config(&[("SIDECAR_SEEDS", "10.77.0.10,10.77.0.1,10.77.0.2:7950")]);
         let printed = token_without_agent(&config).await.unwrap();

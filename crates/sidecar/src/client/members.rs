@@ -39,7 +39,7 @@ fn table(hosts: &Hosts, now: &str) -> Table {
             .trim_matches('/')
             .to_owned()
     };
-    let has_places = hosts.hosts.iter().any(|it| !place(it).is_empty());
+    let has_places = hosts.hosts.iter().any(|host| !place(host).is_empty());
     headings.extend(has_places.then_some("PLACE"));
     let mut table = Table::new(headings.into_iter().chain(Counts::HEADINGS));
     for host in &hosts.hosts {

@@ -19,15 +19,15 @@ pub(super) struct Script {
 
 impl Script {
     /// Returns a script that sends the same bytes for every request.
-    pub(super) fn raw(answer: &str) -> Self {
+    pub(super) fn raw(response: &str) -> Self {
         Self {
-            otherwise: Some(answer.to_owned()),
+            otherwise: Some(response.to_owned()),
             ..Self::default()
         }
     }
 
     pub(super) fn status(status: u16, body: &str) -> Self {
-        Self::raw(&answer(status, body))
+        Self::raw(&response(status, body))
     }
 
     pub(super) fn json(body: &str) -> Self {
@@ -43,12 +43,12 @@ impl Script {
     /// Adds a response for this path.
     #[must_use]
     pub(super) fn at(mut self, path: &str, status: u16, body: &str) -> Self {
-        self.by_path.insert(path.to_owned(), answer(status, body));
+        self.by_path.insert(path.to_owned(), response(status, body));
         self
     }
 }
 
-fn answer(status: u16, body: &str) -> String {
+fn response(status: u16, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
 }
@@ -77,7 +77,7 @@ pub(super) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<Str
             }
             let head = String::from_utf8(head).unwrap();
             let path = head.split([' ', '?']).nth(1).unwrap_or_default();
-            let unknown = answer(404, r#"{"message":"not known","status":"error"}"#);
+            let unknown = response(404, r#"{"message":"not known","status":"error"}"#);
             let text = script.by_path.get(path).or(script.otherwise.as_ref());
             let text = text.unwrap_or(&unknown).clone();
             let _ = heads_tx.send(head);

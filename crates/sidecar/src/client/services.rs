@@ -69,8 +69,8 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
         return all(agent, options, output).await;
     }
     let document = agent.get(&with_query("/api/v2/instances", filters)).await?;
-    let found: Instances = document.read()?;
-    if found.instances.is_empty() {
+    let matching: Instances = document.read()?;
+    if matching.instances.is_empty() {
         return Err(Failure::no(nothing(agent, options).await?));
     }
     if options.json {
@@ -79,14 +79,14 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
     }
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let with_removed = options.all || options.status == Some(Status::Tombstone);
-    let mut shown: Vec<&Instance> = found.instances.iter().collect();
-    shown.retain(|instance| with_removed || !instance.is_gone());
-    if shown.is_empty() {
-        let text = format!("{} removed; --all shows them", found.instances.len());
+    let mut listed: Vec<&Instance> = matching.instances.iter().collect();
+    listed.retain(|instance| with_removed || !instance.is_gone());
+    if listed.is_empty() {
+        let text = format!("{} removed; --all shows them", matching.instances.len());
         output.lines(&[text])?;
     } else {
-        let failures = agent.failures(&shown).await;
-        output.table(&instances(&shown, &overview.now, &failures))?;
+        let failures = agent.failures(&listed).await;
+        output.table(&instances(&listed, &overview.now, &failures))?;
     }
     Ok(Exit::Ok)
 }
@@ -125,13 +125,13 @@ async fn down(agent: &Agent, services: &Services) -> Result<BTreeMap<String, Str
 
 /// Returns the message for an empty result, with similar names that exist.
 async fn nothing(agent: &Agent, options: &Options) -> Result<String, Failure> {
-    let known: Services = agent.read("/api/v2/services").await?;
+    let all: Services = agent.read("/api/v2/services").await?;
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
     text.extend(name.map(|name| format!(" of {name:?}")));
     text.extend(host.map(|host| format!(" on {host:?}")));
     text.extend(options.status.map(|status| format!(" that are {status:?}")));
-    let names: Vec<&str> = known.services.iter().map(|it| it.name.as_str()).collect();
+    let names = Vec::from_iter(all.services.iter().map(|service| service.name.as_str()));
     if let Some(name) = name.filter(|name| !names.contains(name)) {
         text.push_str(&match similar(name, &names).as_slice() {
             [] => format!("; run `sidecar explain {}` for details", shell_word(name)),
@@ -146,8 +146,8 @@ fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, 
     let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
     let is_shown = |counts: Counts| with_removed || !counts.are_removed();
-    let shown = services.services.iter();
-    for service in shown.filter(|it| is_shown(it.instances)) {
+    let listed = services.services.iter();
+    for service in listed.filter(|service| is_shown(service.instances)) {
         let counts = service.instances.cells();
         let ports = service.service_ports.iter().map(u16::to_string);
         let others = [
@@ -162,11 +162,11 @@ fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, 
     table
 }
 
-fn instances(found: &[&Instance], now: &str, failures: &Failures) -> Table {
+fn instances(matching: &[&Instance], now: &str, failures: &Failures) -> Table {
     let mut table = Table::new([
         "SERVICE", "HOST", "ID", "VERSION", "STATUS", "AGE", "PORTS", "REASON",
     ]);
-    for instance in found {
+    for instance in matching {
         let key = (instance.hostname.clone(), instance.id.clone());
         table.row([
             instance.name.clone(),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unknown_service_fails_with_similar_names() {
+    async fn unknown_service_fails_with_similar_names() {
         let script = script(r#"{"version":7,"instances":[]}"#);
         let outcome = printed(script.clone(), &["order-db"]).await;
         let expected = r#"no instances of "order-db"; did you mean orders-db?"#;

@@ -80,10 +80,10 @@ impl Settings {
 
     /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal if both are set.
     pub(super) fn differing(&self, own: &Config) -> Vec<&Setting> {
-        let differs = |it: &&Setting| {
-            own.setting(&it.name).is_some_and(|own| {
-                let both_set = !own.value.is_empty() && it.value == HIDDEN;
-                own.public_value() != it.value && !both_set
+        let differs = |setting: &&Setting| {
+            own.setting(&setting.name).is_some_and(|own| {
+                let both_set = !own.value.is_empty() && setting.value == HIDDEN;
+                own.public_value() != setting.value && !both_set
             })
         };
         self.0.settings.iter().filter(differs).collect()
@@ -149,7 +149,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_agents_configuration_is_restored_from_its_settings() {
+    fn agents_configuration_is_restored_from_its_settings() {
         let key = crate::keygen::generate(32).unwrap();
         let published = settings(&[
             ("SIDECAR_GOSSIP_KEY", key.as_str()),
@@ -184,8 +184,8 @@ pub(super) mod tests {
             ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
         ]);
         let names = |own: &Config| {
-            let found = published.differing(own).into_iter();
-            found.map(|it| it.name.clone()).collect::<Vec<_>>()
+            let differing = published.differing(own).into_iter();
+            Vec::from_iter(differing.map(|setting| setting.name.clone()))
         };
         let same = config(&[
             ("SIDECAR_SEEDS", "10.0.0.1"),

@@ -40,16 +40,16 @@ impl Table {
         let cells = |column: usize| self.rows.iter().map(move |row| row[column].as_str());
         let widest = |column| cells(column).map(columns).max().unwrap_or_default();
         let widths: Vec<usize> = (0..headings.len()).map(widest).collect();
-        let fit = |shown: &[usize]| {
-            let needed: usize = shown.iter().map(|column| widths[*column] + GAP).sum();
+        let fit = |visible: &[usize]| {
+            let needed: usize = visible.iter().map(|column| widths[*column] + GAP).sum();
             needed - GAP <= width
         };
-        let mut shown: Vec<usize> = (0..headings.len()).collect();
-        if !fit(&shown) {
-            shown.retain(|column| *column == 0 || cells(*column).skip(1).any(has_value));
+        let mut visible: Vec<usize> = (0..headings.len()).collect();
+        if !fit(&visible) {
+            visible.retain(|column| *column == 0 || cells(*column).skip(1).any(has_value));
         }
-        let aligned = (2..=shown.len()).rfind(|count| fit(&shown[..*count]));
-        let (aligned, folded) = shown.split_at(aligned.unwrap_or(1));
+        let aligned = (2..=visible.len()).rfind(|count| fit(&visible[..*count]));
+        let (aligned, folded) = visible.split_at(aligned.unwrap_or(1));
         let mut lines = Vec::new();
         for (index, row) in self.rows.iter().enumerate() {
             let padding = |column: usize| " ".repeat(widths[column] + GAP - columns(&row[column]));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_table_loses_empty_columns_and_then_folds_the_last_ones() {
+    fn wide_table_drops_empty_columns_then_folds() {
         let mut table = Table::new(["NAME", "GONE", "MODE", "REASON"]);
         table.row(["web", "0", "http", "status 503"]);
         table.row(["db", "0", "tcp", ""]);

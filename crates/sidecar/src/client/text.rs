@@ -21,19 +21,19 @@ pub(super) fn printable_message(text: &str) -> String {
 }
 
 fn escaped(text: &str, chars_max: usize) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for (index, char) in text.chars().enumerate() {
         if index == chars_max {
-            shown.push('…');
+            escaped.push('…');
             break;
         }
         if is_harmful(char) {
-            shown.extend(char.escape_default());
+            escaped.extend(char.escape_default());
         } else {
-            shown.push(char);
+            escaped.push(char);
         }
     }
-    shown
+    escaped
 }
 
 /// Returns whether a character is a control character (C0 or C1), or a format character that hides or reorders
@@ -45,15 +45,15 @@ fn is_harmful(char: char) -> bool {
 /// Escapes the control characters that JSON allows in strings (DEL and C1). They occur only in strings, so the
 /// document keeps its meaning.
 pub(super) fn printable_json(document: &str) -> String {
-    let mut shown = String::with_capacity(document.len());
+    let mut escaped = String::with_capacity(document.len());
     for char in document.chars() {
         if char.is_control() && !matches!(char, '\n' | '\t' | '\r') {
-            shown.push_str(&format!("\\u{:04x}", u32::from(char)));
+            escaped.push_str(&format!("\\u{:04x}", u32::from(char)));
         } else {
-            shown.push(char);
+            escaped.push(char);
         }
     }
-    shown
+    escaped
 }
 
 /// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        for (text, shown) in [
+        for (text, expected) in [
             ("web", "web"),
             ("grün 網路", "grün 網路"),
             ("\u{1b}]0;pwned\u{7}", r"\u{1b}]0;pwned\u{7}"),
@@ -80,7 +80,7 @@ mod tests {
             ("ab\u{202e}cd", r"ab\u{202e}cd"),
             ("a\u{200b}b", r"a\u{200b}b"),
         ] {
-            assert_eq!(printable(text), shown);
+            assert_eq!(printable(text), expected);
         }
         assert_eq!(printable(&"x".repeat(1000)).chars().count(), CHARS_MAX + 1);
     }
@@ -88,16 +88,16 @@ mod tests {
     #[test]
     fn escaped_json_keeps_its_meaning() {
         let document = "{\n  \"a\": \"\u{9b}31m \u{7f} \\u001b ü\"\n}";
-        let shown = printable_json(document);
-        assert!(!shown.contains(['\u{9b}', '\u{7f}']));
+        let escaped = printable_json(document);
+        assert!(!escaped.contains(['\u{9b}', '\u{7f}']));
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-        assert_eq!(value(&shown), value(document));
+        assert_eq!(value(&escaped), value(document));
     }
 
     #[test]
     fn ages_use_the_largest_unit() {
         let now = "2026-02-03T12:00:00Z";
-        for (then, shown) in [
+        for (then, expected) in [
             ("2026-02-03T11:59:58.5Z", "1 s"),
             ("2026-02-03T12:00:09Z", "0 s"),
             ("2026-02-03T11:59:00Z", "60 s"),
@@ -107,7 +107,7 @@ mod tests {
             ("0001-01-01T00:00:00Z", "-"),
             ("soon", "-"),
         ] {
-            assert_eq!(age(then, now), shown, "{then}");
+            assert_eq!(age(then, now), expected, "{then}");
         }
         assert_eq!(millis(3.7), "4 ms");
         assert_eq!(millis(86_400_000.0), "24 h");

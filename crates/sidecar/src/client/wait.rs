@@ -84,10 +84,10 @@ impl Options {
                 lines.push(format!("{subject}: no instance is healthy"));
             }
             "confirmed" | "unconfirmed" => {
-                let instances = waited.instances.iter().map(|it| &it.instance);
-                let alive = instances.filter(|it| it.status == "Alive");
+                let instances = waited.instances.iter().map(|waited| &waited.instance);
+                let alive = instances.filter(|instance| instance.status == "Alive");
                 let alive: Vec<String> = alive
-                    .map(|it| format!("{} on {}", it.id, it.hostname))
+                    .map(|instance| format!("{} on {}", instance.id, instance.hostname))
                     .collect();
                 let alive = printable(&alive.join(", "));
                 lines.push(format!("{subject}: healthy are {alive}"));
@@ -145,12 +145,12 @@ mod tests {
         options: Options,
     }
 
-    fn options(words: &str) -> Options {
-        Line::parse_from(format!("wait {words}").split(' ')).options
+    fn options(arguments: &str) -> Options {
+        Line::parse_from(format!("wait {arguments}").split(' ')).options
     }
 
     /// Returns the request line, the output and the exit code.
-    async fn transcript(words: &str, outcome: &str, rest: &str) -> String {
+    async fn transcript(arguments: &str, outcome: &str, rest: &str) -> String {
         let document = format!(
             r#"{{"outcome":"{outcome}","instances":[
                 {{"id":"aaaa1111","name":"web","hostname":"web-01","status":"Alive","reason":null}},
@@ -158,7 +158,7 @@ mod tests {
                   "reason":"status 503: busy\u001b[2J"}}],{rest}}}"#
         );
         let (agent, mut heads_rx) = scripted::agent(Script::json(&document)).await;
-        let mut options = options(words);
+        let mut options = options(arguments);
         options.connection.addr = Some(agent.place.address.to_string());
         let mut output = Output::kept();
         let exit = run(&options, &mut output).await.unwrap();

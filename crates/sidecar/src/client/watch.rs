@@ -157,8 +157,9 @@ mod tests {
 
     /// Watches until the second request. Returns the output, and the head of that request.
     async fn watched(json: bool, service: Option<&str>) -> (Output, String) {
-        let answer = format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
-        let (agent, mut heads_rx) = scripted::agent(Script::raw(&answer)).await;
+        let response =
+            format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
+        let (agent, mut heads_rx) = scripted::agent(Script::raw(&response)).await;
         let options = Options {
             service: service.map(str::to_owned),
             connection: Connection::default(),

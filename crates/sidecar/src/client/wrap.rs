@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_broken_command_has_the_same_words(
+        fn wrapped_command_keeps_its_shell_words(
             words in prop::collection::vec(r#"[a-c '"\\$#`]{0,8}"#, 1..20),
             width in 1_usize..100,
         ) {

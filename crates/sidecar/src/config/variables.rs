@@ -296,7 +296,7 @@ pub(super) fn find(name: &str) -> Option<&'static Variable> {
 /// Returns whether a setting has this name, or has had it.
 pub(crate) fn is_setting(name: &str) -> bool {
     let mut names = VARIABLES.iter().flat_map(Variable::names);
-    names.any(|known| known == name)
+    names.any(|candidate| candidate == name)
 }
 
 /// Returns the text of `sidecar help variables`.
@@ -339,7 +339,7 @@ mod tests {
 
     /// Compares the table in the page; `UPDATE_EXPECT=1 cargo test` updates it.
     #[test]
-    fn the_documentation_lists_every_setting() {
+    fn documentation_lists_every_setting() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
         let page = std::fs::read_to_string(path).unwrap();
         let begin = page.find("<!-- settings:").unwrap();

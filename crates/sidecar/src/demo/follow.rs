@@ -40,9 +40,9 @@ async fn stream_reports(
 ) -> anyhow::Result<()> {
     let client = HttpClient::new(Dialer::new(Resolver::default()));
     let url = format!("http://{address}/api/watch?by_service=false");
-    let mut answer = client.open(&url, RESPONSE_TIMEOUT).await?;
+    let mut response = client.open(&url, RESPONSE_TIMEOUT).await?;
     let mut buffer = Vec::new();
-    while let Some(data) = answer.next().await? {
+    while let Some(data) = response.next().await? {
         buffer.extend_from_slice(&data);
         anyhow::ensure!(buffer.len() <= DOCUMENT_BYTES_MAX, "document too large");
         let at = Instant::now();

@@ -90,7 +90,7 @@ fn own_command() -> anyhow::Result<String> {
     let is_this = |dir: PathBuf| {
         dir.join("sidecar")
             .canonicalize()
-            .is_ok_and(|it| it == binary)
+            .is_ok_and(|path| path == binary)
     };
     if std::env::split_paths(&path).any(is_this) {
         return Ok("sidecar".to_owned());
@@ -314,8 +314,8 @@ fn spawn(command: &mut Command, title: &str) -> anyhow::Result<Child> {
 }
 
 async fn responds(client: &HttpClient, url: &str) -> bool {
-    let answer = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
-    answer.is_ok_and(|it| it.status == 200)
+    let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
+    response.is_ok_and(|response| response.status == 200)
 }
 
 fn unusable(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyhow::Error {

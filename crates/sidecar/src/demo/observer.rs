@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_reported_after_the_last_responding_agent_has_it() {
+    fn change_is_reported_once_all_responding_agents_have_it() {
         let mut observer = Observer::new(vec!["a".into(), "b".into(), "c".into()]);
         observer.complete = true;
         let start = Instant::now();

@@ -69,7 +69,7 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
             api.refetch_tx.try_send(())
         }
     };
-    answer(StatusCode::OK, String::new())
+    json_response(StatusCode::OK, String::new())
 }
 
 async fn health(Shared(api): Shared<Api>) -> Response {
@@ -90,23 +90,23 @@ async fn health(Shared(api): Shared<Api>) -> Response {
         "last_changed": mirror.last_changed().to_string(),
         "last_service_changed": mirror.last_service_changed,
     });
-    answer(StatusCode::OK, document.to_string())
+    json_response(StatusCode::OK, document.to_string())
 }
 
 async fn state(Shared(api): Shared<Api>) -> Response {
     let document = api.mirror().document().map(str::to_owned);
     match document {
-        Some(document) => answer(StatusCode::OK, document),
+        Some(document) => json_response(StatusCode::OK, document),
         None => errors(&["No currently stored state".to_owned()]),
     }
 }
 
 fn errors(errors: &[String]) -> Response {
     let document = json!({ "errors": errors }).to_string();
-    answer(StatusCode::INTERNAL_SERVER_ERROR, document)
+    json_response(StatusCode::INTERNAL_SERVER_ERROR, document)
 }
 
-fn answer(status: StatusCode, document: String) -> Response {
+fn json_response(status: StatusCode, document: String) -> Response {
     let headers = [(header::CONTENT_TYPE, "application/json")];
     (status, headers, document).into_response()
 }

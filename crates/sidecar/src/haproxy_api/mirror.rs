@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use catalog::{Author, Now, Service, Snapshot, State, Status, Timestamp, Upkeep, json};
+use catalog::{Author, Now, Service, Snapshot, State, Timestamp, Upkeep, json};
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
@@ -93,7 +93,7 @@ impl StateDocument {
     /// Returns the number of instances that receive traffic.
     pub(super) fn alive_count(&self) -> usize {
         let services = self.snapshot.services();
-        services.filter(|it| it.status == Status::Alive).count()
+        services.filter(|service| service.is_alive()).count()
     }
 }
 
@@ -124,10 +124,10 @@ impl PostedState {
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
         let envelope: Envelope<'_> = serde_json::from_str(text)?;
         let state = StateDocument::read(envelope.state.get(), now)?;
-        let service = envelope.event.get("Service").filter(|it| it.is_object());
+        let service = envelope.event.get("Service");
         Ok(Self {
             state,
-            service: service.cloned(),
+            service: service.filter(|service| service.is_object()).cloned(),
         })
     }
 }
@@ -160,7 +160,7 @@ impl StateMirror {
 
     fn is_older(&self, document: &StateDocument) -> bool {
         let current = self.current.as_ref();
-        current.is_some_and(|it| document.last_changed < it.last_changed)
+        current.is_some_and(|current| document.last_changed < current.last_changed)
     }
 
     /// Accepts a posted state unless it is older. With equal timestamps the later post wins, as several changes may
@@ -187,7 +187,7 @@ impl StateMirror {
         let mut snapshot = self.current.as_ref()?.snapshot.clone();
         if !self.subscribed.is_empty() {
             let mut state = State::new(&snapshot.hostname, &snapshot.cluster_name);
-            let subscribed = |it: &&Arc<Service>| self.subscribed.contains(&it.name);
+            let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
             for service in snapshot.services().filter(subscribed) {
                 add(&mut state, (**service).clone(), Instant::now());
             }
@@ -200,13 +200,13 @@ impl StateMirror {
 
     /// Returns the current state as received, if there is one.
     pub(super) fn document(&self) -> Option<&str> {
-        self.current.as_ref().map(|it| it.text.as_str())
+        self.current.as_ref().map(|current| current.text.as_str())
     }
 
     /// Returns the timestamp of the current state, or the Unix epoch.
     pub(super) fn last_changed(&self) -> Timestamp {
         let current = self.current.as_ref();
-        current.map_or(Timestamp::EPOCH, |it| it.last_changed)
+        current.map_or(Timestamp::EPOCH, |current| current.last_changed)
     }
 }
 
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn older_posts_are_ignored_and_equally_old_ones_applied() {
         let mut mirror = StateMirror::new([]);
-        assert_eq!(mirror.snapshot().map(|it| it.version), None);
+        assert_eq!(mirror.snapshot().map(|snapshot| snapshot.version), None);
         assert_eq!(mirror.apply_post(post(5, &["a"])), ApplyOutcome::Accepted);
         assert_eq!(mirror.apply_post(post(4, &["b"])), ApplyOutcome::Stale);
         assert_eq!(served(&mirror), ["a"]);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn no_instance_is_near_to_the_companion() {
+    fn companion_ignores_locality() {
         let near =
             state(1, &["web", "web"]).replacen("\"Hostname\":\"h\"", "\"Hostname\":\"g\"", 1);
         let near = near.replace("\"Status\"", "\"Locality\":\"host\",\"Status\"");

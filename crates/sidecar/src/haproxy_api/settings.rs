@@ -161,7 +161,7 @@ fn invalid(errors: &[ConfigError]) -> anyhow::Error {
 
 /// Returns the line and the problem of invalid text. The parser's own error shows the whole line.
 fn parse(text: &str) -> Result<ConfigFile, String> {
-    invisible::check_lines(text).map_err(|(line, found)| format!("line {line}: {found}"))?;
+    invisible::check_lines(text).map_err(|(line, problem)| format!("line {line}: {problem}"))?;
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().split('\n').count();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_file_must_exist() {
+    fn named_file_must_exist() {
         let flags = HaproxyApiFlags {
             config_file: Some(PathBuf::from("/nowhere/x.toml")),
             ..HaproxyApiFlags::default()
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_port_is_added_to_the_followed_agent() {
+    fn default_port_is_added_to_the_followed_agent() {
         assert_eq!(authority("host:8000").as_deref(), Some("host:8000"));
         assert_eq!(authority("host").as_deref(), Some("host:7777"));
         assert_eq!(authority("[fd00::1]:1").as_deref(), Some("[fd00::1]:1"));

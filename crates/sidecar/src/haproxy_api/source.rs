@@ -41,8 +41,10 @@ pub(super) enum FetchError {
     #[error("the answer of {url} is not a valid state: {reason}")]
     InvalidState { url: String, reason: String },
     /// The agent has just returned and knows fewer healthy instances than the current state.
-    #[error("the agent has just restarted and knows only {found} of {known} healthy instances")]
-    Settling { found: usize, known: usize },
+    #[error(
+        "the agent has just restarted and knows only {healthy} of {previous} healthy instances"
+    )]
+    Settling { healthy: usize, previous: usize },
 }
 
 /// Client for the states of one agent.
@@ -69,9 +71,9 @@ impl StateClient {
     /// Fetches the agent's state, if it may replace one with `known` healthy instances.
     pub(super) async fn fetch(
         &mut self,
-        known: Option<usize>,
+        previous: Option<usize>,
     ) -> Result<StateDocument, FetchError> {
-        let fetched = self.attempt(known).await;
+        let fetched = self.attempt(previous).await;
         if let Err(FetchError::Http(_)) = fetched {
             self.responding_since = None;
             self.was_unreachable = true;
@@ -79,7 +81,7 @@ impl StateClient {
         fetched
     }
 
-    async fn attempt(&mut self, known: Option<usize>) -> Result<StateDocument, FetchError> {
+    async fn attempt(&mut self, previous: Option<usize>) -> Result<StateDocument, FetchError> {
         let reports_readiness = self.is_ready().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
@@ -92,13 +94,13 @@ impl StateClient {
         }
         let document =
             parse_document(&bytes).map_err(|reason| FetchError::InvalidState { url, reason })?;
-        let (found, known) = (document.alive_count(), known.unwrap_or_default());
+        let (healthy, previous) = (document.alive_count(), previous.unwrap_or_default());
         if !reports_readiness
             && self.was_unreachable
-            && found < known
+            && healthy < previous
             && responding_since.elapsed() < SETTLE_TIME
         {
-            return Err(FetchError::Settling { found, known });
+            return Err(FetchError::Settling { healthy, previous });
         }
         Ok(document)
     }
@@ -108,14 +110,14 @@ impl StateClient {
         let Some(url) = sibling_url(&self.url, "/ready") else {
             return Ok(false);
         };
-        let answer = self
+        let response = self
             .client
             .get(&url, HeaderMap::new(), FETCH_TIMEOUT)
             .await?;
-        let words = String::from_utf8_lossy(&answer.body_start);
-        match answer.status {
+        let awaited = String::from_utf8_lossy(&response.body_start);
+        match response.status {
             200 => Ok(true),
-            503 => Err(FetchError::NotReady(words.trim().to_owned())),
+            503 => Err(FetchError::NotReady(awaited.trim().to_owned())),
             _ => Ok(false),
         }
     }
@@ -123,12 +125,12 @@ impl StateClient {
     /// Repeats `fetch` until it succeeds.
     pub(super) async fn fetch_with_retry(
         &mut self,
-        known: impl Fn() -> Option<usize>,
+        previous: impl Fn() -> Option<usize>,
     ) -> StateDocument {
         let mut retries = RETRY_DELAYS;
         let mut reporter = Reporter::default();
         loop {
-            match self.fetch(known()).await {
+            match self.fetch(previous()).await {
                 Ok(document) => return document,
                 Err(error) => {
                     let problem =
@@ -170,20 +172,20 @@ pub(super) async fn watch(
     refetch_tx: mpsc::Sender<()>,
 ) {
     let url = format!("http://{authority}/watch");
-    let shown = without_credentials(&url);
+    let public_url = without_credentials(&url);
     let mut retries = RETRY_DELAYS;
     let mut reporter = Reporter::default();
     loop {
         let trouble = match client.open(&url, FETCH_TIMEOUT).await {
-            Ok(answer) if answer.status != 200 => format!("status {}", answer.status),
-            Ok(mut answer) => {
-                info!(url = shown, "following");
+            Ok(response) if response.status != 200 => format!("status {}", response.status),
+            Ok(mut response) => {
+                info!(url = public_url, "following");
                 retries.reset();
                 reporter.set(None);
                 loop {
                     // In a full queue, the same notification is already pending.
                     let _ = refetch_tx.try_send(());
-                    match timeout(idle_max, answer.next()).await {
+                    match timeout(idle_max, response.next()).await {
                         Ok(Ok(Some(_))) => {}
                         Ok(Ok(None)) => break "the agent closed it".to_owned(),
                         Ok(Err(error)) => break error.to_string(),
@@ -193,7 +195,7 @@ pub(super) async fn watch(
             }
             Err(error) => error.to_string(),
         };
-        let what = format!("the watch of {shown} has ended, retrying");
+        let what = format!("the watch of {public_url} has ended, retrying");
         reporter.set([Problem::warning("source", what).because(trouble)]);
         tokio::time::sleep_until(retries.delay()).await;
     }
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readiness_url_has_the_same_authority() {
+    fn readiness_url_has_the_same_authority() {
         let ready = |url| sibling_url(url, "/ready");
         assert_eq!(ready("http://a:1/state?x=1").unwrap(), "http://a:1/ready");
         assert_eq!(ready("https://[::1]").unwrap(), "https://[::1]/ready");
@@ -223,13 +225,13 @@ mod tests {
 
     /// A silent watch is reopened, and each new watch sends a notification.
     #[tokio::test]
-    async fn an_idle_watch_is_reopened() {
+    async fn idle_watch_is_reopened() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let authority = listener.local_addr().unwrap().to_string();
         let (refetch_tx, mut refetch_rx) = mpsc::channel(1);
         let silence = Duration::from_millis(50);
         let watching = tokio::spawn(watch(client(), authority, silence, refetch_tx));
-        let mut held = Vec::new();
+        let mut streams = Vec::new();
         for _ in 0..3 {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = [0; 1024];
@@ -239,7 +241,7 @@ mod tests {
             stream.write_all(head).await.unwrap();
             refetch_rx.recv().await.unwrap();
             // The connection stays open, so only the read timeout ends the watch.
-            held.push(stream);
+            streams.push(stream);
         }
         watching.abort();
     }
@@ -253,11 +255,11 @@ mod tests {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 1024];
                 let _ = stream.read(&mut request).await.unwrap();
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
                     body.len()
                 );
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         url
@@ -270,19 +272,19 @@ mod tests {
         let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
         let mut source = StateClient::new(client(), &url);
         let error = source.fetch(Some(3)).await.unwrap_err();
-        assert!(matches!(error, FetchError::NotReady(words) if words == "join"));
+        assert!(matches!(error, FetchError::NotReady(awaited) if awaited == "join"));
         assert_eq!(source.fetch(Some(3)).await.unwrap().alive_count(), 0);
     }
 
     #[tokio::test]
-    async fn a_returning_agent_without_readiness_has_time_to_settle() {
+    async fn returning_agent_without_readiness_has_time_to_settle() {
         let url = server([(404, ""), (200, EMPTY)].repeat(2)).await;
         let mut source = StateClient::new(client(), &url);
         assert!(source.fetch(Some(3)).await.is_ok(), "never unreachable");
         source.was_unreachable = true;
         source.responding_since = None;
         let error = source.fetch(Some(3)).await.unwrap_err();
-        assert!(matches!(error, FetchError::Settling { found: 0, known: 3 }));
+        assert!(error.to_string().contains("knows only 0 of 3"), "{error}");
         // The server is gone.
         assert!(matches!(source.fetch(None).await, Err(FetchError::Http(_))));
         assert_eq!(source.responding_since, None);

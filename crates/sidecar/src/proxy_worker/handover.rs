@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proxies_of_released_versions_hand_their_ports_over() {
+    fn takes_over_ports_from_released_versions() {
         for version in released::versions() {
             let udp_count = version.sockets - 1 - 3;
             let listeners = listeners(9500..9503, (9504..).take(udp_count));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_connection_ends_the_handover() {
+    fn closed_connection_ends_the_handover() {
         let (old, new) = UnixStream::pair().unwrap();
         drop(old);
         request_state(&new).unwrap_err();

@@ -370,10 +370,10 @@ mod tests {
         }
 
         #[test]
-        fn hand_over_keeps_all_routes_and_hides_tunnels_from_older_workers(routes in routes()) {
+        fn handover_keeps_routes_and_hides_tunnels_from_old_workers(routes in routes()) {
             let state = round_trip(&HandoverState::of(&routes));
-            let mut known = state.routes.values().chain(state.udp_routes.values());
-            prop_assert!(known.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
+            let mut direct = state.routes.values().chain(state.udp_routes.values());
+            prop_assert!(direct.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
             prop_assert_eq!(state.into_routes(), routes);
         }
     }

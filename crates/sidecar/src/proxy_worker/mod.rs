@@ -74,7 +74,12 @@ impl Settings {
 fn build() -> String {
     let version = env!("CARGO_PKG_VERSION");
     match std::fs::metadata(OWN_EXECUTABLE) {
-        Ok(it) => format!("{version}/{}/{}.{}", it.len(), it.mtime(), it.mtime_nsec()),
+        Ok(exe) => format!(
+            "{version}/{}/{}.{}",
+            exe.len(),
+            exe.mtime(),
+            exe.mtime_nsec()
+        ),
         // Without `/proc`, all binaries of one version count as the same.
         Err(_) => version.to_owned(),
     }

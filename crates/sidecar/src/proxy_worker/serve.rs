@@ -54,9 +54,9 @@ pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     let (control, state, inherited) = if takes_over {
         let previous = StdUnixStream::from(stdin);
-        let got = handover::request_state(&previous)
+        let inherited = handover::request_state(&previous)
             .context("the running proxy does not hand its ports over")?;
-        (got.control, got.state, got.listeners)
+        (inherited.control, inherited.state, inherited.listeners)
     } else {
         (stdin, HandoverState::default(), Listeners::default())
     };
@@ -113,7 +113,7 @@ impl Worker {
         let stop = CancellationToken::new();
         // Sockets with another bind address are closed.
         let is_current = |port: u16, address: io::Result<SocketAddr>| {
-            address.is_ok_and(|it| it == (settings.bind, port).into())
+            address.is_ok_and(|address| address == (settings.bind, port).into())
         };
         let Listeners { mut tcp, mut udp } = inherited;
         tcp.retain(|port, socket| is_current(*port, socket.local_addr()));

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_worker_is_found_by_its_socket_name() {
+    fn running_worker_is_found_by_its_socket_name() {
         let name = format!("sidecar-test-{}", std::process::id());
         assert!(matches!(connect(&name), Err(SocketError::NotRunning)));
         let listener = listen(&name).unwrap();

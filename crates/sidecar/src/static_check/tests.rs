@@ -14,11 +14,11 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let config = config(&[("SIDECAR_ADVERTISE_IP", "10.77.0.1")]);
     let outcome = check(&config, file.clone()).await.unwrap();
     let document = serde_json::from_str(&json(&outcome).unwrap()).unwrap();
-    let shown = match outcome {
+    let printed = match outcome {
         Ok(preview) => preview_lines(&preview, &Output::kept()).join("\n") + "\n",
         Err(error) => error.to_string(),
     };
-    (shown.replace(&file.display().to_string(), "FILE"), document)
+    (printed.replace(file.to_str().unwrap(), "FILE"), document)
 }
 
 const FILE: &str = r#"[
@@ -32,8 +32,8 @@ const FILE: &str = r#"[
 ]"#;
 
 #[tokio::test]
-async fn the_preview_lists_instances_routes_and_exclusions() {
-    let (shown, document) = checked(FILE).await;
+async fn preview_lists_instances_routes_and_exclusions() {
+    let (printed, document) = checked(FILE).await;
     expect![[r#"
         FILE: services 3, routes 1
 
@@ -59,7 +59,7 @@ async fn the_preview_lists_instances_routes_and_exclusions() {
         remark: static service "web": no health check given, using the default: HttpGet http://10.77.0.1:80/version
 
         remark: static service "old": no health check given, using the default: HttpGet http://10.77.0.1:9/version
-    "#]].assert_eq(&shown);
+    "#]].assert_eq(&printed);
     assert_eq!(document["valid"], true);
     let first = &document["services"][0];
     assert_eq!(first["record"]["Hostname"], "db-1");
@@ -69,14 +69,14 @@ async fn the_preview_lists_instances_routes_and_exclusions() {
     assert_eq!(route["service"], "orders-db");
     assert_eq!(route["endpoints"][0]["address"], "10.20.0.50:5432");
     let reasons = document["routing"]["excluded"].as_array().unwrap().iter();
-    let reasons: Vec<_> = reasons.map(|it| it["reason"].as_str().unwrap()).collect();
+    let reasons = Vec::from_iter(reasons.map(|claim| &claim["reason"]));
     assert_eq!(reasons, ["unknown-mode", "port-owned"]);
 }
 
 #[tokio::test]
 async fn errors_have_line_and_column() {
-    let (shown, document) = checked("[\n  7\n]").await;
-    assert!(shown.contains("line 2, column 3"), "{shown}");
+    let (printed, document) = checked("[\n  7\n]").await;
+    assert!(printed.contains("line 2, column 3"), "{printed}");
     assert_eq!(document["valid"], false);
     assert_eq!(document["error"]["line"], 2);
     assert_eq!(document["error"]["column"], 3);
@@ -85,25 +85,25 @@ async fn errors_have_line_and_column() {
 }
 
 #[tokio::test]
-async fn a_missing_service_port_causes_a_remark_with_a_valid_suggestion() {
+async fn missing_service_port_gets_valid_suggestion() {
     let file = r#"[
         { "Service": { "Name": "web", "Ports": [ { "Port": 80, "ServicePort": 10080 } ] } },
         { "Service": { "Name": "shop", "Ports": [ { "Type": "udp", "Port": 53, "ServicePort": 53 },
                                                   { "Port": 81 } ] } },
         { "Service": { "Name": "portless" } }
     ]"#;
-    let (shown, document) = checked(file).await;
+    let (printed, document) = checked(file).await;
     let remarks = document["remarks"].as_array().unwrap().iter();
     let remarks: Vec<_> = remarks
-        .filter_map(|it| it.as_str()?.split_once("no route leads to it; "))
+        .filter_map(|remark| remark.as_str()?.split_once("no route leads to it; "))
         .collect();
-    assert_eq!(remarks.len(), 2, "{shown}");
-    assert!(remarks[0].0.contains("\"shop\""), "{shown}");
+    assert_eq!(remarks.len(), 2, "{printed}");
+    assert!(remarks[0].0.contains("\"shop\""), "{printed}");
     assert_eq!(remarks[0].1, "add \"ServicePort\": 10081 to its port 81");
-    assert!(remarks[1].0.contains("\"portless\""), "{shown}");
+    assert!(remarks[1].0.contains("\"portless\""), "{printed}");
     let entry = remarks[1].1.split_once("such as ").unwrap().1;
     let service = format!(r#"[{{ "Service": {{ "Name": "portless", {entry} }} }}]"#);
-    let (shown, document) = checked(&service).await;
+    let (printed, document) = checked(&service).await;
     let route = &document["routing"]["routes"][0];
-    assert_eq!(route["service_port"], 10081, "{shown}");
+    assert_eq!(route["service_port"], 10081, "{printed}");
 }

@@ -193,8 +193,8 @@ impl<'a> Position<'a> {
                 Some(own.map(|instance| instance.name).collect())
             }
             _ => {
-                let all: Services = agent.read("/api/v2/services").await.ok()?;
-                Some(all.services.into_iter().map(|found| found.name).collect())
+                let Services { services, .. } = agent.read("/api/v2/services").await.ok()?;
+                Some(services.into_iter().map(|service| service.name).collect())
             }
         }
     }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_come_from_the_agent_of_the_line_and_need_no_quotes() {
+    async fn completes_shell_safe_names_from_selected_agent() {
         let services = r#"{"services":[{"name":"web"},{"name":"db"},{"name":"a b"},
             {"name":"$(id)"},{"name":"--all"},{"name":"x\n\u001b"}]}"#;
         let own = r#"{"instances":[{"id":"1","name":"db","hostname":"h","status":"Alive"}]}"#;

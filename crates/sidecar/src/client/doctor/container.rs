@@ -34,13 +34,14 @@ fn is_own_network_of_container() -> bool {
 /// with `--network host`, which keeps the name of the host. The ID is in the path of the file that is mounted at
 /// `/etc/hostname`.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
-    let is_id = |part: &str| part.len() == 64 && part.bytes().all(|it| it.is_ascii_hexdigit());
+    let is_id = |part: &str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     hostname.len() == 12
         && mounts.lines().any(|line| {
             let mut fields = line.split(' ').skip(3);
             let (root, target) = (fields.next().unwrap_or_default(), fields.next());
             let mut parts = root.split('/');
-            target == Some("/etc/hostname") && parts.any(|it| is_id(it) && it.starts_with(hostname))
+            target == Some("/etc/hostname")
+                && parts.any(|part| is_id(part) && part.starts_with(hostname))
         })
 }
 
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_network_is_detected_by_the_hostname() {
+    fn container_network_is_detected_by_the_hostname() {
         let id = "5f0c3a9e1b22".repeat(6)[..64].to_owned();
         let mounts = format!(
             "700 699 0:50 / /proc rw - proc proc rw\n\

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_is_for_the_firewalls_in_use() {
+    fn rule_matches_the_active_firewalls() {
         let iptables = || chain("ip", "filter", "INPUT");
         let native = || chain("inet", "filter", "input");
         let subnets = ["172.17.0.0/16", "172.18.0.0/16"].map(str::to_owned);
@@ -277,8 +277,8 @@ mod tests {
             }
             read_chain(&message)
         };
-        let found = message(INET, "filter", "filter", Some(LOCAL_IN));
-        assert_eq!(found, Some(chain("inet", "filter", "input")));
+        let input = message(INET, "filter", "filter", Some(LOCAL_IN));
+        assert_eq!(input, Some(chain("inet", "filter", "input")));
         for (family, table, kind, hook) in [
             (10, "filter", "filter", Some(LOCAL_IN)),
             (INET, "sidecar_7946", "filter", Some(LOCAL_IN)),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_have_unused_addresses_behind_bridges_without_a_network_card() {
+    fn clients_get_unused_addresses_on_internal_bridges() {
         let interface = |index, kind: &str, master, addresses: &[&str]| Interface {
             index,
             kind: kind.to_owned(),

@@ -83,7 +83,7 @@ pub(super) async fn run(
 }
 
 fn count(findings: &[Finding], mark: Mark) -> usize {
-    findings.iter().filter(|it| it.state == mark).count()
+    findings.iter().filter(|step| step.state == mark).count()
 }
 
 async fn look(

@@ -23,7 +23,7 @@ fn modest(others: &[(&str, &str)]) -> Config {
 }
 
 fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
-    findings.iter().filter(|it| it.step == step).collect()
+    Vec::from_iter(findings.iter().filter(|finding| finding.step == step))
 }
 
 /// Returns the only finding of a step, which is a failure.
@@ -33,7 +33,7 @@ fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
 }
 
 fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
-    of(findings, step).iter().map(|it| it.state).collect()
+    Vec::from_iter(of(findings, step).iter().map(|finding| finding.state))
 }
 
 #[tokio::test]
@@ -41,11 +41,11 @@ async fn every_invalid_variable_is_reported() {
     let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
     let findings = look(None, bad).await.unwrap();
     assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
-    assert!(findings.iter().all(|it| it.fix.is_some()));
+    assert!(findings.iter().all(|finding| finding.fix.is_some()));
 }
 
 #[tokio::test]
-async fn a_busy_port_is_reported_with_its_owner() {
+async fn busy_port_is_reported_with_its_owner() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
     let config = modest(&[
@@ -110,7 +110,7 @@ async fn one_reachable_seed_is_enough() {
 }
 
 #[tokio::test]
-async fn older_agent_has_its_failures_shown_and_no_assumed_facts() {
+async fn reports_only_failures_of_older_agent() {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":false,"awaited":["checks"],
         "now":"2026-02-03T12:00:00Z","proxy":{"plane":"builtin","bind_ip":"192.168.168.168"},
         "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
@@ -141,7 +141,7 @@ async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
 }
 
 #[tokio::test]
-async fn view_of_the_running_agent_replaces_tests_of_this_process() {
+async fn running_agents_report_replaces_local_checks() {
     let theirs = [
         ("SIDECAR_PROXY", "none"),
         ("DOCKER_URL", "unix:///no/such/docker.sock"),
@@ -162,7 +162,7 @@ async fn view_of_the_running_agent_replaces_tests_of_this_process() {
 }
 
 #[tokio::test]
-async fn a_seed_with_the_api_port_is_corrected() {
+async fn seed_with_the_api_port_is_corrected() {
     let config = modest(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
     let findings = seeds::look(&config.join_settings()).await;
     let command = failure(&findings, "seeds").command.as_deref();

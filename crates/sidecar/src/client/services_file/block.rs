@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_appended_and_then_replaced_in_place() {
+    fn block_is_appended_and_then_replaced_in_place() {
         let first = block(&ports(&[("awesome-svc", 10080)]));
         let written = Others::of(FILE.as_bytes()).unwrap().with(&first);
         let text = String::from_utf8(written).unwrap();

@@ -31,7 +31,8 @@ fn add(entries: &mut Entries, protocol: &'static str, instances: &Instances, rou
     let never = Timestamp::from_unix_nanos(i128::from(i64::MAX));
     let mut oldest: BTreeMap<&str, Timestamp> = BTreeMap::new();
     let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
-    for instance in instances.instances.iter().filter(|it| !it.is_gone()) {
+    let instances = instances.instances.iter();
+    for instance in instances.filter(|instance| !instance.is_gone()) {
         let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
         let ports = instance.ports.iter();
         for port in

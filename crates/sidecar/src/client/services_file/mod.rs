@@ -60,9 +60,9 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
     let Some(path) = &options.file else {
-        let found = ask(&agent).await?;
-        found.left_out.iter().for_each(|why| tell(why));
-        output.write(&block(&found.ports))?;
+        let entries = ask(&agent).await?;
+        entries.left_out.iter().for_each(|why| tell(why));
+        output.write(&block(&entries.ports))?;
         return Ok(Exit::Ok);
     };
     let mut file = ServicesFile {
@@ -98,8 +98,8 @@ async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Failu
     let mut trouble = Notices::default();
     loop {
         match ask(agent).await {
-            Ok(found) => {
-                file.update(&found)?;
+            Ok(entries) => {
+                file.update(&entries)?;
                 trouble.set([]);
             }
             Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
@@ -137,13 +137,13 @@ struct ServicesFile<'a> {
 }
 
 impl ServicesFile<'_> {
-    fn update(&mut self, found: &Entries) -> Result<(), Failure> {
+    fn update(&mut self, entries: &Entries) -> Result<(), Failure> {
         let path = self.path.display().to_string();
         let failed = |error: io::Error| Failure::no(format!("cannot write {path}: {error}"));
         for _ in 0..ATTEMPTS {
             let old = read(self.path).map_err(|error| Failure::no(format!("{path}: {error}")))?;
             let others = Others::of(&old).map_err(|bad| Failure::no(format!("{path}: {bad}")))?;
-            let (mut ports, mut left_out) = (found.ports.clone(), found.left_out.clone());
+            let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
             for protocol in ["tcp", "udp"] {
                 for name in others.names(protocol) {
                     if ports.remove(&(name.clone(), protocol)).is_some() {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unready_agent_leaves_the_file_unchanged() {
+    async fn unready_agent_leaves_the_file_unchanged() {
         let (agent, _heads_rx) = scripted::agent(script(r#"{"routes":[]}"#)).await;
         let failure = ask(&agent).await.unwrap_err().to_string();
         assert!(failure.ends_with("it waits for: join"), "{failure}");

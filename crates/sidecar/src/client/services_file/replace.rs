@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replaced_file_keeps_permissions_and_links() {
+    fn replaced_file_keeps_permissions_and_links() {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("services"), dir.path().join("link"));
         fs::write(&file, "old\n").unwrap();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_in_place_write_keeps_the_inode() {
+    fn in_place_write_keeps_the_inode() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("services");
         fs::write(&file, "a\nbb\n").unwrap();
