@@ -92,7 +92,8 @@ impl Reader<'_> {
             (Some(keyring), _) => GossipKeys::Given(keyring),
             (None, file) => file.map_or(GossipKeys::None, GossipKeys::File),
         };
-        if token.is_some() && keys != GossipKeys::None {
+        let has_file = self.is_filled(&GOSSIP_KEY_FILE) && !self.is_filled(&GOSSIP_KEY);
+        if token.is_some() && (has_file || keys != GossipKeys::None) {
             let expected = "nothing while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
             self.reject(JOIN.name(), HIDDEN, expected);
         }
@@ -117,16 +118,21 @@ impl Reader<'_> {
 
     /// Reads a secret and the path of a file with it, which exclude each other.
     fn secret<T>(&mut self, secret: &Row<T>, file: &Row<Option<PathBuf>>) -> (T, Option<PathBuf>) {
-        let (value, path) = (self.get(secret), self.get(file));
-        if !self.is_filled(secret) || !self.is_filled(file) {
-            return (value, path);
+        let error_count = self.errors.len();
+        let value = self.get(secret);
+        if !self.is_filled(secret) {
+            return (value, self.get(file));
         }
-        let expected = format!(
-            "nothing while {} is set: keep one of the two",
-            secret.name()
-        );
-        let path = path.as_ref().and_then(|path| path.to_str());
-        self.reject(file.name(), path.unwrap_or(HIDDEN), &expected);
+        // The conflict is reported before the format of the secret.
+        let format_errors = self.errors.split_off(error_count);
+        let path = self.get(file);
+        if self.is_filled(file) {
+            let name = secret.name();
+            let expected = format!("nothing while {name} is set: keep one of the two");
+            let path = path.as_ref().and_then(|path| path.to_str());
+            self.reject(file.name(), path.unwrap_or(HIDDEN), &expected);
+        }
+        self.errors.extend(format_errors);
         (value, None)
     }
 }

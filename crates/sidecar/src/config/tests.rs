@@ -484,7 +484,9 @@ fn passwords_in_urls_are_never_printed() {
     for name in addresses {
         assert_hidden(name, "me:secret@web:1");
     }
-    for name in VARIABLES.iter().flat_map(row::Variable::names) {
+    // The node name is public.
+    let names = VARIABLES.iter().flat_map(row::Variable::names);
+    for name in names.filter(|name| *name != NODE_NAME.name()) {
         for password in ["secret", "se/secret", "se,secret", "secret,secret"] {
             assert_hidden(name, &format!("http://me:{password}@web:1"));
         }
