@@ -27,8 +27,6 @@ struct FaultRun {
     fresh: usize,
     /// Kinds of the faults and changes so far, to detect runs without one of them.
     kinds: BTreeSet<&'static str>,
-    /// End of the latest pause.
-    paused_until: Duration,
     /// Log of all faults and changes, with their times.
     log: Vec<String>,
 }
@@ -66,7 +64,6 @@ impl FaultRun {
             services,
             fresh: 0,
             kinds: BTreeSet::new(),
-            paused_until: Duration::ZERO,
             log: vec![format!("ahead by {skews_s:?} s, {faults:?}")],
         }
     }
@@ -135,9 +132,6 @@ impl FaultRun {
             _ => {
                 let time = *pick(&mut self.rng, &[2, 20, 4000]);
                 self.record("pause", (host, time * SECOND));
-                self.paused_until = self
-                    .paused_until
-                    .max(self.cluster.elapsed() + time * SECOND);
                 self.cluster.network.pause(host, time * SECOND);
             }
         }
@@ -157,16 +151,13 @@ impl FaultRun {
         while !self.down.is_empty() {
             self.restart();
         }
-        let paused = self.paused_until.saturating_sub(self.cluster.elapsed());
-        self.cluster.network.run_for(paused + CALM);
-        let outcome = |cluster: &Cluster| (cluster.has_converged(), cluster.audit());
-        let deadline = self.cluster.elapsed() + 4000 * SECOND - paused;
-        while outcome(&self.cluster) != (true, Audit::default())
-            && self.cluster.elapsed() < deadline
-        {
-            self.cluster.network.run_for(10 * SECOND);
+        // Longer than any pause, and long enough for records to expire by mistake.
+        self.cluster.network.run_for(4000 * SECOND);
+        let deadline = self.cluster.elapsed() + CALM;
+        while !self.cluster.has_converged() && self.cluster.elapsed() < deadline {
+            self.cluster.network.run_for(SECOND);
         }
-        outcome(&self.cluster)
+        (self.cluster.has_converged(), self.cluster.audit())
     }
 }
 
