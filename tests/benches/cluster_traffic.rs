@@ -48,10 +48,10 @@ mod figures {
             let summary = summary(&shop.agents[0]);
             (calling.join().unwrap(), summary)
         });
-        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        let string = |value: &Value| value.as_str().unwrap().to_owned();
         let reported = BTreeSet::from_iter(items(&summary["services"]).flat_map(|service| {
             let callers = items(&service["callers"]);
-            callers.map(|caller| [&caller["kind"], &caller["name"], &service["name"]].map(text))
+            callers.map(|caller| [&caller["kind"], &caller["name"], &service["name"]].map(string))
         }));
         let real = BTreeSet::from_iter(
             lines
@@ -75,7 +75,7 @@ mod figures {
             ("p99_ms", 10),
         ] {
             let deviation = |service: &Value| {
-                let name = text(&service["name"]);
+                let name = string(&service["name"]);
                 let own = || lines.iter().filter(|line| line.service == name);
                 let errors: u64 = own().map(|line| line.measured.errors).sum();
                 let total: usize = own().map(|line| line.measured.millis.len()).sum();

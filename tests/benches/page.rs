@@ -15,7 +15,7 @@ mod figures {
     const SERVICES: usize = 1000;
     const INSTANCES: usize = 10;
     const ROUNDS: usize = 15;
-    const SHOWN: Duration = Duration::from_secs(60);
+    const RENDERED: Duration = Duration::from_secs(60);
 
     /// Types a letter and deletes another, and measures from each to the end of the frame that shows it.
     const FILTER: &str = "
@@ -74,7 +74,7 @@ mod figures {
             browser.open("about:blank");
             browser.open(url);
             let script = "return performance.getEntriesByName('first-contentful-paint')[0]?.startTime ?? null";
-            let paint = browser.wait("something is painted", SHOWN, script);
+            let paint = browser.wait("the first paint", RENDERED, script);
             paint.as_f64().unwrap()
         };
         median((0..ROUNDS).map(paint).collect())
@@ -115,7 +115,7 @@ mod figures {
     pub(super) fn print() {
         let lab = Lab::alone(&["alpha"]);
         let agent = AgentBuilder::new(&lab, 0).services(&services()).launch();
-        eventually("all instances are alive", SHOWN, || alive(&agent));
+        eventually("all instances are alive", RENDERED, || alive(&agent));
         let browser = Browser::start(&lab, 0);
         let word = first_paint(&browser, "data:text/html,word");
         let page = format!("http://127.0.0.1:{API_PORT}/ui/#services");
@@ -126,7 +126,7 @@ mod figures {
         );
         let listed =
             format!("return document.querySelectorAll('#services .fold').length === {SERVICES}");
-        browser.wait("all services are listed", SHOWN, &listed);
+        browser.wait("all services are listed", RENDERED, &listed);
         println!(
             "from a key to the frame: {:.0} ms",
             frames(&browser, FILTER)

@@ -29,7 +29,7 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A key on the keyboard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the words on the keys")]
+#[expect(missing_docs, reason = "the names of the keys")]
 pub enum Key {
     Char(char),
     Tab,
@@ -76,7 +76,7 @@ impl Browser {
             session: String::new(),
             _driver: driver,
         };
-        eventually("the browser's driver answers", START, || {
+        eventually("the browser's driver responds", START, || {
             browser.try_command("GET", "/status", &Value::Null)
         });
         let profile = lab.dir().join(&title);
@@ -88,14 +88,18 @@ impl Browser {
             "--disable-background-networking",
             "--disable-component-update",
             "--no-first-run",
+            // Half of the CPU time of a start goes to the pages of the browser's own toolbar, and to unused processes.
+            "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess,OptimizationHints",
+            "--disable-software-rasterizer",
+            "--disable-extensions",
             &format!("--user-data-dir={}", profile.display()),
         ];
-        let wanted = json!({ "capabilities": { "alwaysMatch": {
+        let capabilities = json!({ "capabilities": { "alwaysMatch": {
             "goog:loggingPrefs": { "browser": "ALL" },
             "goog:chromeOptions": { "binary": chromium, "args": arguments },
         }}});
-        let answer = browser.command("POST", "/session", &wanted);
-        let session = answer["sessionId"].as_str().expect("a session has an ID");
+        let response = browser.command("POST", "/session", &capabilities);
+        let session = response["sessionId"].as_str().expect("a session has an ID");
         browser.session = format!("/session/{session}");
         browser.resize(1280, 900);
         browser.prefer_colours("light");
@@ -120,12 +124,6 @@ impl Browser {
         self.in_session("POST", "/back", &json!({}));
     }
 
-    /// The current URL.
-    pub fn url(&self) -> String {
-        let url = self.in_session("GET", "/url", &Value::Null);
-        url.as_str().unwrap_or_default().to_owned()
-    }
-
     /// Runs the body of a function in the page with these `arguments`, and returns its result. Awaits a promise.
     ///
     /// # Panics
@@ -140,21 +138,19 @@ impl Browser {
     ///
     /// # Panics
     /// When it does not `within` the time given.
-    pub fn wait(&self, what: &str, within: Duration, body: &str) -> Value {
+    pub fn wait(&self, goal: &str, within: Duration, body: &str) -> Value {
         let start = Instant::now();
         loop {
-            let found = self.run(body, &[]);
-            if !matches!(found, Value::Null | Value::Bool(false)) {
-                return found;
+            let result = self.run(body, &[]);
+            if !matches!(result, Value::Null | Value::Bool(false)) {
+                return result;
             }
-            if start.elapsed() > within {
-                let shown = self.run("return document.body.innerText", &[]);
-                let shown = shown.as_str().unwrap_or_default().to_owned();
-                let complaints = self.complaints();
-                panic!(
-                    "not within {within:?}: {what}; the page shows:\n{shown}\nthe browser: {complaints:?}"
-                );
-            }
+            assert!(
+                start.elapsed() < within,
+                "not within {within:?}: {goal}; page: {}; errors: {:?}",
+                self.run("return document.body.innerText", &[]),
+                self.errors()
+            );
             thread::sleep(pause(start));
         }
     }
@@ -166,7 +162,7 @@ impl Browser {
     pub fn click(&self, selector: &str) {
         let by = json!({ "using": "css selector", "value": selector });
         let element = self.in_session("POST", "/element", &by);
-        let element = element[ELEMENT].as_str().expect("elements have names");
+        let element = element[ELEMENT].as_str().expect("an element has an ID");
         self.in_session("POST", &format!("/element/{element}/click"), &json!({}));
     }
 
@@ -184,8 +180,8 @@ impl Browser {
     }
 
     /// Types a text into the focused element.
-    pub fn type_text(&self, text: &str) {
-        let keys: Vec<_> = text.chars().map(Key::Char).collect();
+    pub fn type_text(&self, input: &str) {
+        let keys: Vec<_> = input.chars().map(Key::Char).collect();
         self.press(&keys);
     }
 
@@ -225,18 +221,13 @@ impl Browser {
 
     /// Errors that the browser logged since the last call: of scripts, and violations of the page's security policy.
     /// Failed connections to an agent are not included.
-    pub fn complaints(&self) -> Vec<String> {
-        let log = self.log().into_iter();
-        log.filter(|line| !line.contains("net::ERR_")).collect()
-    }
-
-    /// The errors in its log.
-    fn log(&self) -> Vec<String> {
-        let lines = self.in_session("POST", "/se/log", &json!({ "type": "browser" }));
-        let lines = lines.as_array().into_iter().flatten();
-        let severe = lines.filter(|line| line["level"] == "SEVERE");
-        severe
-            .map(|line| line["message"].as_str().unwrap_or_default().to_owned())
+    pub fn errors(&self) -> Vec<String> {
+        let log = self.in_session("POST", "/se/log", &json!({ "type": "browser" }));
+        let entries = log.as_array().into_iter().flatten();
+        let severe = entries.filter(|entry| entry["level"] == "SEVERE");
+        let messages = severe.map(|entry| entry["message"].to_string());
+        messages
+            .filter(|line| !line.contains("net::ERR_"))
             .collect()
     }
 
@@ -255,12 +246,12 @@ impl Browser {
     }
 
     fn try_command(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
-        let answer = self
+        let response = self
             .exchange(method, path, body)
             .map_err(|error| error.to_string())?;
-        let document: Value = serde_json::from_str(&answer.body)
-            .map_err(|error| format!("{error}: {}", answer.body))?;
-        if answer.status == 200 {
+        let document: Value = serde_json::from_str(&response.body)
+            .map_err(|error| format!("{error}: {}", response.body))?;
+        if response.status == 200 {
             return Ok(document["value"].clone());
         }
         let error = &document["value"];

@@ -14,7 +14,10 @@ use std::{
 /// Root directory of the project.
 pub fn project() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    tests.parent().expect("it lies in the project").to_owned()
+    tests
+        .parent()
+        .expect("the path is in the project")
+        .to_owned()
 }
 
 /// One Markdown file.
@@ -77,12 +80,14 @@ impl Page {
         let mut names = vec!["README.md".to_owned()];
         let mut directories = vec![root.join("docs")];
         while let Some(directory) = directories.pop() {
-            let entries = fs::read_dir(&directory).expect("it is readable");
+            let entries = fs::read_dir(&directory).expect("the directory is readable");
             for path in entries.flatten().map(|entry| entry.path()) {
                 if path.is_dir() {
                     directories.push(path);
-                } else if path.extension().is_some_and(|it| it == "md") {
-                    let name = path.strip_prefix(&root).expect("it lies in the project");
+                } else if path.extension().is_some_and(|extension| extension == "md") {
+                    let name = path
+                        .strip_prefix(&root)
+                        .expect("the path is in the project");
                     names.push(name.display().to_string());
                 }
             }
@@ -110,11 +115,11 @@ impl Page {
         let mut blocks: Vec<Block> = Vec::new();
         let mut is_open = false;
         let mut before = "";
-        for (line, text, in_block) in self.lines() {
-            if let Some(language) = text.strip_prefix("```") {
+        for (line, content, in_block) in self.lines() {
+            if let Some(language) = content.strip_prefix("```") {
                 if !is_open {
                     let note = before.strip_prefix("<!-- test: ");
-                    let note = note.and_then(|it| it.strip_suffix(" -->"));
+                    let note = note.and_then(|comment| comment.strip_suffix(" -->"));
                     blocks.push(Block {
                         line,
                         language: language.to_owned(),
@@ -124,10 +129,10 @@ impl Page {
                 }
                 is_open = !is_open;
             } else if in_block && let Some(block) = blocks.last_mut() {
-                block.text.push_str(text);
+                block.text.push_str(content);
                 block.text.push('\n');
             }
-            before = text;
+            before = content;
         }
         blocks
     }
@@ -137,7 +142,10 @@ impl Page {
     /// # Panics
     /// When there is no such heading; and as [`Page::blocks`].
     pub fn part(&self, heading: &str) -> Vec<Block> {
-        let level = heading.split(' ').next().expect("it begins with its level");
+        let level = heading
+            .split(' ')
+            .next()
+            .expect("a heading begins with its level");
         let mut lines = self.text.lines().zip(1..);
         let from = lines.find(|(line, _)| *line == heading);
         let (_, from) = from.unwrap_or_else(|| panic!("{} has no {heading:?}", self.name));
@@ -158,11 +166,13 @@ impl Page {
             if in_block || !line.starts_with('#') || !title.starts_with(' ') {
                 continue;
             }
-            let words = title.trim().to_lowercase();
-            let kept = words
+            let title = title.trim().to_lowercase();
+            let kept = title
                 .chars()
-                .filter(|it| it.is_alphanumeric() || " -_".contains(*it));
-            let anchor: String = kept.map(|it| if it == ' ' { '-' } else { it }).collect();
+                .filter(|char| char.is_alphanumeric() || " -_".contains(*char));
+            let anchor: String = kept
+                .map(|char| if char == ' ' { '-' } else { char })
+                .collect();
             let count = seen.entry(anchor.clone()).or_default();
             anchors.insert(match count {
                 0 => anchor,
@@ -183,11 +193,11 @@ impl Page {
 
     /// Links within the project: line, path from the project's root, and anchor.
     pub fn links(&self) -> Vec<(usize, PathBuf, Option<String>)> {
-        let directory = Path::new(&self.name).parent().expect("it has a name");
+        let directory = Path::new(&self.name).parent().expect("a page has a name");
         let mut links = Vec::new();
         for (number, line, in_block) in self.lines() {
             let ends = line.split("](").skip(1).filter(|_| !in_block);
-            for target in ends.filter_map(|it| it.split(')').next()) {
+            for target in ends.filter_map(|rest| rest.split(')').next()) {
                 if target.contains("://") {
                     continue;
                 }
@@ -226,10 +236,10 @@ impl Note {
                 None if part == "stays" => note.stays = true,
                 None => note.host = Some(part.to_owned()),
                 Some(("every", "host")) => note.everywhere = true,
-                Some(("says", words)) => note.says.push(words.to_owned()),
+                Some(("says", output)) => note.says.push(output.to_owned()),
                 Some(("ends", code)) => note.ends = code.parse().expect("an exit code"),
                 Some(("file", path)) => note.file = Some(path.to_owned()),
-                Some(_) => panic!("nobody knows what {part:?} means"),
+                Some(_) => panic!("unknown instruction {part:?}"),
             }
         }
         note
@@ -256,7 +266,8 @@ impl Block {
         let lines = self.text.lines().map(words);
         let is_head = |line: &String| {
             let mut words = line.split(' ');
-            let is_name = |word: &str| word.len() > 1 && word.chars().all(|it| it.is_uppercase());
+            let is_name =
+                |word: &str| word.len() > 1 && word.chars().all(|char| char.is_uppercase());
             line.contains(' ') && words.all(is_name)
         };
         lines.filter(is_head).collect()
@@ -273,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_read_as_people_read_it() {
+    fn parses_anchors_links_and_blocks() {
         let text = "# A `page`, of ours\n[x](y.md#z) [w](https://a/b)\n<!-- test: web-02; stays; says a, b -->\n\
                     ```console\n$ one \\\n$ two\nNAME  STATE\n# no heading\n```\n## Twice\n## Twice\n";
         let page = Page {

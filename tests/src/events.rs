@@ -37,7 +37,7 @@ pub struct EventStream {
     socket: TcpStream,
     body: Body,
     /// Text that was read but not returned yet.
-    text: String,
+    unread: String,
 }
 
 impl EventStream {
@@ -57,7 +57,7 @@ impl EventStream {
             status: head.status,
             body: Body::new(reader, &head),
             socket,
-            text: String::new(),
+            unread: String::new(),
         })
     }
 
@@ -68,9 +68,9 @@ impl EventStream {
     pub fn next(&mut self, within: Duration) -> Event {
         let deadline = Instant::now() + within;
         loop {
-            if let Some((block, rest)) = self.text.split_once("\n\n") {
+            if let Some((block, rest)) = self.unread.split_once("\n\n") {
                 let event = parse(block);
-                self.text = rest.to_owned();
+                self.unread = rest.to_owned();
                 match event {
                     Some(event) => return event,
                     None => continue,
@@ -84,12 +84,12 @@ impl EventStream {
             let read = self.body.read(&mut piece).unwrap_or_else(|error| {
                 panic!(
                     "no event within {within:?} ({error}), so far {:?}",
-                    self.text
+                    self.unread
                 )
             });
-            assert_ne!(read, 0, "the stream ended after {:?}", self.text);
+            assert_ne!(read, 0, "the stream ended after {:?}", self.unread);
             // All names in the tests are ASCII, so that no read splits a character.
-            self.text += std::str::from_utf8(&piece[..read]).expect("events are UTF-8");
+            self.unread += std::str::from_utf8(&piece[..read]).expect("events are UTF-8");
         }
     }
 }
@@ -114,14 +114,14 @@ mod tests {
     use super::{Event, parse};
 
     #[test]
-    fn comments_are_no_events() {
+    fn parses_events_and_skips_comments() {
         assert_eq!(parse(":"), None);
         let event = Event {
             id: "a-1".into(),
             name: "change".into(),
             data: "{\"id: \":1}".into(),
         };
-        let text = "id: a-1\nevent: change\ndata: {\"id: \":1}";
-        assert_eq!(parse(text), Some(event));
+        let block = "id: a-1\nevent: change\ndata: {\"id: \":1}";
+        assert_eq!(parse(block), Some(event));
     }
 }

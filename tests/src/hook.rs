@@ -16,7 +16,7 @@ use crate::Host;
 
 /// A request: its path, its cookie and its document.
 #[derive(Debug, Clone)]
-#[expect(missing_docs, reason = "said above")]
+#[expect(missing_docs, reason = "described above")]
 pub struct Posted {
     pub path: String,
     pub cookie: String,
@@ -26,7 +26,7 @@ pub struct Posted {
 /// A receiver that listens until the test ends.
 #[derive(Debug)]
 pub struct Hook {
-    taken: Arc<Mutex<Vec<Posted>>>,
+    received: Arc<Mutex<Vec<Posted>>>,
     status: Arc<AtomicU16>,
 }
 
@@ -38,11 +38,11 @@ impl Hook {
     pub fn start(host: &Host, port: u16) -> Self {
         let listener = host.listen((Ipv4Addr::UNSPECIFIED, port).into());
         let hook = Self {
-            taken: Arc::default(),
+            received: Arc::default(),
             status: Arc::new(AtomicU16::new(200)),
         };
-        let (taken, status) = (Arc::clone(&hook.taken), Arc::clone(&hook.status));
-        thread::spawn(move || serve(&listener, &taken, &status));
+        let (received, status) = (Arc::clone(&hook.received), Arc::clone(&hook.status));
+        thread::spawn(move || serve(&listener, &received, &status));
         hook
     }
 
@@ -56,18 +56,24 @@ impl Hook {
     /// # Panics
     /// When the receiver panicked.
     pub fn taken(&self) -> Vec<Posted> {
-        self.taken.lock().expect("nobody panics with it").clone()
+        self.received
+            .lock()
+            .expect("the lock is not poisoned")
+            .clone()
     }
 }
 
-fn serve(listener: &TcpListener, taken: &Mutex<Vec<Posted>>, status: &AtomicU16) {
+fn serve(listener: &TcpListener, received: &Mutex<Vec<Posted>>, status: &AtomicU16) {
     for mut stream in listener.incoming().flatten() {
         let Some(event) = read(&stream) else { continue };
-        taken.lock().expect("nobody panics with it").push(event);
+        received
+            .lock()
+            .expect("the lock is not poisoned")
+            .push(event);
         let status = status.load(Ordering::SeqCst);
-        let answer = format!("HTTP/1.1 {status} As told\r\ncontent-length: 0\r\n\r\n");
+        let response = format!("HTTP/1.1 {status} Scripted\r\ncontent-length: 0\r\n\r\n");
         // The client may have disconnected.
-        let _ = stream.write_all(answer.as_bytes());
+        let _ = stream.write_all(response.as_bytes());
     }
 }
 

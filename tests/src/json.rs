@@ -1,9 +1,9 @@
 //! JSON that keeps the order of object keys, because clients rely on it.
 
-use std::{fmt, fmt::Write as _};
+use std::fmt;
 
 use serde::{
-    Deserialize, Deserializer,
+    Deserialize, Deserializer, Serialize, Serializer,
     de::{MapAccess, SeqAccess, Visitor},
 };
 use serde_json::Value;
@@ -70,56 +70,25 @@ impl Json {
 
     /// The document without whitespace.
     pub fn compact(&self) -> String {
-        let mut text = String::new();
-        self.write(&mut text, None);
-        text
-    }
-
-    fn write(&self, out: &mut String, depth: Option<usize>) {
-        let (open, close, length) = match self {
-            Self::Scalar(value) => {
-                let _ = write!(out, "{value}");
-                return;
-            }
-            Self::Array(elements) => ('[', ']', elements.len()),
-            Self::Object(members) => ('{', '}', members.len()),
-        };
-        let inner = depth.map(|depth| depth + 1);
-        out.push(open);
-        for i in 0..length {
-            if i > 0 {
-                out.push(',');
-            }
-            indent(out, inner);
-            match self {
-                Self::Array(elements) => elements[i].write(out, inner),
-                Self::Object(members) => {
-                    let colon = if depth.is_some() { ": " } else { ":" };
-                    let _ = write!(out, "{}{colon}", Value::String(members[i].0.clone()));
-                    members[i].1.write(out, inner);
-                }
-                Self::Scalar(_) => {}
-            }
-        }
-        if length > 0 {
-            indent(out, depth);
-        }
-        out.push(close);
-    }
-}
-
-fn indent(out: &mut String, depth: Option<usize>) {
-    if let Some(depth) = depth {
-        out.push('\n');
-        out.extend(std::iter::repeat_n("  ", depth));
+        serde_json::to_string(self).expect("all keys are strings")
     }
 }
 
 impl fmt::Display for Json {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = String::new();
-        self.write(&mut text, Some(0));
-        f.write_str(&text)
+        f.write_str(&serde_json::to_string_pretty(self).map_err(|_| fmt::Error)?)
+    }
+}
+
+impl Serialize for Json {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Scalar(value) => value.serialize(serializer),
+            Self::Array(elements) => elements.serialize(serializer),
+            Self::Object(members) => {
+                serializer.collect_map(members.iter().map(|(key, value)| (key, value)))
+            }
+        }
     }
 }
 
@@ -184,7 +153,7 @@ mod tests {
     use super::Json;
 
     #[test]
-    fn keeps_the_order_of_keys_and_the_two_forms_of_text() {
+    fn keeps_key_order_in_compact_and_indented_form() {
         let compact = r#"{"b":1,"a":[true,null,"x"],"empty":{},"none":[]}"#;
         let json = Json::parse(compact);
         assert_eq!(json.compact(), compact);

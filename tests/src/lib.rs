@@ -67,8 +67,8 @@ pub use json::Json;
 pub use kubernetes::{Backup, Cut, Fault, KubeApi, KubePod, manifest};
 pub use lab::Lab;
 pub use legacy::{
-    Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, LegacyState,
-    Network, Timing,
+    Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Network,
+    Timing,
 };
 pub use load::{under_load, under_load_of};
 pub use process::{Exit, Process};

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_host_has_one_interface_and_a_unique_address_in_the_cluster_network() {
+    fn hosts_have_one_cluster_interface_with_unique_addresses() {
         for profile in [
             Profile::Private([10, 88, 0]),
             Profile::Leased,
@@ -140,7 +140,7 @@ mod tests {
         ] {
             let cluster = |number| {
                 let mut interfaces = profile.interfaces(number);
-                interfaces.retain(|it| it.link == Link::Cluster);
+                interfaces.retain(|interface| interface.link == Link::Cluster);
                 interfaces
             };
             let (first, second) = (cluster(1), cluster(2));

@@ -3,13 +3,7 @@
 //! Each host has its own `/etc`, `/run` and `/var/lib`, so that the paths in the pages work. All hosts share the
 //! working directory.
 
-use std::{
-    fs,
-    os::unix::fs::symlink,
-    path::PathBuf,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{cell::RefCell, fs, os::unix::fs::symlink, path::PathBuf, time::Duration};
 
 use rustix::process::Signal;
 
@@ -46,7 +40,7 @@ pub struct Reader<'lab> {
     home: PathBuf,
     running: Vec<Running>,
     /// The line that `sidecar join-token` has printed.
-    join_line: Mutex<Option<String>>,
+    join_line: RefCell<Option<String>>,
 }
 
 /// A program that keeps running.
@@ -68,13 +62,14 @@ impl<'lab> Reader<'lab> {
         fs::create_dir(&home).expect("the lab's directory is writable");
         // Directories of a clone of the project.
         for name in ["docs", "examples"] {
-            symlink(project().join(name), home.join(name)).expect("it is writable");
+            symlink(project().join(name), home.join(name))
+                .expect("the lab's directory is writable");
         }
         let reader = Self {
             lab,
             home,
             running: Vec::new(),
-            join_line: Mutex::default(),
+            join_line: RefCell::default(),
         };
         let hosts = lab.hosts().iter();
         let names: String = hosts
@@ -83,7 +78,7 @@ impl<'lab> Reader<'lab> {
         for number in 0..lab.hosts().len() {
             let own = reader.own(number);
             for name in OWN {
-                fs::create_dir_all(own.join(name)).expect("it is writable");
+                fs::create_dir_all(own.join(name)).expect("the lab's directory is writable");
             }
             let etc = own.join("etc").display().to_string();
             tools::run(&["cp", "-a", "/etc/.", &etc]);
@@ -105,14 +100,14 @@ impl<'lab> Reader<'lab> {
     ///
     /// # Panics
     /// When writing fails.
-    pub fn puts(&self, host: usize, path: &str, text: &str) {
+    pub fn puts(&self, host: usize, path: &str, content: &str) {
         let at = match path.strip_prefix('/') {
             Some(path) => self.own(host).join(path),
             None => self.home.join(path),
         };
         // The path may be a symbolic link to a file outside the lab.
         let _ = fs::remove_file(&at);
-        fs::write(&at, text).unwrap_or_else(|error| panic!("{}: {error}", at.display()));
+        fs::write(&at, content).unwrap_or_else(|error| panic!("{}: {error}", at.display()));
     }
 
     /// Puts the engine's socket at its usual path.
@@ -127,27 +122,14 @@ impl<'lab> Reader<'lab> {
     /// The command that runs a script on a host.
     fn command(&self, host: usize, script: &str, wrap: &str) -> Vec<String> {
         let program = binary::sidecar();
-        let programs = program.parent().expect("it lies in a directory");
+        let programs = program.parent().expect("a program has a directory");
         let path = format!("PATH={}:{}", programs.display(), tools::search_path());
         let home = format!("HOME={}", self.home.display());
         let own = self.own(host).display().to_string();
-        let command = [
-            "env",
-            "-i",
-            &path,
-            &home,
-            "LC_ALL=C.UTF-8",
-            "unshare",
-            "--mount",
-            "sh",
-            "-c",
-            TYPE,
-            "sh",
-            &own,
-            script,
-            wrap,
-        ];
-        command.map(str::to_owned).to_vec()
+        let env = ["env", "-i", &path, &home, "LC_ALL=C.UTF-8"];
+        let shell = ["unshare", "--mount", "sh", "-c", TYPE, "sh"];
+        let command = [&env[..], &shell, &[&own, script, wrap]].concat();
+        command.into_iter().map(str::to_owned).collect()
     }
 
     /// Starts a program that keeps running.
@@ -166,11 +148,7 @@ impl<'lab> Reader<'lab> {
 
     /// Puts the printed line in place of `SIDECAR_JOIN=…`.
     fn with_join_line(&self, script: &str) -> String {
-        let line = self
-            .join_line
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        match &*line {
+        match &*self.join_line.borrow() {
             Some(line) => script.replace(JOIN_PLACEHOLDER, line),
             None => script.to_owned(),
         }
@@ -187,8 +165,8 @@ impl<'lab> Reader<'lab> {
     /// # Panics
     /// When no program was started there, or its exit code is not 0.
     pub fn restarts(&mut self, host: usize, signal: Signal) {
-        let place = self.running.iter().position(|it| it.host == host);
-        let place = place.expect("something was started there");
+        let place = self.running.iter().position(|running| running.host == host);
+        let place = place.expect("a program runs on the host");
         let running = &mut self.running[place];
         running.process.signal(signal);
         let (exit, _) = running.process.ends(WORKS);
@@ -213,14 +191,10 @@ impl<'lab> Reader<'lab> {
             .lab
             .host(host)
             .run(&[&["unshare", "--uts"], &command[..]].concat());
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (out, err) = (text(&output.stdout), text(&output.stderr));
+        let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (out, err) = (decode(&output.stdout), decode(&output.stderr));
         if let Some(line) = out.lines().find(|line| line.starts_with("SIDECAR_JOIN=")) {
-            let mut known = self
-                .join_line
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            *known = Some(line.to_owned());
+            self.join_line.replace(Some(line.to_owned()));
         }
         if output.status.code() == Some(ends) {
             Ok(out)
@@ -250,12 +224,7 @@ impl<'lab> Reader<'lab> {
 
     fn follows_blocks(&mut self, page: &Page, blocks: Vec<Block>, aside: &[&str]) {
         for block in blocks {
-            let is_aside = block
-                .text
-                .lines()
-                .next()
-                .is_some_and(|it| aside.contains(&it));
-            if !is_aside {
+            if !aside.contains(&block.text.lines().next().unwrap_or_default()) {
                 self.follows_block(page, &block);
             }
         }
@@ -264,7 +233,7 @@ impl<'lab> Reader<'lab> {
         } in &mut self.running
         {
             let exit = process.exit();
-            assert_eq!(exit, None, "{script:?} goes on running:\n{}", process.log());
+            assert_eq!(exit, None, "{script:?} has ended:\n{}", process.log());
         }
     }
 
@@ -292,12 +261,12 @@ impl<'lab> Reader<'lab> {
                 self.starts(host, &script);
                 continue;
             }
-            let what = format!("{}:{} on host {}", page.name, block.line, host + 1);
-            eventually(&what, WORKS, || {
+            let goal = format!("{}:{} on host {}", page.name, block.line, host + 1);
+            eventually(&goal, WORKS, || {
                 let out = self.types(host, &script, note.ends)?;
                 let flat = words(&out);
-                let mut wanted = note.says.iter().cloned().chain(block.table_heads());
-                match wanted.find(|it| !flat.contains(it.as_str())) {
+                let mut expected = note.says.iter().cloned().chain(block.table_heads());
+                match expected.find(|part| !flat.contains(part.as_str())) {
                     Some(missing) => Err(format!("no {missing:?} in:\n{out}")),
                     None => Ok(()),
                 }

@@ -40,13 +40,13 @@ impl Recording {
         let is_over = Arc::new(AtomicBool::new(false));
         let must_end = Arc::clone(&is_over);
         let search = thread::spawn(move || {
-            let (mut packets, mut found) = (0, BTreeSet::new());
+            let (mut packets, mut matched) = (0, BTreeSet::new());
             let mut buffer = vec![0; PACKET_BYTES_MAX];
             loop {
                 match rustix::io::read(&socket, &mut buffer) {
                     Ok(length) => {
                         let packet = String::from_utf8_lossy(&buffer[..length]);
-                        found.extend(texts.iter().filter(|text| packet.contains(**text)));
+                        matched.extend(texts.iter().filter(|marker| packet.contains(**marker)));
                         packets += 1;
                     }
                     Err(Errno::AGAIN) if must_end.load(Ordering::Relaxed) => break,
@@ -54,7 +54,7 @@ impl Recording {
                     Err(error) => panic!("cannot record: {error}"),
                 }
             }
-            (packets, found)
+            (packets, matched)
         });
         Self {
             bridge,
@@ -72,9 +72,9 @@ impl Recording {
         assert!(socket.contains(",d0)"), "packets were dropped: {socket}");
         self.is_over.store(true, Ordering::Relaxed);
         let search = self.search.take().and_then(|search| search.join().ok());
-        let (packets, found) = search.expect("the search does not panic");
+        let (packets, matched) = search.expect("the search does not panic");
         assert!(packets > 0, "no packet was recorded");
-        found.into_iter().collect()
+        matched.into_iter().collect()
     }
 }
 

@@ -142,20 +142,20 @@ impl<'lab> Shop<'lab> {
         let run = |caller: Caller| {
             let targets = caller.targets.iter();
             let targets = targets.map(|service| format!("{}:{}", port(*service), delay(*service)));
-            let words = format!(
+            let arguments = format!(
                 "{per_second} {seconds} {}",
                 Vec::from_iter(targets).join(" ")
             );
             let (kind, caller_name, output) = match caller.container.map(name) {
                 Some(name) => {
                     let labels = format!("-l ServiceName={name} -l SidecarDiscover=false");
-                    let line = format!("run --rm {labels} {IMAGE} /caller {words}");
+                    let line = format!("run --rm {labels} {IMAGE} /caller {arguments}");
                     let output = self.engines[caller.host].docker(&Vec::from_iter(line.split(' ')));
                     ("service", name, output)
                 }
                 None => {
                     let (host, command) = (self.lab.host(caller.host), [self.caller].into_iter());
-                    let output = host.said(&Vec::from_iter(command.chain(words.split(' '))));
+                    let output = host.said(&Vec::from_iter(command.chain(arguments.split(' '))));
                     ("host", host.name.clone(), output)
                 }
             };

@@ -1,92 +1,61 @@
 //! Agents with a Serf agent as their only common peer, which neither keeps nor forwards their records. They learn of
 //! each other only as members, and still exchange their services at once.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use blackbox::{Agent, AgentBuilder, Lab, Serf, Status, eventually};
-use serde_json::json;
+use blackbox::{Agent, Lab, Serf, Status, eventually};
 
-const ALL: [&str; 4] = ["alpha", "beta", "gamma", "serf"];
+use crate::toolkit::{SETTLED, equal, metric, on_all, service};
+
+const NAMES: [&str; 4] = ["alpha", "beta", "gamma", "serf"];
 const SERF: usize = 3;
-const JOINED: Duration = Duration::from_secs(15);
 /// Maximum time from the new member to its records.
 const INTRODUCED: Duration = Duration::from_secs(2);
 
 /// An agent with one service of its own name and with Serf as its only seed. The test is shorter than the intervals of
 /// push/pull exchanges and of record refreshes.
-fn agent(lab: &Lab, number: usize) -> Agent {
-    let target = json!({
-        "Service": { "Name": ALL[number], "Ports": [{ "Type": "tcp", "Port": 8300 }] },
-        "Check": { "Type": "AlwaysSuccessful" },
-    });
-    AgentBuilder::new(lab, number)
-        .env("SIDECAR_CLUSTER_NAME", "")
-        .env("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "2,5,5")
+fn agent(lab: &Lab, host: usize) -> Agent {
+    Serf::compatible_agent(lab, host)
         .env("SIDECAR_SEEDS", &lab.host(SERF).ip.to_string())
         .env("SIDECAR_PUSH_PULL_INTERVAL", "10m")
-        .services(&[target])
+        .services(&[service(NAMES[host], 0)])
         .start()
 }
 
-fn members(agents: &[Agent]) -> Result<(), String> {
-    let mut names: Vec<&str> = agents.iter().map(|agent| &*agent.host.name).collect();
-    names.push("serf");
-    agents
-        .iter()
-        .try_for_each(|agent| agent.expect_members(&names))
-}
-
-/// Checks that each agent lists the services of all.
-fn services(agents: &[Agent]) -> Result<(), String> {
-    agents.iter().try_for_each(|agent| {
-        agents.iter().try_for_each(|other| {
-            let name = &*other.host.name;
-            agent.expect_instances(name, &[(name, Status::Alive)])
-        })
-    })
-}
-
-/// Waits until all announced records have been sent. An agent that joins later has missed them.
-fn all_is_said(agents: &[Agent]) {
-    eventually("every record has been transmitted", JOINED, || {
-        services(agents)?;
-        agents.iter().try_for_each(|agent| {
-            let queue = agent.metrics("sidecar_gossip_record_queue")?;
-            match queue.values().sum::<f64>() {
-                0.0 => Ok(()),
-                waiting => Err(format!("{waiting} wait on {}", agent.host.name)),
-            }
-        })
+/// Waits until the agents are members, and expects all their services everywhere soon after.
+fn expect_introduction(agents: &[Agent]) {
+    let names = &NAMES[..agents.len()];
+    on_all("all are members", agents, |agent| {
+        agent.expect_members(&[names, &["serf"]].concat())
     });
-}
-
-/// Time from complete member lists on all agents to complete service lists.
-fn introduced(what: &str, agents: &[Agent]) -> String {
-    eventually(what, JOINED, || members(agents));
-    let met = Instant::now();
-    eventually(what, INTRODUCED, || services(agents));
-    format!("{what}: records {:?} after the names", met.elapsed())
+    for agent in agents {
+        eventually("the records follow the members", INTRODUCED, || {
+            let is_listed = |&name| agent.expect_instances(name, &[(name, Status::Alive)]);
+            names.iter().try_for_each(is_listed)
+        });
+    }
 }
 
 #[test]
-fn agents_that_share_only_a_serf_agent_exchange_their_services_at_once() {
-    let lab = Lab::new(&ALL);
-    let serf = Serf::start(&lab, SERF, &[]);
-    eventually("serf is up", JOINED, || serf.expect("serf", &["alive"]));
-    let mut agents = vec![agent(&lab, 0)];
-    eventually("the first has joined", JOINED, || members(&agents));
-    all_is_said(&agents);
-    agents.push(agent(&lab, 1));
-    println!("{}", introduced("two meet", &agents));
-    all_is_said(&agents);
-    agents.push(agent(&lab, 2));
-    println!("{}", introduced("a third comes", &agents));
+fn agents_seeded_by_serf_exchange_services_at_once() {
+    let lab = Lab::new(&NAMES);
+    let serf = Serf::start(&lab, SERF, 0..0);
+    eventually("Serf runs", SETTLED, || serf.expect(&["serf"], &["alive"]));
+    let mut agents = Vec::new();
+    for host in 0..SERF {
+        // The next agent must miss all gossip about the existing records.
+        on_all("every record has been sent", &agents, |agent| {
+            equal(metric(agent, "sidecar_gossip_record_queue")?, 0.0)
+        });
+        agents.push(agent(&lab, host));
+        expect_introduction(&agents);
+    }
     // A returning agent receives the changes that it missed.
     agents[1].kill();
-    eventually("a death is noticed", Duration::from_secs(30), || {
+    eventually("the death is detected", SETTLED, || {
         agents[0].expect_members(&["alpha", "gamma", "serf"])?;
         agents[2].expect_members(&["alpha", "gamma", "serf"])
     });
     agents[1].restart();
-    println!("{}", introduced("one returns", &agents));
+    expect_introduction(&agents);
 }

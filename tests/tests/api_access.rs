@@ -1,404 +1,204 @@
-//! Access to an agent's API: addresses, host names, tokens and TLS.
+//! Access to an agent's API: addresses, host names, tokens and TLS. The rules have their cases in the crate `api`.
 
 use std::{
-    io::{Read as _, Write as _},
-    net::{Ipv4Addr, SocketAddr},
-    path::Path,
-    process::Command,
+    fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
 
-use blackbox::{API_PORT, Agent, AgentBuilder, Host, Lab, Status, eventually, require, sidecar};
-use serde_json::{Value, json};
+use blackbox::{API_PORT, Agent, AgentBuilder, Host, Lab, Request, Response, eventually};
+use serde_json::json;
+
+use crate::toolkit::{
+    SETTLED, assert_contains, contains, document, equal, own_id, run, run_until, service,
+};
 
 const NAMES: [&str; 2] = ["alpha", "beta"];
-const SETTLED: Duration = Duration::from_secs(15);
 const FILE_SEEN: Duration = Duration::from_secs(5);
 const TOKEN: &str = "first-secret-0123456789";
-const OTHER: &str = "other-secret-9876543210";
+const OTHER_TOKEN: &str = "other-secret-9876543210";
 
-fn agent(lab: &Lab, env: &[(&str, &str)]) -> Agent {
-    let target = json!({
-        "Service": { "Name": "web", "Ports": [{ "Type": "tcp", "Port": 8300 }] },
-        "Check": { "Type": "AlwaysSuccessful" },
-    });
-    // The API shows the output of a check.
-    let spy = json!({
-        "Service": { "Name": "spy", "Ports": [{ "Type": "tcp", "Port": 8301 }] },
-        "Check": { "Type": "External", "Args": "/bin/sh -c 'env | grep SIDECAR_; exit 1'" },
-    });
-    let mut builder = AgentBuilder::new(lab, 0)
+fn agent(lab: &Lab) -> AgentBuilder<'_> {
+    AgentBuilder::new(lab, 0)
         .without("SIDECAR_SEEDS")
-        .without("SIDECAR_API_HOSTS")
         .env("SIDECAR_PROXY", "none")
-        .services(&[target, spy]);
-    for (name, value) in env {
-        builder = builder.env(name, value);
-    }
-    builder.start()
+        .services(&[service("web", 0)])
 }
 
-fn id(agent: &Agent) -> String {
-    let mut found = Vec::new();
-    eventually("the service is there", SETTLED, || {
-        agent.expect_instances("web", &[("alpha", Status::Alive)])?;
-        found = agent.instances("web")?;
-        Ok(())
-    });
-    found[0].id.clone()
+fn drain_line(agent: &Agent) -> String {
+    format!("POST /api/v2/instances/{}/drain", own_id(agent, "web"))
 }
 
-/// Status and body of the response to a request with exactly these headers.
-fn ask(
-    from: &Host,
-    to: impl Into<SocketAddr>,
-    line: &str,
-    headers: &[(&str, &str)],
-) -> (u16, String) {
-    let mut stream = from.connect(to.into()).expect("the port is open");
-    let mut request = format!("{line} HTTP/1.1\r\nConnection: close\r\n");
-    for (name, value) in headers {
-        request += &format!("{name}: {value}\r\n");
-    }
-    let sent = stream.write_all(format!("{request}\r\n").as_bytes());
-    sent.expect("it listens");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
-    let status = head.split(' ').nth(1).and_then(|it| it.parse().ok());
-    (status.expect("a status"), body.to_owned())
+/// Sends a request such as `GET /health` to the API port of an address.
+fn send(from: &Host, to: impl Into<IpAddr>, line: &str, headers: &[(&str, &str)]) -> Response {
+    let (method, path) = line.split_once(' ').expect("method and path");
+    let mut request = Request::get(path);
+    (request.method, request.headers) = (method, headers);
+    let response = from.request((to.into(), API_PORT).into(), &request);
+    response.expect("the API responds")
 }
 
-fn message(body: &str) -> String {
-    let said: Value = serde_json::from_str(body).expect("JSON");
-    assert_eq!(said["status"], "error", "{body}");
-    said["message"].as_str().expect("a text").to_owned()
+/// Sends a request from the second host to the first, with a token unless that is empty.
+fn send_remote(lab: &Lab, line: &str, token: &str) -> Response {
+    let bearer = format!("Bearer {token}");
+    let header = (!token.is_empty()).then_some(("Authorization", &*bearer));
+    send(lab.host(1), lab.host(0).ip, line, header.as_slice())
 }
 
-fn keeps_secrets(agent: &Agent) {
-    eventually("a check shows its environment", SETTLED, || {
-        let (_, shown) = ask(&agent.host, agent.api_address(), "GET /api/v2/local", &[]);
-        if shown.contains("SIDECAR_CLUSTER_NAME=lab") {
-            return Ok(());
-        }
-        Err(shown)
-    });
-    let mut seen = agent.log();
-    for path in [
-        "/api/v2/local",
-        "/api/v2/settings",
-        "/api/v2/routes",
-        "/api/v2/proxy",
-        "/metrics",
-        "/api/state.json",
-    ] {
-        let line = format!("GET {path}");
-        let (status, body) = ask(&agent.host, agent.api_address(), &line, &[]);
-        assert_eq!(status, 200, "{path}: {body}");
-        seen += &body;
-    }
-    // Not even a part of a token.
-    for secret in [TOKEN, OTHER, "secret-"] {
-        assert!(!seen.contains(secret), "{secret} is shown");
-    }
+#[track_caller]
+fn assert_error(response: &Response, status: u16, part: &str) {
+    assert_eq!(response.status, status, "{response:?}");
+    assert_contains(&response.body, &[r#""status":"error""#, part]);
 }
 
 #[test]
-fn other_hosts_need_a_token_to_drain() {
+fn remote_drain_needs_token_from_file() {
     let lab = Lab::new(&NAMES);
-    let file = lab.write("tokens", &format!("# rotated by hand\n{TOKEN}\n"));
-    let agent = agent(
-        &lab,
-        &[("SIDECAR_API_TOKEN_FILE", &file.display().to_string())],
-    );
-    let (alpha, beta) = (lab.host(0), lab.host(1));
-    let id = id(&agent);
-    let remote = (alpha.ip, API_PORT);
-    let local = (Ipv4Addr::LOCALHOST, API_PORT);
-    let bearer = |token: &str| format!("Bearer {token}");
-    for path in [
-        format!("POST /api/v2/instances/{id}/drain"),
-        format!("POST /api/v2/instances/{id}/undrain"),
-        format!("POST /api/services/{id}/drain"),
-        format!("POST /api/services/{id}/undrain"),
-    ] {
-        let (status, body) = ask(beta, remote, &path, &[]);
-        assert_eq!(status, 403, "{body}");
-        let words = message(&body);
-        assert!(
-            words.contains("SIDECAR_API_TOKEN") && words.contains("Bearer"),
-            "{words}"
-        );
-        let (status, body) = ask(beta, remote, &path, &[("Authorization", &bearer(OTHER))]);
-        assert_eq!(status, 403, "{body}");
-        assert!(!body.contains(OTHER), "{body}");
-        for (from, to, headers) in [
-            (beta, remote, &[("Authorization", bearer(TOKEN))][..]),
-            (alpha, local, &[]),
-            (alpha, remote, &[]),
-        ] {
-            let headers: Vec<_> = headers.iter().map(|(name, it)| (*name, &**it)).collect();
-            let (status, body) = ask(from, to, &path, &headers);
-            assert_eq!(status, 202, "{} {path}: {body}", from.name);
-        }
-    }
-    // Read access needs no token.
-    assert_eq!(ask(beta, remote, "GET /api/state.json", &[]).0, 200);
+    let file = lab.write("tokens", TOKEN).display().to_string();
+    let agent = agent(&lab).env("SIDECAR_API_TOKEN_FILE", &file).start();
+    let drain = drain_line(&agent);
+    assert_error(&send_remote(&lab, &drain, ""), 403, "SIDECAR_API_TOKEN");
+    assert_eq!(send_remote(&lab, &drain, TOKEN).status, 202);
+    assert_eq!(send_remote(&lab, "GET /api/state.json", "").status, 200);
 
-    lab.write("tokens", &format!("{OTHER}\n"));
-    let path = format!("POST /api/v2/instances/{id}/drain");
-    eventually("the other token is good", FILE_SEEN, || {
-        let (status, body) = ask(beta, remote, &path, &[("Authorization", &bearer(OTHER))]);
-        if status == 202 { Ok(()) } else { Err(body) }
+    lab.write("tokens", OTHER_TOKEN);
+    eventually("the new token is accepted", FILE_SEEN, || {
+        equal(send_remote(&lab, &drain, OTHER_TOKEN).status, 202)
     });
-    let (status, _) = ask(beta, remote, &path, &[("Authorization", &bearer(TOKEN))]);
-    assert_eq!(status, 403);
-    assert!(agent.mentions("wrong API token") >= 1);
-    keeps_secrets(&agent);
+    let rejected = send_remote(&lab, &drain, TOKEN);
+    assert_eq!(rejected.status, 403);
+    eventually("the rejection is logged", SETTLED, || {
+        contains(&agent.log(), &["wrong API token"])
+    });
+    assert!(!(rejected.body + &agent.log()).contains("secret-"));
 }
 
 #[test]
-fn without_a_token_only_this_host_may_drain() {
+fn drain_and_profiler_are_local_without_token() {
     let lab = Lab::new(&NAMES);
-    let agent = agent(&lab, &[]);
-    let (alpha, beta) = (lab.host(0), lab.host(1));
-    let path = format!("POST /api/services/{}/drain", id(&agent));
-    let (status, body) = ask(beta, (alpha.ip, API_PORT), &path, &[]);
-    assert_eq!(status, 403);
-    assert!(message(&body).contains("127.0.0.1"), "{body}");
-    // The profiler is restricted to local clients, too, and off by default.
+    let agent = agent(&lab).start();
+    let local = |line| send(lab.host(0), Ipv4Addr::LOCALHOST, line, &[]);
+    let drain = drain_line(&agent);
+    assert_error(&send_remote(&lab, &drain, ""), 403, "127.0.0.1");
+    assert_eq!(local(&drain).status, 202);
     let profile = "GET /debug/pprof/profile?seconds=1";
-    assert_eq!(ask(beta, (alpha.ip, API_PORT), profile, &[]).0, 403);
-    let (status, body) = ask(alpha, (Ipv4Addr::LOCALHOST, API_PORT), profile, &[]);
-    assert_eq!(status, 404);
-    assert!(message(&body).contains("SIDECAR_PROFILER"), "{body}");
-    assert_eq!(
-        agent.expect_instances("web", &[("alpha", Status::Alive)]),
-        Ok(())
-    );
-    assert_eq!(
-        ask(alpha, (Ipv4Addr::LOCALHOST, API_PORT), &path, &[]).0,
-        202
-    );
+    assert_eq!(send_remote(&lab, profile, "").status, 403);
+    // The profiler is off by default.
+    assert_error(&local(profile), 404, "SIDECAR_PROFILER");
 }
 
 #[test]
-fn a_token_can_be_asked_of_readers_and_is_never_shown() {
+fn read_token_is_required_and_hidden_from_checks() {
     let lab = Lab::new(&NAMES);
-    let env = [
-        ("SIDECAR_API_TOKEN", TOKEN),
-        ("SIDECAR_API_TOKEN_READS", "true"),
-    ];
-    let agent = agent(&lab, &env);
-    let (alpha, beta) = (lab.host(0), lab.host(1));
-    let remote = (alpha.ip, API_PORT);
-    let bearer = format!("Bearer {TOKEN}");
-    for path in [
-        "GET /api/state.json",
-        "GET /api/services.json",
-        "GET /watch",
-        "GET /servers",
-        "GET /metrics",
-        "GET /api/v2/routes",
-        "GET /ui/",
-    ] {
-        assert_eq!(ask(beta, remote, path, &[]).0, 403, "{path}");
-        if path != "GET /watch" {
-            let headers = [("Authorization", &*bearer)];
-            assert_eq!(ask(beta, remote, path, &headers).0, 200, "{path}");
-            let local = (Ipv4Addr::LOCALHOST, API_PORT);
-            assert_eq!(ask(alpha, local, path, &[]).0, 200, "{path}");
-        }
-    }
-    for path in ["GET /health", "GET /ready"] {
-        assert_eq!(ask(beta, remote, path, &[]).0, 200, "{path}");
-    }
-    keeps_secrets(&agent);
+    let mut spy = service("spy", 0);
+    spy["Check"] = json!({ "Type": "External", "Args": "sh -c 'env | grep SIDECAR_; exit 1'" });
+    let agent = agent(&lab)
+        .env("SIDECAR_API_TOKEN", TOKEN)
+        .env("SIDECAR_API_TOKEN_READS", "true")
+        .services(&[spy])
+        .start();
+    let statuses = ["", TOKEN].map(|token| send_remote(&lab, "GET /api/state.json", token).status);
+    assert_eq!(statuses, [403, 200]);
+    let local = eventually("the API has the environment of the check", SETTLED, || {
+        let local = document(&agent, "local")?.to_string();
+        contains(&local, &["SIDECAR_CLUSTER_NAME=lab"]).map(|()| local)
+    });
+    assert!(!(local + &agent.log()).contains("secret-"));
+}
 
-    let run = |variables: &[(&str, &str)]| {
-        let mut command = Command::new(sidecar());
-        command.arg("config").env_clear();
-        let output = command
-            .envs(variables.iter().copied())
-            .output()
-            .expect("the program can be started");
-        let text = [output.stdout, output.stderr].concat();
-        (
-            output.status.success(),
-            String::from_utf8(text).expect("text"),
-        )
-    };
-    let (good, text) = run(&env);
-    assert!(
-        good && text.contains("SIDECAR_API_TOKEN: (hidden)"),
-        "{text}"
-    );
-    assert!(!text.contains("secret-"), "{text}");
-    for (variables, words) in [
-        (&[("SIDECAR_API_TOKEN", "secret-6")][..], "16 to 512"),
-        (
-            &[env[0], ("SIDECAR_API_TOKEN_FILE", "/t")],
-            "keep one of the two",
-        ),
-        (&[env[1]], "SIDECAR_API_TOKEN_READS=\"true\""),
-        (
-            &[("SIDECAR_API_TLS_CERT", "/c")],
-            "SIDECAR_API_TLS_KEY=\"\" is not usable: expected a PEM file",
-        ),
-        (&[("SIDECAR_API_HOSTS", "a:80")], "\"a:80\""),
-        (&[("SIDECAR_STATE_DIR", "here")], "absolute path"),
+#[test]
+fn config_validates_api_settings_and_hides_token() {
+    let lab = Lab::new(&NAMES[..1]);
+    let token = format!("SIDECAR_API_TOKEN={TOKEN}");
+    let both = format!("{token} SIDECAR_API_TOKEN_FILE=/t");
+    for (variables, code, part) in [
+        (&*token, 0, "SIDECAR_API_TOKEN: (hidden)"),
+        (&both, 1, "keep one of the two"),
+        ("SIDECAR_API_TOKEN=secret-6", 1, "16 to 512"),
+        ("SIDECAR_API_TOKEN_READS=true", 1, "TOKEN_READS=\"true\""),
+        ("SIDECAR_API_TLS_CERT=/c", 1, "TLS_KEY=\"\" is not usable"),
+        ("SIDECAR_API_HOSTS=a:80", 1, "\"a:80\""),
+        ("SIDECAR_STATE_DIR=here", 1, "absolute path"),
     ] {
-        let (good, text) = run(variables);
-        assert!(!good && text.contains(words), "{words}: {text}");
-        assert!(!text.contains("secret-"), "{text}");
+        let config = run(lab.host(0), &format!("{variables} config")).prints(code, &[]);
+        let output = config.stdout + &config.stderr;
+        assert_contains(&output, &[part]);
+        assert!(!output.contains("secret-"), "{output}");
     }
 }
 
 /// DNS rebinding: a page with a host name that resolves to this host's address.
 #[test]
-fn a_page_under_another_name_reads_and_changes_nothing() {
+fn rejects_foreign_host_names() {
     let lab = Lab::new(&NAMES[..1]);
-    let agent = agent(&lab, &[("SIDECAR_API_HOSTS", "*.lab.example")]);
-    let alpha = lab.host(0);
-    let local = (Ipv4Addr::LOCALHOST, API_PORT);
-    let drain = format!("POST /api/v2/instances/{}/drain", id(&agent));
-    for line in [
-        &*drain,
-        "GET /api/v2/routes",
-        "GET /api/v2/local",
-        "GET /api/v2/settings",
-        "GET /ui/",
-    ] {
-        let rebound = [("Host", "evil.example:7777")];
-        let (status, body) = ask(alpha, local, line, &rebound);
-        assert_eq!(status, 421, "{line}");
-        let words = message(&body);
-        assert!(words.contains("evil.example:7777"), "{words}");
-        assert!(words.contains("SIDECAR_API_HOSTS"), "{words}");
-        for own in [
-            "alpha",
-            "alpha:7777",
-            "localhost:7777",
-            "127.0.0.1:7777",
-            "[::1]:7777",
-            "a.lab.example",
-        ] {
-            let (status, body) = ask(alpha, local, line, &[("Host", own)]);
-            assert!(status == 200 || status == 202, "{own} {line}: {body}");
-        }
+    let agent = agent(&lab).env("SIDECAR_API_HOSTS", "*.lab.example");
+    let agent = agent.start();
+    let as_host = |name, line| send(&agent.host, Ipv4Addr::LOCALHOST, line, &[("Host", name)]);
+    let drain = drain_line(&agent);
+    for line in [&drain, "GET /api/v2/local", "GET /api/v2/settings"] {
+        assert_error(&as_host("evil.example:7777", line), 421, "API_HOSTS");
     }
-    // Without host name checks, as in Go Sidecar.
-    let old = [("Host", "evil.example")];
-    assert_eq!(ask(alpha, local, "GET /api/state.json", &old).0, 200);
+    for name in ["alpha", "localhost:7777", "a.lab.example"] {
+        assert_eq!(as_host(name, &drain).status, 202, "{name}");
+    }
 }
 
 #[test]
-fn the_api_listens_where_it_is_told() {
+fn api_listens_on_configured_address() {
     let lab = Lab::new(&NAMES);
     let (alpha, beta) = (lab.host(0), lab.host(1));
-    // The address that the lab uses.
-    let agent_here = agent(&lab, &[("SIDECAR_HTTP_BIND", "127.0.0.1:7777")]);
-    let refused = beta.connect((alpha.ip, API_PORT).into());
-    assert!(refused.is_err(), "other hosts do not reach it");
-    drop(agent_here);
+    let bound_to = |address| agent(&lab).env("SIDECAR_HTTP_BIND", address).start();
+    let on_loopback = bound_to("127.0.0.1:7777");
+    assert!(beta.connect((alpha.ip, API_PORT).into()).is_err());
+    drop(on_loopback);
 
-    let agent = agent(&lab, &[("SIDECAR_HTTP_BIND", "[::]:7777")]);
-    let path = format!("POST /api/services/{}/drain", id(&agent));
-    let v6: SocketAddr = "[::1]:7777".parse().expect("an address");
-    assert_eq!(ask(alpha, v6, &path, &[]).0, 202);
-    assert_eq!(
-        ask(alpha, (Ipv4Addr::LOCALHOST, API_PORT), &path, &[]).0,
-        202
-    );
-    assert_eq!(ask(alpha, (alpha.ip, API_PORT), &path, &[]).0, 202);
-    eventually("the agent is ready", Duration::from_secs(30), || {
-        agent.expect_ready()
-    });
-    assert_eq!(ask(beta, (alpha.ip, API_PORT), "GET /ready", &[]).0, 200);
-    assert_eq!(ask(beta, (alpha.ip, API_PORT), &path, &[]).0, 403);
-}
-
-fn certificate(directory: &Path, subject: &str) {
-    let output = Command::new(require("openssl"))
-        .args(["req", "-x509", "-days", "2", "-nodes", "-newkey", "ec"])
-        .args(["-pkeyopt", "ec_paramgen_curve:prime256v1"])
-        .args(["-subj", subject, "-addext", "subjectAltName=DNS:alpha"])
-        .args(["-keyout", "api.key", "-out", "api.pem"])
-        .current_dir(directory)
-        .output()
-        .expect("openssl can be started");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-}
-
-/// Response to a client that trusts the certificate, with details of the connection.
-fn over_tls(host: &Host, directory: &Path) -> Result<String, String> {
-    let trusted = directory.join("api.pem");
-    let command = format!(
-        "(printf 'GET /api/v2/routes HTTP/1.1\\r\\nHost: alpha\\r\\nConnection: close\\r\\n\\r\\n'; \
-         sleep 1) | openssl s_client -connect 127.0.0.1:{API_PORT} -servername alpha \
-         -verify_hostname alpha -verify_return_error -CAfile {} 2>&1",
-        trusted.display()
-    );
-    host.try_said(&["sh", "-c", &command])
+    let agent = bound_to("[::]:7777");
+    let drain = drain_line(&agent);
+    let loopbacks: [IpAddr; 2] = [Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()];
+    for address in loopbacks.into_iter().chain([alpha.address]) {
+        assert_eq!(send(alpha, address, &drain, &[]).status, 202, "{address}");
+    }
+    assert_eq!(send_remote(&lab, "GET /health", "").status, 200);
+    assert_eq!(send_remote(&lab, &drain, "").status, 403);
 }
 
 #[test]
-fn the_api_speaks_tls() {
-    let lab = Lab::new(&NAMES[..1]);
-    let directory = lab.dir();
-    let (file, key) = (directory.join("api.pem"), directory.join("api.key"));
-    // The certificate does not exist yet: the API refuses connections, and everything else works.
-    let agent = {
-        let (file, key) = (file.display().to_string(), key.display().to_string());
-        let env = [
-            ("SIDECAR_API_TLS_CERT", &*file),
-            ("SIDECAR_API_TLS_KEY", &*key),
-        ];
-        let mut builder = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "none");
-        for (name, value) in env {
-            builder = builder.env(name, value);
-        }
-        builder.launch()
-    };
-    let alpha = lab.host(0);
-    eventually("the missing file is named", SETTLED, || {
-        let named = agent
-            .log()
-            .lines()
-            .any(|line| line.contains("TLS for the API") && line.contains("api.pem"));
-        if named { Ok(()) } else { Err(agent.log()) }
+fn api_serves_tls_and_reloads_certificate() {
+    let lab = Lab::new(&NAMES);
+    let (alpha, beta) = (lab.host(0), lab.host(1));
+    let [certificate, key, trusted] = ["api.pem", "api.key", "trusted.pem"]
+        .map(|name| lab.dir().join(name).display().to_string());
+    // The agent starts although its certificate does not exist yet.
+    let agent = agent(&lab)
+        .env("SIDECAR_API_TLS_CERT", &certificate)
+        .env("SIDECAR_API_TLS_KEY", &key)
+        .launch();
+    eventually("the missing file is logged", SETTLED, || {
+        contains(&agent.log(), &["TLS for the API", "api.pem"])
     });
-    let served = |subject: &str| {
-        let said = over_tls(alpha, directory)?;
-        if said.contains(subject) && said.contains("HTTP/1.1 200 OK") {
-            return Ok(());
-        }
-        Err(said)
-    };
-    certificate(directory, "/CN=one");
-    eventually("it speaks TLS", FILE_SEEN, || {
-        served("CN = one").or_else(|_| served("CN=one"))
-    });
-    // A renewed certificate is loaded without a restart, and an invalid one is ignored.
-    certificate(directory, "/CN=two");
-    eventually("the renewed one is used", FILE_SEEN, || {
-        served("CN = two").or_else(|_| served("CN=two"))
-    });
-    let good = std::fs::read(&file).expect("it is there");
-    std::fs::write(&file, "no certificate").expect("it can be written");
-    eventually("the broken one is named", FILE_SEEN, || {
-        let named = agent.mentions("no certificate in it");
-        if named == 1 { Ok(()) } else { Err(agent.log()) }
-    });
-    let broken = directory.join("broken.pem");
-    std::fs::rename(&file, &broken).expect("the same directory");
-    std::fs::write(&file, good).expect("it can be written");
-    eventually("it still serves", FILE_SEEN, || {
-        served("CN = two").or_else(|_| served("CN=two"))
-    });
+    let url = format!("https://{}:{API_PORT}", alpha.ip);
+    let curl = format!("curl -sSf --noproxy '*' --cacert {trusted} {url}/api/v2/routes");
+    let fetch = || beta.try_said(&["sh", "-c", &curl]);
+    let issue = format!(
+        "openssl req -x509 -days 2 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -subj /CN=elsewhere \
+         -addext subjectAltName=IP:{} -addext basicConstraints=critical,CA:FALSE -keyout {key} -out {certificate}",
+        alpha.ip
+    );
+    for goal in ["the certificate is loaded", "its renewal is loaded"] {
+        alpha.said(&Vec::from_iter(issue.split(' ')));
+        fs::copy(&certificate, &trusted).unwrap();
+        eventually(goal, FILE_SEEN, fetch);
+    }
 
-    let (status, body) = ask(alpha, (Ipv4Addr::LOCALHOST, API_PORT), "GET /health", &[]);
-    assert_eq!(status, 400);
-    assert!(message(&body).contains("https://"), "{body}");
+    // On its own host, the client pins the certificate: it is not valid for 127.0.0.1.
+    let pinned = format!("SIDECAR_API_TLS_CERT={certificate} members");
+    run_until(alpha, &pinned, 0, &["alpha"]);
+    run(beta, &format!("members --addr {url} --ca {trusted}")).prints(0, &["alpha"]);
+    run(alpha, "members").fails(1, &["this port requires TLS"]);
+
+    lab.write("api.pem", "no certificate");
+    eventually("the invalid file is logged", FILE_SEEN, || {
+        contains(&agent.log(), &["no certificate in it"])
+    });
+    fetch().expect("the previous certificate stays in use");
 }

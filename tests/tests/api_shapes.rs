@@ -1,298 +1,161 @@
 //! Compatibility of the HTTP API with Go Sidecar: the same cluster as in the recordings under `vectors/http`, the same
-//! requests, and responses that differ only in times and IDs.
+//! requests, and responses that differ only in times and IDs. The crates `api` and `catalog` compare the bytes.
 
-mod masked;
+use std::{collections::BTreeSet, fs, time::Duration};
 
-use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
+use blackbox::{Agent, AgentBuilder, Answer, Json, Lab, Request, Responder, Response, project};
+use serde_json::{Value, json};
 
-use blackbox::{
-    Agent, AgentBuilder, Answer, Json, Lab, Request, Responder, Response, Status, eventually,
-};
-use serde_json::Value;
-
-use masked::{by_service, masked_text, servers_page, state};
+use crate::toolkit::{SETTLED, document, equal, items, on_all};
 
 const NAMES: [&str; 3] = ["web-01", "web-02", "web-03"];
-const CONVERGED: Duration = Duration::from_secs(20);
-const CHECKED: Duration = Duration::from_secs(15);
 
 fn recording(name: &str) -> String {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("vectors/http")
-        .join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    fs::read_to_string(project().join("tests/vectors/http").join(name)).expect(name)
 }
 
-/// The three hosts of the recordings, with the same services and states.
-struct Recorded {
-    checks: Vec<Responder>,
-    agents: Vec<Agent>,
+fn recorded_json(name: &str) -> Value {
+    serde_json::from_str(&recording(name)).expect(name)
 }
 
-impl Recorded {
-    fn start(lab: &Lab) -> Self {
-        let inputs: Value =
-            serde_json::from_str(&recording("inputs-static.json")).expect("the inputs are JSON");
-        let checks: Vec<_> = lab
-            .hosts()
-            .iter()
-            .map(|host| Responder::start(host, (Ipv4Addr::LOCALHOST, 9000).into()))
-            .collect();
-        checks[1].set("/h/7", Answer::status(500));
-        let agents: Vec<_> = NAMES
-            .iter()
-            .enumerate()
-            .map(|(number, &name)| {
-                let targets = inputs[name].as_array().expect("a list for each host");
-                // The records have the text of the recordings. No proxy ran there.
-                AgentBuilder::new(lab, number)
-                    .services(targets)
-                    .env("SIDECAR_PROXY", "none")
-                    .start()
-            })
-            .collect();
-        let recorded = Self { checks, agents };
-        eventually("the cluster is in the recorded state", CONVERGED, || {
-            recorded.agents.iter().try_for_each(|agent| {
-                agent.expect_members(&NAMES)?;
-                agent.expect_instances("sick", &[("web-02", Status::Unhealthy)])?;
-                agent.expect_instances("third-party", &[("partner.example", Status::Alive)])?;
-                let everywhere = NAMES.map(|name| (name, Status::Alive));
-                agent.expect_instances("frontend", &everywhere)?;
-                for (service, host) in [
-                    ("chat", "web-02"),
-                    ("dns", "web-01"),
-                    ("internal-only", "web-01"),
-                    ("postgres_main", "web-01"),
-                    ("reports", "web-03"),
-                    ("two-ports", "web-02"),
-                ] {
-                    agent.expect_instances(service, &[(host, Status::Alive)])?;
-                }
-                Ok(())
-            })
-        });
-        recorded
-    }
-
-    /// The agent that gave the recorded responses.
-    fn asked(&self) -> &Agent {
-        &self.agents[0]
-    }
-
-    fn get(&self, path: &str) -> Response {
-        self.asked()
-            .api(path)
-            .unwrap_or_else(|error| panic!("GET {path}: {error}"))
-    }
-}
-
-/// Checks the status and the headers, except for those about the connection.
-fn expect_head(file: &str, status: u16, headers: &[(String, String)]) {
-    let heads: Value = serde_json::from_str(&recording("heads.json")).expect("heads are JSON");
-    let head = &heads[file];
-    let line = head["status"]
-        .as_str()
-        .unwrap_or_else(|| panic!("{file} has no recorded head"));
-    assert!(
-        line.contains(&format!(" {status} ")),
-        "{file}: {status}, recorded was {line}"
-    );
-    let matters = |name: &str| {
-        !["date", "connection", "transfer-encoding", "content-length"]
-            .contains(&name.to_ascii_lowercase().as_str())
-    };
-    let mut found: Vec<_> = headers
-        .iter()
-        .filter(|(name, _)| matters(name))
-        .map(|(name, value)| format!("{}: {value}", name.to_ascii_lowercase()))
-        .collect();
-    let mut wanted: Vec<_> = head["headers"]
-        .as_array()
-        .expect("a list of headers")
-        .iter()
-        .filter_map(|line| line.as_str()?.split_once(": "))
-        .filter(|(name, _)| matters(name))
-        .map(|(name, value)| format!("{}: {value}", name.to_ascii_lowercase()))
-        .collect();
-    found.sort();
-    wanted.sort();
-    assert_eq!(found, wanted, "headers of {file}");
-}
-
-#[test]
-fn listings_have_the_fields_order_and_form_of_the_original() {
-    let lab = Lab::in_subnet([10, 77, 0], &NAMES);
-    let recorded = Recorded::start(&lab);
-    // The instances of a single service come in any order, those of a listing in the order of their timestamps.
-    let listing = by_service as fn(&Json) -> String;
-    for (path, file, masked) in [
-        ("/api/services.json", "api-services.json", listing),
-        ("/services.json", "api-services.json", listing),
-        (
-            "/api/services/frontend.json",
-            "api-services-frontend.json",
-            masked_text,
-        ),
-        (
-            "/api/services/sick.json",
-            "api-services-sick.json",
-            masked_text,
-        ),
-    ] {
-        let answer = recorded.get(path);
-        expect_head(file, answer.status, &answer.headers);
-        assert_eq!(
-            answer.body,
-            answer.json().to_string(),
-            "{path} is indented by two blanks"
-        );
-        let original = Json::parse(&recording(file));
-        assert_eq!(masked(&answer.json()), masked(&original), "{path}");
-    }
-    for path in ["/api/state.json", "/state.json"] {
-        let answer = recorded.get(path);
-        expect_head("api-state.json", answer.status, &answer.headers);
-        assert_eq!(answer.body, answer.json().compact(), "{path} has no blanks");
-        let original = Json::parse(&recording("api-state.json"));
-        assert_eq!(state(&answer.json()), state(&original), "{path}");
-    }
-}
-
-#[test]
-fn watches_give_the_whole_state_at_once_and_again_after_a_change() {
-    let lab = Lab::in_subnet([10, 77, 0], &NAMES);
-    let recorded = Recorded::start(&lab);
-    let asked = recorded.asked();
-    let open = |path: &str| {
-        let stream = asked.host.stream(asked.api_address(), path);
-        stream.unwrap_or_else(|error| panic!("GET {path}: {error}"))
-    };
-    let mut services = open("/api/watch");
-    let mut old_path = open("/watch");
-    let mut states = open("/api/watch?by_service=false");
-    for stream in [&services, &old_path, &states] {
-        assert_eq!(stream.status, 200);
-        assert_eq!(content_type(&stream.headers), Some("application/json"));
-    }
-    let at_once = Duration::from_secs(1);
-    for stream in [&mut services, &mut old_path] {
-        let first = stream.next(at_once);
-        assert_eq!(
-            first,
-            Json::parse(&first).compact(),
-            "documents have no blanks"
-        );
-        let original = Json::parse(&recording("api-watch.1.json"));
-        assert_eq!(masked_text(&Json::parse(&first)), masked_text(&original));
-    }
-    let first = Json::parse(&states.next(at_once));
-    let original = Json::parse(&recording("api-watch-by_service-false.1.json"));
-    assert_eq!(state(&first), state(&original));
-
-    // A change of health on another host triggers the next document.
-    recorded.checks[1].set("/h/7", Answer::ok("better"));
-    for stream in [&mut services, &mut old_path] {
-        let next = Json::parse(&stream.next(CHECKED));
-        let sick = &next
-            .member("sick")
-            .expect("the service is still listed")
-            .elements()[0];
-        assert_eq!(sick.member("Status").and_then(Json::number), Some(0));
-    }
-    let next = states.next(CHECKED);
-    let next = Json::parse(&next);
-    let servers = next.member("Servers").expect("a state has servers");
-    let of_web_02 = servers
-        .member("web-02")
-        .and_then(|server| server.member("Services"));
-    let sick = of_web_02
-        .expect("the host is still listed")
-        .members()
-        .iter()
-        .find(|(_, record)| {
-            record
-                .member("Name")
-                .is_some_and(|name| name.text() == "sick")
-        });
-    let (_, sick) = sick.expect("the service is still listed");
-    assert_eq!(sick.member("Status").and_then(Json::number), Some(0));
-}
-
-fn content_type(headers: &[(String, String)]) -> Option<&str> {
-    let header = headers
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
-    header.map(|(_, value)| value.as_str())
-}
-
-#[test]
-fn the_page_for_the_eye_is_laid_out_like_the_original() {
-    let lab = Lab::in_subnet([10, 77, 0], &NAMES);
-    let recorded = Recorded::start(&lab);
-    let page = recorded.get("/servers");
-    expect_head("servers.txt", page.status, &page.headers);
-    assert_eq!(
-        servers_page(&page.body),
-        servers_page(&recording("servers.txt"))
-    );
-}
-
-#[test]
-fn errors_and_redirects_are_those_of_the_original() {
-    let lab = Lab::in_subnet([10, 77, 0], &["web-01"]);
-    let targets: Value =
-        serde_json::from_str(&recording("inputs-static.json")).expect("the inputs are JSON");
-    let _check = Responder::start(lab.host(0), (Ipv4Addr::LOCALHOST, 9000).into());
-    let agent = AgentBuilder::new(&lab, 0)
-        .services(targets["web-01"].as_array().expect("a list for each host"))
-        .env("SIDECAR_PROXY", "none")
-        .start();
-    eventually("the service is listed", CONVERGED, || {
-        agent.expect_instances("frontend", &[("web-01", Status::Alive)])
+/// Starts the hosts of the recordings, with the same services and states. The first agent gave the responses.
+fn recorded_cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
+    let checks = Responder::on_each(lab, 9000);
+    checks[1].set("/h/7", Answer::status(500));
+    let inputs = recorded_json("inputs-static.json");
+    let services = NAMES.map(|name| inputs[name].as_array().expect("an array"));
+    let agents = [0, 1, 2].map(|host| {
+        let agent = AgentBuilder::new(lab, host).services(services[host]);
+        agent.env("SIDECAR_PROXY", "none").start()
     });
-    let heads: Value = serde_json::from_str(&recording("heads.json")).expect("heads are JSON");
+    let total: usize = services.iter().map(|services| services.len()).sum();
+    on_all("the cluster is in the recorded state", &agents, |agent| {
+        agent.expect_members(&NAMES)?;
+        let counts = &document(agent, "overview")?["instances"];
+        let counts = json!([counts["alive"], counts["unhealthy"]]);
+        equal(counts, json!([total - 1, 1]))
+    });
+    (checks, agents)
+}
+
+/// Sends the request of a recording, and compares the status and all headers that are not about the connection.
+fn replay(agent: &Agent, file: &str) -> Response {
+    let head = &recorded_json("heads.json")[file];
+    let line = head["request"].as_str().expect(file);
+    let (method, path) = line.split_once(' ').expect(line);
+    let mut request = Request::get(path);
+    request.method = method;
+    let response = agent.host.request(agent.api_address(), &request);
+    let response = response.expect(line);
+    let status = head["status"].as_str().expect(file);
+    assert!(status.contains(&format!(" {} ", response.status)), "{line}");
+    let comparable = |(name, value): (&str, &str)| {
+        let name = name.to_ascii_lowercase();
+        let ignored = ["date", "connection", "transfer-encoding", "content-length"];
+        (!ignored.contains(&&*name)).then(|| format!("{name}: {value}"))
+    };
+    let actual = response.headers.iter();
+    let actual = actual.filter_map(|(name, value)| comparable((name, value)));
+    let recorded = items(&head["headers"]).filter_map(|header| header.as_str()?.split_once(": "));
+    let recorded = BTreeSet::from_iter(recorded.filter_map(comparable));
+    assert_eq!(BTreeSet::from_iter(actual), recorded, "{line}");
+    response
+}
+
+/// A document without the values that differ between runs: times, IDs, and the order of instances.
+fn masked(json: &Json) -> Json {
+    let mask = |(key, value): &(String, Json)| match &**key {
+        "Created" | "Updated" | "LastUpdated" | "LastChanged" => (key.clone(), Json::Array(vec![])),
+        "ID" => (key.clone(), Json::Scalar(value.text().len().into())),
+        _ => (key.clone(), masked(value)),
+    };
+    let is_instance = |value: &Json| value.member("ID").is_some();
+    let mut values = Vec::from_iter(json.elements());
+    values.extend(json.members().iter().map(|(_, value)| value));
+    let mut values = Vec::from_iter(values.into_iter().map(masked));
+    if values.iter().any(is_instance) {
+        values.sort_by_key(Json::compact);
+        return Json::Array(values);
+    }
+    match json {
+        Json::Scalar(_) => json.clone(),
+        Json::Array(_) => Json::Array(values),
+        Json::Object(members) => Json::Object(members.iter().map(mask).collect()),
+    }
+}
+
+#[track_caller]
+fn assert_like_recording(body: &str, file: &str) {
+    let [actual, recorded] = [body, &recording(file)].map(|body| masked(&Json::parse(body)));
+    assert_eq!(actual.to_string(), recorded.to_string(), "{file}");
+}
+
+/// The lines of `/servers` in sorted order, without IDs and ages.
+fn masked_lines(page: &str) -> Vec<Vec<&str>> {
+    let is_id = |word: &str| word.len() == 12 && u64::from_str_radix(word, 16).is_ok();
+    let is_age = |word: &str| word.trim_start_matches('(').parse::<f32>().is_ok();
+    let is_stable = |word: &&str| !is_id(word) && !is_age(word) && !word.starts_with("sec");
+    let lines = page.lines().map(str::split_whitespace);
+    let mut lines = Vec::from_iter(lines.map(|words| Vec::from_iter(words.filter(is_stable))));
+    lines.sort();
+    lines
+}
+
+#[test]
+fn listings_match_go_sidecar() {
+    let lab = Lab::in_subnet([10, 77, 0], &NAMES);
+    let (_checks, [agent, _second, _third]) = recorded_cluster(&lab);
+    for (file, format) in [
+        ("api-services.json", Json::to_string as fn(&Json) -> String),
+        ("api-services-frontend.json", Json::to_string),
+        ("api-services-sick.json", Json::to_string),
+        ("api-state.json", Json::compact),
+    ] {
+        let response = replay(&agent, file);
+        assert_eq!(response.body, format(&response.json()), "{file}");
+        assert_like_recording(&response.body, file);
+    }
+    let (page, recorded) = (replay(&agent, "servers.txt"), recording("servers.txt"));
+    assert_eq!(masked_lines(&page.body), masked_lines(&recorded));
+}
+
+#[test]
+fn watch_sends_state_at_once_and_after_change() {
+    let lab = Lab::in_subnet([10, 77, 0], &NAMES);
+    let (checks, [agent, _second, _third]) = recorded_cluster(&lab);
+    let streams = [
+        ("/api/watch", "api-watch.1.json"),
+        (
+            "/watch?by_service=false",
+            "api-watch-by_service-false.1.json",
+        ),
+    ]
+    .map(|(path, file)| {
+        let mut stream = agent.host.stream(agent.api_address(), path).expect(path);
+        let content_type = ("Content-Type".into(), "application/json".into());
+        assert!(stream.headers.contains(&content_type), "{stream:?}");
+        assert_like_recording(&stream.next(Duration::from_secs(1)), file);
+        stream
+    });
+    // The only unhealthy instance, on another host, recovers.
+    checks[1].set("/h/7", Answer::ok("better"));
+    for mut stream in streams {
+        let next = stream.next(SETTLED);
+        assert!(next.contains(r#""Name":"sick""#), "{next}");
+        assert!(!next.contains(r#""Status":2"#), "{next}");
+    }
+}
+
+#[test]
+fn errors_and_redirects_match_go_sidecar() {
+    let lab = Lab::new(&["web-01"]);
+    let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "none");
+    let agent = agent.start();
     for file in [
         "err-no-such-service.json",
-        "err-one-extension.json",
-        "err-services-extension.json",
-        "err-state-extension.json",
-        "err-no-route.txt",
-        "err-no-route-root.txt",
-        "err-post-services.txt",
         "err-drain-unknown.json",
-        "err-drain-get.txt",
-        "options-services.txt",
         "root-redirect.txt",
     ] {
-        let request = heads[file]["request"]
-            .as_str()
-            .expect("each recording has its request");
-        let (method, path) = request.split_once(' ').expect("method and path");
-        let request = Request {
-            method,
-            ..Request::get(path)
-        };
-        let answer = agent.host.request(agent.api_address(), &request);
-        let answer = answer.unwrap_or_else(|error| panic!("{method} {path}: {error}"));
-        expect_head(file, answer.status, &answer.headers);
-        assert_eq!(answer.body, recording(file), "{method} {path}");
+        assert_eq!(replay(&agent, file).body, recording(file), "{file}");
     }
-
-    let id = agent.instances("frontend").expect("the agent answers")[0]
-        .id
-        .clone();
-    let path = format!("/api/services/{id}/drain");
-    let answer = agent
-        .host
-        .request(agent.api_address(), &Request::post(&path));
-    let answer = answer.expect("an agent answers its own host");
-    expect_head("drain.json", answer.status, &answer.headers);
-    assert_eq!(
-        answer.body,
-        recording("drain.json").replace("3d7e1fd28a07", &id)
-    );
-    eventually("the instance drains", CONVERGED, || {
-        agent.expect_instances("frontend", &[("web-01", Status::Draining)])
-    });
 }

@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, io::Read as _, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Lab, LegacyPeer, Line, Network, PROXY_IP, Shop, Timing,
-    caller::SLOW_FACTOR, eventually, haproxy_target, protocols::Protocol, sidecar,
+    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Shop, Timing, caller::SLOW_FACTOR,
+    eventually, haproxy_target, protocols::Protocol, sidecar,
 };
-use rustix::process::Signal;
 use serde_json::{Value, json};
+
+use crate::toolkit::{assert_contains, document, ensure, equal, go_sidecar, items, run, stop};
 
 const PROGRAMS: [&str; 2] = [
     env!("CARGO_BIN_EXE_lab-backend"),
@@ -15,27 +16,16 @@ const PROGRAMS: [&str; 2] = [
 ];
 const SETTLED: Duration = Duration::from_secs(60);
 
-/// Runs a command of the program, and returns its standard output.
-fn run(agent: &Agent, words: &str) -> String {
-    let line = format!("{} {words}", sidecar().display());
-    let output = agent.host.run(&Vec::from_iter(line.split(' ')));
-    String::from_utf8(output.stdout).expect("UTF-8")
-}
-
-fn summary(agent: &Agent) -> Result<Value, String> {
-    let text = run(agent, "top --json --window 1h");
-    serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+fn run_json(agent: &Agent, line: &str) -> Result<Value, String> {
+    let output = run(&agent.host, &format!("{line} --json")).stdout;
+    serde_json::from_str(&output).map_err(|error| format!("{error}: {output}"))
 }
 
 /// Waits until the lines of the map are these: `caller → service: calls, errors, open connections`.
 fn expect_map(agent: &Agent, expected: impl IntoIterator<Item = String>) -> Value {
     let expected = BTreeSet::from_iter(expected);
     eventually("the map has the real callers", SETTLED, || {
-        let summary = summary(agent)?;
+        let summary = run_json(agent, "top --window 1h")?;
         let lines = items(&summary["services"]).flat_map(|service| {
             items(&service["callers"]).map(|caller| {
                 let (kind, name, service) = (&caller["kind"], &caller["name"], &service["name"]);
@@ -45,14 +35,12 @@ fn expect_map(agent: &Agent, expected: impl IntoIterator<Item = String>) -> Valu
         });
         let lines = BTreeSet::from_iter(lines);
         let different = Vec::from_iter(lines.symmetric_difference(&expected));
-        (different.is_empty())
-            .then_some(summary)
-            .ok_or_else(|| format!("only expected or only found: {different:#?}"))
+        ensure(different.is_empty(), different).map(|()| summary)
     })
 }
 
 #[test]
-fn ten_hosts_report_exactly_the_calls_of_the_load_generators() {
+fn ten_hosts_report_exactly_the_generated_calls() {
     let names = Vec::from_iter((1..=10).map(|number| format!("host-{number:02}")));
     let lab = Lab::new(&Vec::from_iter(names.iter().map(String::as_str)));
     let shop = Shop::start(&lab, PROGRAMS, 2);
@@ -79,17 +67,18 @@ fn ten_hosts_report_exactly_the_calls_of_the_load_generators() {
         assert_eq!(service["timed_share"], 1.0);
     }
 
-    let explanation = run(&shop.agents[9], "explain shop-api");
+    let explanation = run(lab.host(9), "explain shop-api").stdout;
     let callers = explanation.split_once("shop-api: callers in the last hour\n");
     let callers = callers.expect(&explanation).1.lines().skip(1).take(2);
     let callers = callers.map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
     let expected = ["service shop-web 20 1 0", "host host-10 20 1 0"];
     assert_eq!(Vec::from_iter(callers), expected, "{explanation}");
-    assert_eq!(run(&shop.agents[0], "top --window 1h").lines().count(), 51);
+    let table = run(lab.host(0), "top --window 1h").stdout;
+    assert_eq!(table.lines().count(), 51);
 }
 
 #[test]
-fn idle_connections_stay_callers_and_hosts_without_figures_are_named() {
+fn lists_idle_callers_and_hosts_without_figures() {
     let lab = Lab::new(&["server", "client", "go"]);
     let program = env!("CARGO_BIN_EXE_lab-protocols");
     let _server = lab.program(0, "server", &[program, "server"]);
@@ -99,20 +88,14 @@ fn idle_connections_stay_callers_and_hosts_without_figures_are_named() {
     let targets = [database, udp, haproxy_target("down", "http", 9, 10_002)];
     let server = AgentBuilder::new(&lab, 0).services(&targets).start();
     let mut client = AgentBuilder::new(&lab, 1).start();
-    let go = LegacyPeer::start(Network::Host(lab.host(2).clone()), "lab", Timing::GO);
-    eventually("Go Sidecar joins", SETTLED, || {
-        go.join((server.host.ip, GOSSIP_PORT).into())
-    });
+    let _go = go_sidecar(&lab, 2, 0, Timing::GO);
     let host = client.host.clone();
     eventually("the instances listen and are routed", SETTLED, || {
         let direct = host.connect((server.host.ip, Protocol::Database.port()).into());
         direct.map_err(|error| error.to_string())?;
-        let proxy = client
-            .api("/api/v2/proxy")
-            .map_err(|error| error.to_string())?;
-        let ready =
-            [r#""listening": true"#, r#""avoided""#].map(|key| proxy.body.matches(key).count());
-        (ready == [3, 3]).then_some(()).ok_or(proxy.body)
+        let proxy = document(&client, "proxy")?.to_string();
+        let ready = [r#""listening":true"#, r#""avoided""#].map(|key| proxy.matches(key).count());
+        ensure(ready == [3, 3], proxy)
     });
 
     let mut pooled = host.connect((PROXY_IP, 10_000).into()).expect("a proxy");
@@ -125,7 +108,7 @@ fn idle_connections_stay_callers_and_hosts_without_figures_are_named() {
     }
     let failed = host.get((PROXY_IP, 10_002).into(), "/").expect("a proxy");
     assert!(failed.status >= 500);
-    let line = |text: &str| format!("host client → {text}");
+    let line = |figures: &str| format!("host client → {figures}");
     let all = ["db: 1, 0, 1", "log: 1, 0, 1", "down: 1, 1, 0"];
     let figures = expect_map(&server, all.map(line));
     let units = items(&figures["services"]).map(|service| &service["unit"]);
@@ -135,31 +118,26 @@ fn idle_connections_stay_callers_and_hosts_without_figures_are_named() {
     );
 
     // The hour of a restarted agent is empty, but its proxy knows the open connections.
-    client.signal(Signal::USR1);
-    client.ends(SETTLED);
+    stop(&mut client);
     client.restart();
     eventually("the pool is a caller", SETTLED, || {
-        let explanation = run(&server, "explain db --json");
-        let explanation: Value = serde_json::from_str(&explanation).expect(&explanation);
+        let explanation = run_json(&server, "explain db")?;
         let callers = &explanation["traffic"]["services"][0]["callers"];
         let pool = json!([{"kind": "host", "name": "client", "total": 0, "per_second": 0.0, "errors": 0, "open": 1}]);
-        (*callers == pool)
-            .then_some(())
-            .ok_or_else(|| callers.to_string())
+        equal(callers, &pool)
     });
 
     let rule = format!(
         "table inet closed {{ chain input {{ type filter hook input priority 0; tcp dport {GOSSIP_PORT} drop; }}; }}"
     );
     host.said(&["nft", &rule]);
-    let explanation = run(&server, "explain db");
-    for note in [
+    let explanation = run(&server.host, "explain db").stdout;
+    let notes = [
         "db: no calls at its ServicePorts in the last hour",
         "client: no figures: no answer in time",
         "go: no figures: its agent does not count traffic",
-    ] {
-        assert!(explanation.contains(note), "{explanation}");
-    }
+    ];
+    assert_contains(&explanation, &notes);
 }
 
 #[test]
@@ -177,12 +155,9 @@ fn top_follows_keys_and_restores_the_terminal() {
             TERM=xterm script -qfc '{session}' {screen}",
         screen = screen.display()
     );
-    let text = lab.host(0).said(&["sh", "-c", &typing]);
-    assert!(
-        text.contains("last 10m on 1 of 1 hosts, by errors"),
-        "{text}"
-    );
-    let (before, after) = text.split_once("\u{1b}[?1049l").expect(&text);
+    let output = lab.host(0).said(&["sh", "-c", &typing]);
+    assert_contains(&output, &["last 10m on 1 of 1 hosts, by errors"]);
+    let (before, after) = output.split_once("\u{1b}[?1049l").expect(&output);
     let modes = before.lines().next().expect("the modes");
     assert_eq!(Vec::from_iter(after.lines()), ["exit 0", modes]);
 }

@@ -39,7 +39,7 @@ const LINES: [(&str, &str); 7] = [
 ];
 
 #[test]
-fn shells_complete_commands_files_and_the_names_of_the_agent() {
+fn shells_complete_commands_files_and_names() {
     let lab = Lab::new(&["alpha"]);
     let agent =
         AgentBuilder::new(&lab, 0).services(&[haproxy_target("orders", "http", 8300, 9500)]);
@@ -63,6 +63,8 @@ fn shells_complete_commands_files_and_the_names_of_the_agent() {
     let path = format!("PATH={directory}:/usr/bin:/bin");
     let home = format!("HOME={directory}");
     let python = require("python3").display().to_string();
+    let env = ["env", "-i", "-C", &directory, &path, &home, "TERM=vt100"];
+    let typist = [&python, "-c", TYPIST, &keys];
     let shells: [&[&str]; 3] = [
         &["bash", "--noprofile"],
         &["zsh", "--no-globalrcs"],
@@ -70,24 +72,11 @@ fn shells_complete_commands_files_and_the_names_of_the_agent() {
     ];
     for shell in shells {
         require(shell[0]);
-        let typist = [
-            "env",
-            "-i",
-            "-C",
-            &directory,
-            &path,
-            &home,
-            "TERM=vt100",
-            &python,
-            "-c",
-            TYPIST,
-            &keys,
-        ];
         // On a busy machine the agent may answer too late for a completion.
         eventually(shell[0], SETTLED, || {
             let typed = lab.write("typed", "");
-            lab.host(0).try_said(&[&typist, shell].concat())?;
-            let typed = fs::read_to_string(typed).expect("it is readable");
+            lab.host(0).try_said(&[&env[..], &typist, shell].concat())?;
+            let typed = fs::read_to_string(typed).expect("the file exists");
             (typed == expected).then_some(()).ok_or(typed)
         });
     }

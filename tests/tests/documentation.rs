@@ -5,15 +5,17 @@ mod limits;
 mod text;
 
 use std::{
-    sync::Arc,
+    path::Path,
     time::{Duration, Instant},
 };
 
 use blackbox::{
-    Engine, IMAGE, Lab, LegacyPeer, LegacyPort, Network, Page, Reader, Responder, Status, Timing,
-    eventually, require, sidecar,
+    Engine, IMAGE, Lab, LegacyPeer, Network, Page, Reader, Responder, Timing, eventually, require,
+    sidecar, stripped,
 };
 use serde_json::{Value, json};
+
+use crate::toolkit::{PORT, SETTLED, contains, ensure};
 
 /// Command blocks that these tests do not run: page, first line, and reason. If the reason names a test, that test
 /// covers the command.
@@ -86,10 +88,6 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Port of the services in the tests.
-const REAL_PORT: u16 = 8300;
-const SOON: Duration = Duration::from_secs(30);
-
 /// Hosts with the addresses in the pages.
 fn hosts(names: &[&str]) -> Lab {
     require("curl");
@@ -97,16 +95,16 @@ fn hosts(names: &[&str]) -> Lab {
 }
 
 fn follow(reader: &mut Reader<'_>, page: &str) {
-    let aside = ASIDE.iter().filter(|(its, ..)| *its == page);
+    let aside = ASIDE.iter().filter(|(name, ..)| *name == page);
     let aside: Vec<&str> = aside.map(|(_, line, _)| *line).collect();
     reader.follows(page, &aside);
 }
 
 fn service(name: &str, image: &str, service_port: u16) -> Value {
-    let port = json!({ "Port": REAL_PORT, "ServicePort": service_port });
+    let port = json!({ "Port": PORT, "ServicePort": service_port });
     json!({
         "Service": { "Name": name, "Image": image, "Ports": [port] },
-        "Check": { "Type": "HttpGet", "Args": format!("http://{{{{ host }}}}:{REAL_PORT}/") },
+        "Check": { "Type": "HttpGet", "Args": format!("http://{{{{ host }}}}:{PORT}/") },
     })
 }
 
@@ -114,8 +112,28 @@ fn service(name: &str, image: &str, service_port: u16) -> Value {
 fn private_cluster(lab: &Lab) -> Reader<'_> {
     let reader = Reader::new(lab);
     let printed = reader.types(0, "sidecar join-token", 0);
-    printed.expect("it prints the line");
+    printed.expect("the line is printed");
     reader
+}
+
+/// Starts an engine on each host. Its image replaces those in the pages, and returns the name of the host.
+fn engines(lab: &Lab, reader: &Reader<'_>) -> Vec<Engine> {
+    Vec::from_iter(lab.hosts().iter().enumerate().map(|(number, host)| {
+        let engine = Engine::start(lab, host, &format!("Hostname: {}\n", host.name));
+        for name in ["nginx", "traefik/whoami"] {
+            engine.docker(&["tag", IMAGE, name]);
+        }
+        reader.has_engine(number, &engine);
+        engine
+    }))
+}
+
+/// Repeats a script on a host until its output has a text this many times.
+fn await_output(reader: &Reader<'_>, host: usize, script: &str, part: &str, count: usize) {
+    eventually(script, SETTLED, || {
+        let output = reader.types(host, script, 0)?;
+        ensure(output.matches(part).count() == count, output)
+    });
 }
 
 /// An agent of the private cluster with these services and variables, which the pages presuppose.
@@ -127,23 +145,14 @@ fn agent(reader: &mut Reader<'_>, host: usize, services: &[Value], variables: &s
 }
 
 #[test]
-fn containers_are_offered_and_reached_as_shown() {
+fn docker_pages_work_as_shown() {
     require("sysctl");
     let lab = hosts(&["web-01", "web-02"]);
     let mut reader = Reader::new(&lab);
-    let mut engines = Vec::new();
-    for (number, host) in lab.hosts().iter().enumerate() {
-        // Replacement for the images in the pages. It returns the name of its host.
-        let engine = Engine::start(&lab, host, &format!("Hostname: {}\n", host.name));
-        for name in ["nginx", "traefik/whoami"] {
-            engine.docker(&["tag", IMAGE, name]);
-        }
-        reader.has_engine(number, &engine);
-        engines.push(engine);
-    }
+    let engines = engines(&lab, &reader);
     let changes = [r#"ENTRYPOINT ["sidecar"]"#, "LABEL SidecarDiscover=false"];
-    let program = sidecar();
-    let files = [(&*program, "usr/local/bin/sidecar")];
+    let program = stripped(&lab, &sidecar());
+    let files = [(Path::new(&program), "usr/local/bin/sidecar")];
     engines[1].import_files(&lab, "sidecar", &files, &changes);
     for page in [
         "docs/start.md",
@@ -174,40 +183,29 @@ fn replace_agent_by_compose(reader: &Reader<'_>) {
     let commands = commands.text.replace("docker compose", "docker-compose");
     let script = format!("docker stop sidecar\ndocker rm sidecar\n{commands}");
     reader.types(1, &script, 0).expect("Compose starts both");
-    eventually("the other host reaches the service", SOON, || {
+    eventually("the other host reaches the service", SETTLED, || {
         reader.types(0, "curl -f http://192.168.168.168:10088/", 0)
     });
 }
 
 #[test]
-fn a_running_cluster_is_asked_and_changed_as_shown() {
+fn operation_pages_work_as_shown() {
     require("openssl");
     // The third host has no agent.
     let lab = hosts(&["web-01", "web-02", "web-03"]);
-    let _services = Responder::on_each(&lab, REAL_PORT);
+    let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     reader.puts(0, "token", "0123456789abcdef0123456789abcdef\n");
     let variables = "SIDECAR_API_TOKEN_FILE=token SIDECAR_PROFILER=true";
     let database = service("orders-db", "postgres 16.2", 10432);
     let mut failing = service("billing", "billing:3", 10090);
     failing["Check"] = json!({ "Type": "External", "Args": "false" });
-    agent(
-        &mut reader,
-        0,
-        &[service("web", "web:1.2", 10080), database, failing],
-        variables,
-    );
-    agent(
-        &mut reader,
-        1,
-        &[service("web", "web:1.1", 10080)],
-        variables,
-    );
-    eventually("both know both", SOON, || {
-        let said = reader.types(0, "curl -f localhost:7777/ready && sidecar services web", 0)?;
-        let is_known = said.matches(" Alive ").count() == 2;
-        is_known.then_some(()).ok_or(said)
-    });
+    let first = [service("web", "web:1.2", 10080), database, failing];
+    agent(&mut reader, 0, &first, variables);
+    let second = [service("web", "web:1.1", 10080)];
+    agent(&mut reader, 1, &second, variables);
+    let list = "curl -f localhost:7777/ready && sidecar services web";
+    await_output(&reader, 0, list, " Alive ", 2);
     for page in [
         "docs/command-line.md",
         "docs/deploys.md",
@@ -227,12 +225,12 @@ fn a_running_cluster_is_asked_and_changed_as_shown() {
 }
 
 #[test]
-fn names_are_asked_for_as_shown() {
+fn dns_page_works_as_shown() {
     for program in ["dig", "python3"] {
         require(program);
     }
     let lab = hosts(&["web-01", "web-02"]);
-    let _services = Responder::on_each(&lab, REAL_PORT);
+    let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     let service = service("awesome-svc", "web:1.2", 10080);
     agent(&mut reader, 1, &[service], "");
@@ -242,17 +240,17 @@ fn names_are_asked_for_as_shown() {
 }
 
 #[test]
-fn envoy_is_fed_as_shown() {
+fn envoy_page_works_as_shown() {
     require("envoy");
     let lab = hosts(&["web-01", "web-02"]);
-    let _services = Responder::on_each(&lab, REAL_PORT);
+    let _services = Responder::on_each(&lab, PORT);
     let mut reader = private_cluster(&lab);
     agent(&mut reader, 1, &[service("web", "web:1.2", 10080)], "");
     follow(&mut reader, "docs/envoy.md");
 }
 
 #[test]
-fn every_data_plane_is_chosen_as_shown() {
+fn kernel_and_haproxy_pages_work_as_shown() {
     for program in ["nft", "haproxy"] {
         require(program);
     }
@@ -261,31 +259,16 @@ fn every_data_plane_is_chosen_as_shown() {
     for page in ["docs/kernel.md", "docs/haproxy.md"] {
         follow(&mut reader, page);
     }
-    eventually("both agents are in one cluster", SOON, || {
-        let said = reader.types(0, "sidecar members", 0)?;
-        let is_joined = said.matches(" alive ").count() == 2;
-        is_joined.then_some(()).ok_or(said)
-    });
+    await_output(&reader, 0, "sidecar members", " alive ", 2);
 }
 
 #[test]
-fn a_host_goes_from_go_sidecar_to_this_one_as_shown() {
+fn migration_from_go_sidecar_works_as_shown() {
     require("haproxy");
     let lab = hosts(&["web-01", "web-02"]);
-    let _services = Responder::on_each(&lab, REAL_PORT);
-    let mut others = LegacyPeer::start(
-        Network::Host(Arc::clone(lab.host(0))),
-        "default",
-        Timing::GO,
-    );
-    others.offer_with("3f2a9c0d77e1", "web", Status::Alive, |record| {
-        record.ports = Some(vec![LegacyPort {
-            kind: "tcp".to_owned(),
-            port: REAL_PORT.into(),
-            service_port: 10080,
-            ip: lab.host(0).ip.to_string(),
-        }]);
-    });
+    let _services = Responder::on_each(&lab, PORT);
+    let mut go = LegacyPeer::start(Network::Host(lab.host(0).clone()), "default", Timing::GO);
+    go.offer_routed("3f2a9c0d77e1", "web", PORT, 10080);
     let mut reader = Reader::new(&lab);
     // Remains of Go Sidecar after its end: its address, and a running HAProxy.
     let left = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 1m\n    timeout server 1m\n\
@@ -293,27 +276,19 @@ fn a_host_goes_from_go_sidecar_to_this_one_as_shown() {
     reader.puts(1, "/etc/haproxy.cfg", left);
     let leave = "ip address add 192.168.168.168/32 dev lo\n\
                  haproxy -D -f /etc/haproxy.cfg -p /var/run/haproxy.pid";
-    reader.types(1, leave, 0).expect("it starts");
+    reader.types(1, leave, 0).expect("HAProxy starts");
     reader.follows_part("docs/migration.md", "## From Go Sidecar");
-    eventually("the agent's own proxy serves", SOON, || {
-        let said = reader.types(1, "curl -i http://192.168.168.168:10080/", 0)?;
-        let is_ours = said.to_lowercase().contains("\nvia: ");
-        is_ours.then_some(()).ok_or(said)
-    });
+    // The agent's own proxy adds this field.
+    let request = "curl -i http://192.168.168.168:10080/ | tr A-Z a-z";
+    await_output(&reader, 1, request, "\nvia: ", 1);
 }
 
 /// The README leads from two hosts with Docker to balanced answers with at most four commands in a minute.
 #[test]
-fn the_readme_leads_to_a_private_cluster_in_four_commands() {
+fn readme_sets_up_private_cluster_in_four_commands() {
     let lab = hosts(&["web-01", "web-02"]);
     let mut reader = Reader::new(&lab);
-    let mut engines = Vec::new();
-    for (number, host) in lab.hosts().iter().enumerate() {
-        let engine = Engine::start(&lab, host, &format!("Hostname: {}\n", host.name));
-        engine.docker(&["tag", IMAGE, "traefik/whoami"]);
-        reader.has_engine(number, &engine);
-        engines.push(engine);
-    }
+    let _engines = engines(&lab, &reader);
     // Each host accepts only its own packets and responses, until the documented rules open the one port.
     let closed = "iptables -A INPUT -i lo -j ACCEPT\n\
                   iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT\n\
@@ -327,12 +302,12 @@ fn the_readme_leads_to_a_private_cluster_in_four_commands() {
     }
     let page = Page::read("README.md");
     let blocks = page.part("## Two hosts with Docker").into_iter();
-    let commands: Vec<String> = blocks.filter_map(|it| it.script()).collect();
+    let commands: Vec<String> = blocks.filter_map(|block| block.script()).collect();
     let [token, agent, container, requests] = &commands[..] else {
         panic!("{commands:#?}");
     };
     let begun = Instant::now();
-    reader.types(0, token, 0).expect("it prints the line");
+    reader.types(0, token, 0).expect("the line is printed");
     for host in 0..2 {
         reader.starts(host, agent);
     }
@@ -342,13 +317,11 @@ fn the_readme_leads_to_a_private_cluster_in_four_commands() {
             .expect("the container starts");
     }
     for host in 0..2 {
-        eventually("both containers answer", SOON, || {
-            let said = reader.types(host, requests, 0)?;
-            let is_balanced = said.contains("web-01") && said.contains("web-02");
-            is_balanced.then_some(()).ok_or(said)
+        eventually("both containers answer", SETTLED, || {
+            contains(&reader.types(host, requests, 0)?, &["web-01", "web-02"])
         });
         let overview = "curl -s localhost:7777/api/v2/overview";
-        let overview = reader.types(host, overview, 0).expect("the agent answers");
+        let overview = reader.types(host, overview, 0).expect("the API responds");
         assert!(overview.contains(r#""encrypted":true"#), "{overview}");
     }
     let took = begun.elapsed();

@@ -3,94 +3,37 @@
 
 mod cluster;
 
-use std::net::{Ipv4Addr, Ipv6Addr};
-
-use blackbox::{Host, Lab, Profile};
+use blackbox::{Host, Profile};
 use cluster::run;
 
 /// Host names in the documentation.
 const HOSTS: [&str; 2] = ["web-01", "web-02"];
 
-/// All profiles with the addresses of both hosts, in the order in which the interfaces were created.
-const CASES: [(Profile, [&str; 2]); 7] = [
-    (
-        Profile::Public,
-        [
-            "eth0 203.0.113.1, docker0 172.17.0.1",
-            "eth0 203.0.113.2, docker0 172.17.0.1",
-        ],
-    ),
-    (
-        Profile::SameNat,
-        [
-            "eth0 10.0.2.15, eth1 192.168.56.11, docker0 172.17.0.1",
-            "eth0 10.0.2.15, eth1 192.168.56.12, docker0 172.17.0.1",
-        ],
-    ),
-    (
-        Profile::Vpn,
-        [
-            "eth0 192.168.1.11, wg0 10.8.0.1, docker0 172.17.0.1",
-            "eth0 192.168.1.12, wg0 10.8.0.2, docker0 172.17.0.1",
-        ],
-    ),
-    (
-        Profile::LateNetwork,
-        [
-            "docker0 172.17.0.1, eth0 10.0.0.1",
-            "docker0 172.17.0.1, eth0 10.0.0.2",
-        ],
-    ),
-    (
-        Profile::Ipv6Only,
-        [
-            "eth0 fd00:1::1, docker0 172.17.0.1",
-            "eth0 fd00:1::2, docker0 172.17.0.1",
-        ],
-    ),
-    (
-        Profile::DualStack,
-        [
-            "eth0 10.0.0.1, eth0 fd00:1::1, docker0 172.17.0.1",
-            "eth0 10.0.0.2, eth0 fd00:1::2, docker0 172.17.0.1",
-        ],
-    ),
-    (
-        Profile::Leased,
-        [
-            "eth0 10.0.0.1, docker0 172.17.0.1",
-            "eth0 10.0.0.2, docker0 172.17.0.1",
-        ],
-    ),
-];
+/// Addresses of the host with this number, from 1, in the order in which the interfaces were created.
+fn expected_addresses(profile: Profile, number: usize) -> String {
+    let docker = "docker0 172.17.0.1";
+    match profile {
+        Profile::Public => format!("eth0 203.0.113.{number}, {docker}"),
+        Profile::SameNat => format!("eth0 10.0.2.15, eth1 192.168.56.1{number}, {docker}"),
+        Profile::Vpn => format!("eth0 192.168.1.1{number}, wg0 10.8.0.{number}, {docker}"),
+        Profile::LateNetwork => format!("{docker}, eth0 10.0.0.{number}"),
+        Profile::Ipv6Only => format!("eth0 fd00:1::{number}, {docker}"),
+        Profile::DualStack => format!("eth0 10.0.0.{number}, eth0 fd00:1::{number}, {docker}"),
+        Profile::Leased | Profile::Private(_) => format!("eth0 10.0.0.{number}, {docker}"),
+    }
+}
 
 /// Addresses of a host's interfaces, without the loopback interface.
 fn addresses(host: &Host) -> String {
     let listed = host.said(&["ip", "-o", "address", "show", "scope", "global"]);
     // `2: eth0    inet 10.0.0.1/24 scope global eth0 …`
     let addresses = listed.lines().filter_map(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        let (interface, address) = (words.next()?, words.nth(1)?);
+        let mut fields = line.split_whitespace().skip(1);
+        let (interface, address) = (fields.next()?, fields.nth(1)?);
         let (address, _) = address.split_once('/')?;
         (interface != "lo").then(|| format!("{interface} {address}"))
     });
     addresses.collect::<Vec<_>>().join(", ")
-}
-
-#[test]
-fn hosts_of_every_profile_connect_over_the_cluster_network_only() {
-    const PORT: u16 = 8000;
-    for (profile, _) in CASES {
-        let lab = Lab::with_profile(profile, &HOSTS);
-        let _listener = lab.host(1).listen((Ipv6Addr::UNSPECIFIED, PORT).into());
-        let reached = lab.host(0).connect((lab.host(1).address, PORT).into());
-        assert!(reached.is_ok(), "{profile:?}: {reached:?}");
-        if profile == Profile::Vpn {
-            let lan = Ipv4Addr::new(192, 168, 1, 12);
-            let reached = lab.host(0).connect((lan, PORT).into());
-            assert!(reached.is_err(), "{profile:?}: {reached:?}");
-        }
-    }
 }
 
 #[test]

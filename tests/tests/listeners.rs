@@ -1,176 +1,116 @@
 //! Webhooks: each listener receives every change with the whole state.
 
-use std::time::Duration;
-
-use blackbox::{Agent, AgentBuilder, Engine, Hook, IMAGE, Lab, Posted, eventually};
+use blackbox::{Agent, AgentBuilder, Engine, Hook, IMAGE, Lab, Posted, Status, eventually};
 use serde_json::{Value, json};
 
-/// Timeout for a container and its engine to start.
-const STARTED: Duration = Duration::from_secs(20);
+use crate::toolkit::{
+    SETTLED, assert_contains, contains, document, ensure, equal, service, set_services,
+};
 
 /// Whether an event reports this status of a service.
-fn is_about(event: &Posted, service: &str, status: u64) -> bool {
+fn reports(event: &Posted, service: &str, status: Status) -> bool {
     let change = &event.body["ChangeEvent"]["Service"];
-    change["Name"] == service && change["Status"] == status
+    change["Name"] == service && change["Status"] == status as u8
 }
 
-fn gets(hook: &Hook, service: &str, status: u64) -> Posted {
-    let what = format!("an event says that {service} is {status}");
-    eventually(&what, STARTED, || {
-        let taken = hook.taken();
-        let found = taken.iter().find(|it| is_about(it, service, status));
-        found.cloned().ok_or_else(|| format!("{taken:?}"))
+/// Waits until this many events report the status, and returns the last of them.
+fn await_events(hook: &Hook, count: usize, service: &str, status: Status) -> Posted {
+    eventually(&format!("{service} is {status:?}"), SETTLED, || {
+        let events = hook.taken().into_iter();
+        let mut events = events.filter(|event| reports(event, service, status));
+        let last = events.nth(count - 1);
+        last.ok_or_else(|| format!("{:?}", hook.taken()))
     })
-}
-
-fn service(name: &str) -> Value {
-    json!({
-        "Service": { "Name": name, "Image": name, "Ports": [] },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
-}
-
-fn edit(lab: &Lab, targets: &[Value]) {
-    lab.write("services.json", &Value::from(targets.to_vec()).to_string());
-}
-
-fn agent(lab: &Lab) -> AgentBuilder<'_> {
-    let file = lab.dir().join("services.json");
-    AgentBuilder::new(lab, 0)
-        .env("SIDECAR_PROXY", "none")
-        .env("STATIC_CONFIG_FILE", &file.display().to_string())
 }
 
 fn listeners(agent: &Agent) -> Value {
-    let answer = agent.api("/api/v2/local").expect("the API answers");
-    let local: Value = serde_json::from_str(&answer.body).expect("it is JSON");
-    local["listeners"].clone()
+    document(agent, "local").unwrap()["listeners"].take()
 }
 
 #[test]
-fn listeners_urls_get_a_post_for_each_change_and_the_last_state_after_an_outage() {
+fn listeners_urls_get_changes_and_latest_state_after_outage() {
     let lab = Lab::new(&["solo"]);
     let hook = Hook::start(lab.host(0), 9100);
-    edit(&lab, &[service("first")]);
-    let urls = "http://user:tell-nobody@127.0.0.1:9100/hook, http://127.0.0.1:9101/nobody";
-    let agent = agent(&lab)
-        .env("SIDECAR_DISCOVERY", "static")
+    let services = ["first", "second", "third"].map(|name| service(name, 0));
+    let urls = "http://user:password-42@127.0.0.1:9100/hook, http://127.0.0.1:9101/closed";
+    let agent = AgentBuilder::new(&lab, 0)
+        .services(&services[..1])
+        .env("SIDECAR_PROXY", "none")
         .env("LISTENERS_URLS", urls)
         .start();
-    let event = gets(&hook, "first", 0);
+    let event = await_events(&hook, 1, "first", Status::Alive);
     assert_eq!(event.path, "/hook");
-    assert!(
-        event.cookie.starts_with("sidecar-session-host=\"solo-20"),
-        "{}",
-        event.cookie
-    );
+    assert_contains(&event.cookie, &["sidecar-session-host=\"solo-20"]);
     assert_eq!(event.body["State"]["Hostname"], "solo");
-    let log = agent.log();
-    assert!(
-        !log.contains("tell-nobody"),
-        "passwords are not logged: {log}"
-    );
 
     hook.answer(500);
-    edit(&lab, &[service("first"), service("second")]);
-    eventually("it is tried several times, whole", STARTED, || {
-        let taken = hook.taken();
-        let tries = taken.iter().filter(|it| is_about(it, "second", 0));
-        let tries = tries.filter(|it| it.body["State"]["Servers"]["solo"].is_object());
-        (tries.count() >= 3)
-            .then_some(())
-            .ok_or_else(|| format!("{taken:?}"))
-    });
-    edit(&lab, &[service("second"), service("third")]);
-    eventually("there are the new services", STARTED, || {
-        agent.expect_instances("third", &[("solo", blackbox::Status::Alive)])
+    set_services(&lab, 0, &services[..2]);
+    let retried = await_events(&hook, 3, "second", Status::Alive);
+    assert!(retried.body["State"]["Servers"]["solo"].is_object());
+    set_services(&lab, 0, &services[1..]);
+    eventually("the last service is announced", SETTLED, || {
+        agent.expect_instances("third", &[("solo", Status::Alive)])
     });
     hook.answer(200);
-    eventually("the last state arrives", STARTED, || {
-        let shown = listeners(&agent);
-        let shown = shown
-            .as_object()
-            .and_then(|all| {
-                all.values()
-                    .find(|it| it["url"].to_string().contains("9100"))
-            })
-            .cloned()
-            .unwrap_or_default();
+    eventually("the latest state is delivered", SETTLED, || {
+        // The other listener never responds. The API reports that, and it delays no other listener.
+        let listeners = listeners(&agent);
+        let listeners = listeners.as_object().expect("an object").values();
+        let troubles = Vec::from_iter(listeners.filter_map(|entry| entry["trouble"].as_str()));
+        equal(troubles.len(), 1)?;
+        contains(troubles[0], &["cannot connect to 127.0.0.1:9101"])?;
         let last = hook.taken().pop().expect("there were events");
-        let services = last.body["State"]["Servers"]["solo"]["Services"].to_string();
-        (shown["trouble"].is_null() && services.contains("third"))
-            .then_some(())
-            .ok_or_else(|| format!("{shown}, {services}"))
+        contains(&last.body["State"]["Servers"].to_string(), &["third"])
     });
-    // The other listener never responds. The API reports that, and it delays no other listener.
-    let shown = listeners(&agent).to_string();
-    assert!(
-        shown.contains("cannot connect to 127.0.0.1:9101"),
-        "{shown}"
-    );
-    let metrics = agent.metrics("sidecar_listener_events_total");
-    let delivered = metrics.expect("the API answers");
-    assert!(
-        delivered
-            .iter()
-            .any(|(name, count)| name.contains("delivered") && *count >= 2.0),
-        "{delivered:?}"
-    );
+    let counts = agent.metrics("sidecar_listener_events_total").unwrap();
+    let is_delivered = |(name, count): (&String, &f64)| name.contains("delivered") && *count >= 2.0;
+    assert!(counts.iter().any(is_delivered), "{counts:?}");
+    assert_eq!(agent.mentions("password-42"), 0);
 }
 
 #[test]
-fn the_label_sidecar_listener_and_listen_port_listen_as_long_as_their_instances_are_there() {
+fn instance_listeners_last_as_long_as_their_instances() {
     let lab = Lab::new(&["solo"]);
     let engine = Engine::start(&lab, lab.host(0), "container\n");
     // The container uses the host's network, where the test listens in its place.
-    let (boxed, listed) = (
-        Hook::start(lab.host(0), 8100),
-        Hook::start(lab.host(0), 8200),
-    );
-    let mut listening = service("listed");
-    listening["ListenPort"] = json!(8200);
-    edit(&lab, &[listening.clone()]);
-    let agent = agent(&lab)
+    let [boxed, listed] = [8100, 8200].map(|port| Hook::start(lab.host(0), port));
+    let mut services = ["listed", "news", "more"].map(|name| service(name, 0));
+    services[0]["ListenPort"] = json!(8200);
+    let agent = AgentBuilder::new(&lab, 0)
+        .services(&services[..1])
+        .env("SIDECAR_PROXY", "none")
         .env("SIDECAR_DISCOVERY", "docker static")
         .env("DOCKER_URL", &engine.url())
         .start();
-    let labels = [
-        "ServiceName=boxed",
-        "SidecarNetwork=host",
-        "ServicePort_8100=9500",
-        "SidecarListener=9500",
-        "HealthCheck=AlwaysSuccessful",
-    ];
-    let labels = labels.iter().flat_map(|label| ["-l", *label]);
-    let run = ["run", "-d", "--network", "host", "--name", "boxed"];
-    let run: Vec<&str> = run.into_iter().chain(labels).chain([IMAGE]).collect();
-    engine.docker(&run);
-    eventually("both are listeners", STARTED, || {
-        let names = listeners(&agent).to_string();
-        let both = names.contains("Service(boxed-") && names.contains("Service(listed-");
-        both.then_some(()).ok_or(names)
+    let line = format!(
+        "run -d --network host --name boxed -l ServiceName=boxed -l SidecarNetwork=host -l ServicePort_8100=9500 \
+         -l SidecarListener=9500 -l HealthCheck=AlwaysSuccessful {IMAGE}"
+    );
+    engine.docker(&Vec::from_iter(line.split(' ')));
+    eventually("both are listeners", SETTLED, || {
+        let names = ["Service(boxed-", "Service(listed-"];
+        contains(&listeners(&agent).to_string(), &names)
     });
-    edit(&lab, &[listening.clone(), service("news")]);
+    set_services(&lab, 0, &services[..2]);
     for hook in [&boxed, &listed] {
-        assert_eq!(gets(hook, "news", 0).path, "/sidecar/update");
+        let event = await_events(hook, 1, "news", Status::Alive);
+        assert_eq!(event.path, "/sidecar/update");
     }
     engine.docker(&["rm", "-f", "boxed"]);
     // The end of this container is a change like any other, and reaches the remaining listener.
-    gets(&listed, "boxed", 1);
-    eventually("one is left", STARTED, || {
-        let names = listeners(&agent).to_string();
-        (!names.contains("boxed")).then_some(()).ok_or(names)
+    await_events(&listed, 1, "boxed", Status::Tombstone);
+    eventually("one listener is left", SETTLED, || {
+        let listeners = listeners(&agent).to_string();
+        ensure(!listeners.contains("boxed"), listeners)
     });
-    edit(&lab, &[listening, service("more")]);
-    gets(&listed, "more", 0);
-    edit(&lab, &[service("more")]);
-    eventually("none is left", STARTED, || {
-        let names = listeners(&agent);
-        (names == json!({}))
-            .then_some(())
-            .ok_or_else(|| names.to_string())
+    set_services(&lab, 0, &services);
+    await_events(&listed, 1, "more", Status::Alive);
+    set_services(&lab, 0, &services[1..]);
+    eventually("none is left", SETTLED, || {
+        equal(listeners(&agent), json!({}))
     });
-    let late = boxed.taken();
-    let is_later = |it: &Posted| is_about(it, "more", 0) || is_about(it, "listed", 1);
-    assert!(!late.iter().any(is_later), "{late:?}");
+    for event in boxed.taken() {
+        assert!(!reports(&event, "more", Status::Alive), "{event:?}");
+        assert!(!reports(&event, "listed", Status::Tombstone), "{event:?}");
+    }
 }

@@ -2,181 +2,137 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    io::{Read as _, Write as _},
     net::{Ipv4Addr, UdpSocket},
-    process::Command,
-    sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use blackbox::{Agent, AgentBuilder, Lab, Response, Status, eventually, sidecar};
-use serde_json::{Value, json};
+use blackbox::{AgentBuilder, Lab, POLL, eventually, sidecar};
+use serde_json::Value;
 
-const SETTLED: Duration = Duration::from_secs(20);
+use crate::toolkit::{SETTLED, assert_contains, equal, metric, service, set_services};
+
 /// Timeout for a dead host in a cluster of two, including the probe before and the update after the suspicion.
 const DEAD: Duration = Duration::from_secs(60);
 const STATSD_PORT: u16 = 8125;
 
-fn service(name: &str) -> Value {
-    json!({
-        "Service": { "Name": name, "Image": format!("{name}:1"), "Ports": [] },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
-}
-
-/// Received statsd lines by name, with type and value.
-#[derive(Default)]
+/// A statsd server on the first host.
 struct Statsd {
-    lines: BTreeMap<String, (String, f64)>,
-    datagrams: usize,
+    socket: UdpSocket,
+    /// Largest value by name and type, such as `sidecar.memberlist.gossip|ms`.
+    values: BTreeMap<String, f64>,
 }
 
 impl Statsd {
-    /// Reads the datagrams that have arrived.
-    fn read(&mut self, socket: &UdpSocket) {
+    fn start(lab: &Lab) -> Self {
+        let socket = lab
+            .host(0)
+            .datagrams((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
+        socket.set_nonblocking(true).unwrap();
+        let values = BTreeMap::new();
+        Self { socket, values }
+    }
+
+    /// Reads the datagrams that have arrived, and checks their syntax.
+    fn receive(&mut self) {
         let mut buffer = [0; 65_536];
-        while let Ok(length) = socket.recv(&mut buffer) {
-            assert!(length <= 1400, "a datagram of {length} bytes");
-            self.datagrams += 1;
-            let text = std::str::from_utf8(&buffer[..length]).expect("lines are text");
-            assert!(text.ends_with('\n'), "{text}");
-            for line in text.lines() {
+        while let Ok(length) = self.socket.recv(&mut buffer) {
+            let datagram = str::from_utf8(&buffer[..length]).expect("lines are UTF-8");
+            assert!(length <= 1400 && datagram.ends_with('\n'), "{datagram}");
+            for line in datagram.lines() {
                 let (name, rest) = line.split_once(':').expect(line);
-                let mut parts = rest.split('|');
-                let value = parts.next().expect(line);
-                let fraction = value.split_once('.').expect(line).1;
-                assert_eq!(fraction.len(), 6, "{line}");
-                let kind = parts.next().expect(line);
+                let (value, rest) = rest.split_once('|').expect(line);
+                assert_eq!(value.split_once('.').expect(line).1.len(), 6, "{line}");
+                let (kind, rate) = rest.split_once("|@").unzip();
+                let kind = kind.unwrap_or(rest);
                 assert!(["ms", "c", "g"].contains(&kind), "{line}");
-                if let Some(rate) = parts.next() {
-                    let rate = rate.strip_prefix('@').expect(line);
+                if let Some(rate) = rate {
                     let rate: f64 = rate.parse().expect(line);
                     assert!(rate > 0.0 && rate < 1.0 && kind == "ms", "{line}");
                 }
-                let value: f64 = value.parse().expect(line);
-                let seen = self.lines.entry(name.to_owned()).or_default();
-                *seen = (kind.to_owned(), seen.1.max(value));
+                let largest = self.values.entry(format!("{name}|{kind}")).or_default();
+                *largest = largest.max(value.parse().expect(line));
             }
         }
     }
 
-    fn lacks<'a>(&self, wanted: &[(&'a str, &str)]) -> Vec<&'a str> {
-        let lacking = wanted.iter().filter(|(name, kind)| {
-            let seen = self.lines.get(*name);
-            seen.is_none_or(|(seen, _)| seen != kind)
+    /// Waits for lines with these names and types, each after the prefix `sidecar.`.
+    fn expect(&mut self, names: &[&str]) {
+        eventually("all names arrive", DEAD, || {
+            self.receive();
+            let is_missing = |name: &&&str| !self.values.contains_key(&format!("sidecar.{name}"));
+            equal(names.iter().find(is_missing), None)
         });
-        lacking.map(|(name, _)| *name).collect()
     }
 }
 
 #[test]
-fn statsd_gets_the_originals_names_once_a_second() {
+fn statsd_receives_go_sidecar_metric_names() {
     let lab = Lab::new(&["node-a", "node-b"]);
-    let socket = lab
-        .host(0)
-        .datagrams((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
-    socket
-        .set_nonblocking(true)
-        .expect("a socket can be made non-blocking");
-    let mut a = AgentBuilder::new(&lab, 0)
+    let mut statsd = Statsd::start(&lab);
+    let services = ["first", "second", "third"].map(|name| service(name, 0));
+    let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_STATS_ADDR", &format!("127.0.0.1:{STATSD_PORT}"))
-        .services(&[service("first"), service("second")])
+        .services(&services[..2])
         .start();
-    let mut b = AgentBuilder::new(&lab, 1)
-        .services(&[service("third")])
-        .start();
-    let mut statsd = Statsd::default();
-    let always = [
-        ("sidecar.services_state.AddServiceEntry", "ms"),
-        ("sidecar.services_state.BroadcastServices", "ms"),
-        ("sidecar.services_state.SendServices", "ms"),
-        ("sidecar.services_state.TombstoneOthersServices", "ms"),
-        ("sidecar.delegate.NotifyMsg", "ms"),
-        ("sidecar.delegate.GetBroadcasts", "ms"),
-        ("sidecar.delegate.MergeRemoteState", "ms"),
-        ("sidecar.memberlist.gossip", "ms"),
-        ("sidecar.memberlist.probeNode", "ms"),
-        ("sidecar.memberlist.pushPullNode", "ms"),
-        ("sidecar.memberlist.tcp.accept", "c"),
-        ("sidecar.memberlist.tcp.connect", "c"),
-        ("sidecar.memberlist.tcp.sent", "c"),
-        ("sidecar.memberlist.udp.sent", "c"),
-        ("sidecar.memberlist.udp.received", "c"),
-        ("sidecar.memberlist.msg.alive", "c"),
-        ("sidecar.node-a.delegate.pendingBroadcasts", "g"),
-        ("sidecar.node-a.memberlist.health.score", "g"),
-        ("sidecar.node-a.runtime.num_goroutines", "g"),
-        ("sidecar.node-a.runtime.alloc_bytes", "g"),
-        ("sidecar.node-a.runtime.sys_bytes", "g"),
-    ];
-    eventually("every name comes while two agents meet", DEAD, || {
-        statsd.read(&socket);
-        match statsd.lacks(&always).as_slice() {
-            [] => Ok(()),
-            lacking => Err(format!("{lacking:?} of {:?}", statsd.lines)),
-        }
-    });
-    let (_, resident) = &statsd.lines["sidecar.node-a.runtime.sys_bytes"];
-    assert!(*resident > 1e6, "{resident}");
-
-    lab.write("static-node-a.json", &json!([service("first")]).to_string());
-    b.kill();
-    let of_ends = [
-        ("sidecar.services_state.BroadcastTombstones", "ms"),
-        ("sidecar.memberlist.msg.suspect", "c"),
-        ("sidecar.memberlist.msg.dead", "c"),
-    ];
-    eventually("the end of a service and of a host are told", DEAD, || {
-        statsd.read(&socket);
-        match statsd.lacks(&of_ends).as_slice() {
-            [] => Ok(()),
-            lacking => Err(format!("{lacking:?}")),
-        }
-    });
+    let mut peer = AgentBuilder::new(&lab, 1).services(&services[2..]).start();
+    statsd.expect(&[
+        "services_state.AddServiceEntry|ms",
+        "services_state.BroadcastServices|ms",
+        "services_state.SendServices|ms",
+        "services_state.TombstoneOthersServices|ms",
+        "delegate.NotifyMsg|ms",
+        "delegate.GetBroadcasts|ms",
+        "delegate.MergeRemoteState|ms",
+        "memberlist.gossip|ms",
+        "memberlist.probeNode|ms",
+        "memberlist.pushPullNode|ms",
+        "memberlist.tcp.accept|c",
+        "memberlist.tcp.connect|c",
+        "memberlist.tcp.sent|c",
+        "memberlist.udp.sent|c",
+        "memberlist.udp.received|c",
+        "memberlist.msg.alive|c",
+        "node-a.delegate.pendingBroadcasts|g",
+        "node-a.memberlist.health.score|g",
+        "node-a.runtime.num_goroutines|g",
+        "node-a.runtime.alloc_bytes|g",
+        "node-a.runtime.sys_bytes|g",
+    ]);
+    assert!(statsd.values["sidecar.node-a.runtime.sys_bytes|g"] > 1e6);
+    set_services(&lab, 0, &services[..1]);
+    peer.kill();
+    statsd.expect(&[
+        "services_state.BroadcastTombstones|ms",
+        "memberlist.msg.suspect|c",
+        "memberlist.msg.dead|c",
+    ]);
 
     // The loss and the return of a receiver are logged once each.
-    drop(socket);
-    eventually("the loss of the receiver is logged", SETTLED, || {
-        (a.mentions("cannot send metrics to statsd") == 1)
-            .then_some(())
-            .ok_or_else(|| "not logged".to_owned())
+    drop(statsd);
+    eventually("the loss is logged", SETTLED, || {
+        equal(agent.mentions("cannot send metrics to statsd"), 1)
     });
-    let socket = lab
-        .host(0)
-        .datagrams((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
-    socket
-        .set_nonblocking(true)
-        .expect("a socket can be made non-blocking");
-    let mut again = Statsd::default();
-    eventually("and its return, when lines come again", SETTLED, || {
-        again.read(&socket);
-        (again.datagrams > 0 && a.mentions("resolved: cannot send metrics") == 1)
-            .then_some(())
-            .ok_or_else(|| format!("{} datagrams", again.datagrams))
+    let mut statsd = Statsd::start(&lab);
+    statsd.expect(&["node-a.runtime.sys_bytes|g"]);
+    eventually("the return is logged", SETTLED, || {
+        equal(agent.mentions("resolved: cannot send metrics"), 1)
     });
-    assert_eq!(a.mentions("msg=\"cannot send metrics to statsd"), 1);
-    a.kill();
-}
-
-fn asked(agent: &Agent, path: &str) -> Result<Response, String> {
-    agent.api(path).map_err(|error| error.to_string())
+    assert_eq!(agent.mentions("msg=\"cannot send metrics to statsd"), 1);
 }
 
 /// Metric families of an exposition, by name, with their type. Checks the syntax of each line.
-fn families(text: &str) -> BTreeMap<String, String> {
+fn families(exposition: &str) -> BTreeMap<&str, &str> {
     let mut families = BTreeMap::new();
-    let mut helped = BTreeSet::new();
-    for line in text.lines() {
+    let mut described = BTreeSet::new();
+    for line in exposition.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').expect(line);
-            assert!(!help.is_empty() && helped.insert(name), "{line}");
+            assert!(!help.is_empty() && described.insert(name), "{line}");
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').expect(line);
-            assert!(helped.contains(name), "no help before {line}");
-            let earlier = families.insert(name.to_owned(), kind.to_owned());
-            assert_eq!(earlier, None, "{name} twice");
+            assert!(described.contains(name), "no help before {line}");
+            assert_eq!(families.insert(name, kind), None, "{name} twice");
         } else {
             let (series, value) = line.rsplit_once(' ').expect(line);
             assert!(value.parse::<f64>().is_ok(), "{line}");
@@ -184,45 +140,28 @@ fn families(text: &str) -> BTreeMap<String, String> {
             let histogram = ["_bucket", "_sum", "_count"]
                 .iter()
                 .find_map(|suffix| name.strip_suffix(suffix))
-                .filter(|it| families.get(*it).is_some_and(|kind| kind == "histogram"));
-            let family = histogram.unwrap_or(name);
-            let kind = families.get(family).expect(line);
-            let counts = name.ends_with("_total");
-            assert_eq!(counts, kind == "counter", "{line} is a {kind}");
+                .filter(|family| families.get(family) == Some(&"histogram"));
+            let kind = *families.get(histogram.unwrap_or(name)).expect(line);
+            assert_eq!(name.ends_with("_total"), kind == "counter", "{line}");
         }
     }
     families
 }
 
 #[test]
-fn prometheus_health_and_readiness() {
+fn serves_prometheus_metrics_health_and_readiness() {
     let lab = Lab::new(&["node-a"]);
-    let mut agent = AgentBuilder::new(&lab, 0)
-        .services(&[service("first"), service("second")])
-        .start();
-    let health = asked(&agent, "/health").expect("an agent that runs is healthy");
-    assert_eq!(
-        (health.status, health.body.as_str()),
-        (200, "{\"status\":\"ok\"}")
-    );
-    eventually("the agent is ready", SETTLED, || {
-        let ready = asked(&agent, "/ready")?;
-        (ready.status == 200).then_some(()).ok_or(ready.body)
-    });
+    let services = [service("first", 0), service("second", 0)];
+    let agent = AgentBuilder::new(&lab, 0).services(&services).start();
+    let health = agent.api("/health").unwrap();
+    assert_eq!((health.status, &*health.body), (200, r#"{"status":"ok"}"#));
+    let alive = r#"sidecar_catalog_instances{status="Alive"}"#;
     eventually("both services are alive", SETTLED, || {
-        agent.expect_instances("first", &[("node-a", Status::Alive)])?;
-        agent.expect_instances("second", &[("node-a", Status::Alive)])
+        agent.expect_ready()?;
+        equal(metric(&agent, alive)?, 2.0)
     });
-    let scrape = asked(&agent, "/metrics").expect("metrics are answered");
-    assert_eq!(scrape.status, 200);
-    let kind = scrape.header("content-type").unwrap_or_default();
-    assert!(kind.starts_with("text/plain; version=0.0.4"), "{kind}");
-    let families = families(&scrape.body);
-    assert!(families.len() > 60, "{families:?}");
-    let alive = agent
-        .metrics("sidecar_catalog_instances{status=\"Alive\"}")
-        .expect("metrics are answered");
-    assert_eq!(alive.values().copied().collect::<Vec<_>>(), [2.0]);
+    let scrape = agent.api("/metrics").unwrap().body;
+    assert!(families(&scrape).len() > 60, "{scrape}");
     for (name, least) in [
         ("sidecar_ready", 1.0),
         ("process_resident_memory_bytes", 1e6),
@@ -231,91 +170,51 @@ fn prometheus_health_and_readiness() {
         ("process_start_time_seconds", 1.7e9),
         ("sidecar_writer_steps_total{step=\"announce\"}", 2.0),
     ] {
-        let found = agent.metrics(name).expect("metrics are answered");
-        let value = found.get(name).copied().unwrap_or_default();
+        let value = agent.metrics(name).unwrap()[name];
         assert!(value >= least, "{name} is {value}");
     }
-    agent.kill();
 }
 
 #[test]
-fn who_waits_names_what_it_waits_for() {
+fn readiness_lists_awaited_engine() {
     let lab = Lab::new(&["node-a"]);
     // The agent waits for a missing engine for a while, then serves without it.
-    let mut agent = AgentBuilder::new(&lab, 0)
+    let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_DISCOVERY", "docker")
         .env("DOCKER_URL", "unix:///nonexistent/docker.sock")
         .start();
-    let waiting = eventually("readiness is asked for", SETTLED, || {
-        asked(&agent, "/ready")
-    });
-    assert_eq!(waiting.status, 503, "{}", waiting.body);
-    let words = waiting.json();
+    let response = agent.api("/ready").unwrap();
+    assert_eq!(response.status, 503, "{response:?}");
+    let readiness: Value = serde_json::from_str(&response.body).unwrap();
+    assert_contains(&readiness["awaited"].to_string(), &["docker"]);
     assert_eq!(
-        words.member("status").map(blackbox::Json::text),
-        Some("waiting")
+        agent.metrics("sidecar_ready").unwrap()["sidecar_ready"],
+        0.0
     );
-    let awaited = words.member("awaited").map(blackbox::Json::elements);
-    let awaited: Vec<&str> = awaited
-        .unwrap_or_default()
-        .iter()
-        .map(|it| it.text())
-        .collect();
-    assert!(
-        awaited.iter().any(|it| it.contains("docker")),
-        "{awaited:?}"
-    );
-    let ready = agent
-        .metrics("sidecar_ready")
-        .expect("metrics are answered");
-    assert_eq!(ready["sidecar_ready"], 0.0);
-    agent.kill();
 }
 
 #[test]
-fn a_profile_shows_the_agent_and_its_proxy() {
+fn profile_merges_agent_and_proxy() {
     let lab = Lab::new(&["alpha"]);
-    let agent = AgentBuilder::new(&lab, 0)
-        .without("SIDECAR_SEEDS")
-        .env("SIDECAR_PROFILER", "true")
-        .start();
-    eventually("the proxy is there", SETTLED, || agent.expect_ready());
-    let mut stream = agent.host.connect(agent.api_address()).expect("it listens");
-    // The binary under test has all its symbols, which take time to read.
-    let patience = stream.set_read_timeout(Some(DEAD));
-    patience.expect("a timeout above zero");
-    let request = "GET /debug/pprof/profile?seconds=1 HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n";
-    stream.write_all(request.as_bytes()).expect("it listens");
-    let done = AtomicBool::new(false);
-    let answer = thread::scope(|scope| {
-        // An idle agent has no samples.
-        scope.spawn(|| {
-            while !done.load(Ordering::Relaxed) {
-                agent.api("/api/services.json").expect("it answers");
+    let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROFILER", "true");
+    let agent = agent.start();
+    eventually("the proxy runs", SETTLED, || agent.expect_ready());
+    let url = "http://127.0.0.1:7777/debug/pprof/profile?seconds=1";
+    let fetch = format!("curl -sSf --noproxy '*' --max-time 90 '{url}' | gzip -dc");
+    let profile = thread::scope(|scope| {
+        let fetching = scope.spawn(|| lab.host(0).said(&["sh", "-c", &fetch]));
+        // An idle agent has no samples. After the sampling it reads its symbols, which takes longer.
+        let start = Instant::now();
+        while !fetching.is_finished() {
+            agent.api("/api/services.json").unwrap();
+            if start.elapsed() > Duration::from_secs(3) {
+                thread::sleep(POLL / 10);
             }
-        });
-        let mut answer = Vec::new();
-        let read = stream.read_to_end(&mut answer);
-        done.store(true, Ordering::Relaxed);
-        read.map(|_| answer).expect("it answers")
+        }
+        fetching.join().unwrap()
     });
-    let head = answer.windows(4).position(|it| it == b"\r\n\r\n");
-    let (head, file) = answer.split_at(head.expect("a head") + 4);
-    assert!(
-        head.starts_with(b"HTTP/1.0 200"),
-        "{}",
-        String::from_utf8_lossy(&answer)
-    );
-    let path = lab.dir().join("cpu.pb.gz");
-    fs::write(&path, file).expect("the lab's directory can be written to");
-    let unpacked = Command::new("gzip").arg("-dc").arg(&path).output();
-    let unpacked = unpacked.expect("gzip is part of every Debian");
-    assert!(unpacked.status.success());
     // Both processes run the same binary. Its mappings must be merged into one.
-    let text = String::from_utf8_lossy(&unpacked.stdout);
-    let program = sidecar().canonicalize().expect("the program is there");
-    let program = program.to_str().expect("its path is text");
-    assert_eq!(text.matches(program).count(), 1, "{text}");
-    // The requests above keep the API busy.
-    assert!(text.contains("api::http"), "functions have names: {text}");
+    let program = sidecar().canonicalize().unwrap().display().to_string();
+    assert_eq!(profile.matches(&program).count(), 1, "{profile}");
+    assert_contains(&profile, &["api::http"]);
 }

@@ -1,102 +1,135 @@
-//! The web UI in a real browser, on a host of a real cluster.
+//! The web UI in a real browser, on a host of a real cluster. A browser is expensive, so related scenarios share one.
 
+mod appearance;
 mod explanation;
-mod look;
+mod interaction;
 mod problems;
 mod size;
 mod traffic;
-mod use_of_it;
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use blackbox::{API_PORT, Agent, AgentBuilder, Browser, Lab, Responder, eventually};
+use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::toolkit::{PORT, checked_service, equal, on_all};
+
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
-/// Timeout for a change to appear. It takes less than a second; the machine may be busy.
-const SHOWN: Duration = Duration::from_secs(20);
+/// Timeout for a change to appear. Most take less than a second; the machine may be busy.
+const RENDERED: Duration = Duration::from_secs(60);
 
-fn target(name: &str, service_port: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": name, "Image": format!("registry.lab/{name}:1.2.3"),
-            "Ports": [{ "Type": "tcp", "Port": 8300, "ServicePort": service_port }],
-        },
-        "Check": { "Type": "HttpGet", "Args": "http://127.0.0.1:8300/health", "Interval": "500ms" },
-    })
-}
+/// Functions for all expressions: the first element for a selector, all of them, and their text.
+const PRELUDE: &str = "
+    const one = selector => document.querySelector(selector);
+    const all = selector => [...document.querySelectorAll(selector)];
+    const text = selector => one(selector)?.textContent ?? '';
+    const visibleText = selector => one(selector)?.innerText ?? '';
+    const visibleTexts = selector => all(selector).map(element => element.innerText);
+";
 
-/// Three hosts with one service each and a shared one, and a browser on the first.
+/// Agents with their services, and a browser on the first host.
 struct Site {
     browser: Browser,
     agents: Vec<Agent>,
-    services: Vec<Responder>,
+    responders: Vec<Responder>,
     lab: Lab,
 }
 
 impl Site {
-    fn start() -> Self {
-        let lab = Lab::new(&NAMES);
-        let services = Responder::on_each(&lab, 8300);
-        let agents: Vec<_> = (0..NAMES.len())
-            .map(|host| {
-                // Separate state directories, so that no agent restores the drains of another host or test.
-                let state = lab.dir().join(format!("state-{}", NAMES[host]));
-                fs::create_dir(&state).expect("the lab's directory can be written to");
-                AgentBuilder::new(&lab, host)
-                    .services(&targets(host))
-                    .env("SIDECAR_STATE_DIR", &state.display().to_string())
-                    .start()
-            })
-            .collect();
-        eventually("the cluster has formed", SHOWN, || {
-            agents.iter().try_for_each(|it| it.expect_members(&NAMES))
+    /// Starts an agent on each of the first hosts.
+    fn start(hosts: usize, agent: impl Fn(&Lab, usize) -> AgentBuilder<'_>) -> Self {
+        let lab = Lab::new(&NAMES[..hosts]);
+        let responders = Responder::on_each(&lab, PORT);
+        let agents = Vec::from_iter((0..hosts).map(|host| agent(&lab, host).start()));
+        on_all("the cluster has formed", &agents, |agent| {
+            agent.expect_members(&NAMES[..hosts])
         });
-        let browser = Browser::start(&lab, 0);
         Self {
-            browser,
+            browser: Browser::start(&lab, 0),
             agents,
-            services,
+            responders,
             lab,
         }
     }
 
-    /// Opens a section of the first host's page and waits until it shows all six instances.
+    /// One host with these services.
+    fn single(services: &[Value]) -> Self {
+        Self::start(1, |lab, host| {
+            AgentBuilder::new(lab, host).services(services)
+        })
+    }
+
+    /// Three hosts, each with its [`services`].
+    fn cluster() -> Self {
+        Self::start(3, |lab, host| {
+            AgentBuilder::new(lab, host).services(&services(host))
+        })
+    }
+
+    /// Opens a section of the first host's page.
     fn open(&self, section: &str) {
-        self.browser.open(&page(section));
-        self.browser.wait(
-            "the page is live and shows all instances",
-            SHOWN,
-            "return document.querySelector('#live').innerText.trim() === 'live' \
-             && document.querySelector('#tabs a[href^=\"#services\"] b').innerText === '4'",
-        );
+        let url = format!("http://127.0.0.1:{API_PORT}/ui/{section}");
+        self.browser.open(&url);
+    }
+
+    /// Opens a section, and waits until the page has the four services of [`Site::cluster`].
+    fn open_cluster(&self, section: &str) {
+        self.open(section);
+        self.until("visibleText('#live').trim() === 'live' && text('#tabs a[href^=\"#services\"] b') === '4'");
+    }
+
+    /// Returns the value of a JavaScript expression, which may use the [`PRELUDE`].
+    fn eval(&self, expression: &str) -> Value {
+        self.browser
+            .run(&format!("{PRELUDE} return {expression}"), &[])
+    }
+
+    /// Waits until an expression is neither null nor false, and returns its value.
+    fn until(&self, expression: &str) -> Value {
+        let script = format!("{PRELUDE} return {expression}");
+        self.browser.wait(expression, RENDERED, &script)
+    }
+
+    /// Waits until an expression has this value.
+    fn until_eq(&self, expression: &str, expected: impl Serialize) {
+        let expected = json!(expected);
+        eventually(expression, RENDERED, || {
+            equal(&self.eval(expression), &expected)
+        });
+    }
+
+    #[track_caller]
+    fn assert_fits_window(&self) {
+        let too_wide = "document.documentElement.scrollWidth <= innerWidth || all('body *')
+            .filter(element => element.getBoundingClientRect().right > innerWidth)
+            .slice(0, 5).map(element => element.outerHTML.slice(0, 200))";
+        assert_eq!(self.eval(too_wide), true, "{}", self.eval("location.hash"));
+    }
+
+    #[track_caller]
+    fn assert_no_errors(&self) {
+        assert_eq!(self.browser.errors(), [""; 0]);
     }
 }
 
-/// Scenarios without changes to the cluster share one.
+/// The services of a host: a shared one, and one of its own.
+fn services(host: usize) -> Vec<Value> {
+    let own = checked_service(&format!("only-{}", NAMES[host]), [9601, 9602, 9603][host]);
+    vec![checked_service("shared", 9600), own]
+}
+
 #[test]
-fn a_quiet_cluster_is_read_in_all_ways() {
-    let site = Site::start();
+fn page_is_themed_readable_and_navigable() {
+    let site = Site::cluster();
     for scenario in [
-        look::colours_follow_the_system_until_somebody_chooses,
-        look::small_windows_need_no_scrolling_aside_and_texts_can_be_read,
-        use_of_it::what_is_looked_at_stays_in_the_address,
-        use_of_it::everything_is_reached_by_keyboard,
+        appearance::theme_follows_system_until_chosen,
+        appearance::sections_are_readable,
+        interaction::url_keeps_section_and_filter,
+        interaction::keyboard_reaches_every_control,
     ] {
         site.browser.resize(1280, 900);
         site.browser.prefer_colours("light");
         scenario(&site);
     }
-}
-
-/// The services of a host.
-fn targets(host: usize) -> Vec<Value> {
-    let own = format!("only-{}", NAMES[host]);
-    let port = 9601 + u16::try_from(host).expect("three hosts");
-    vec![target("shared", 9600), target(&own, port)]
-}
-
-/// URL of a section of the page, from the agent on the browser's host.
-fn page(section: &str) -> String {
-    format!("http://127.0.0.1:{API_PORT}/ui/{section}")
 }

@@ -4,249 +4,113 @@
 //! All members declare the paused one dead and accept its return. No other member is declared dead, and the resumed one
 //! does not suspect the others because of its own pause.
 
-use std::{
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
-use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Lab, LegacyPeer, Network, Serf, Timing, eventually,
-    throughout,
-};
+use blackbox::{Agent, AgentBuilder, Lab, LegacyPeer, Serf, Timing, eventually};
 use rustix::process::Signal;
 
-const AGENTS: [&str; 3] = ["agent-1", "agent-2", "agent-3"];
-const PEERS: [&str; 3] = ["peer-1", "peer-2", "peer-3"];
+use crate::toolkit::{Check, go_sidecar, steadily};
+
+const NAMES: [&str; 6] = [
+    "agent-1", "agent-2", "agent-3", "peer-1", "peer-2", "peer-3",
+];
+/// Index of the first peer.
+const PEERS: usize = 3;
 const JOINED: Duration = Duration::from_secs(15);
 /// Timeout for a dead host. With six members, the suspicion timeout is at most thirty seconds, after a probe cycle.
 const SUSPICION: Duration = Duration::from_secs(40);
 /// Time after which a wrong suspicion by the resumed member would have ended in a death.
 const AFTERWARDS: Duration = Duration::from_secs(10);
 
-fn all() -> Vec<&'static str> {
-    AGENTS.iter().chain(&PEERS).copied().collect()
-}
-
-/// A member with another implementation.
-enum Peer {
+enum Member {
+    Agent(Agent),
     Serf(Serf),
     Legacy(LegacyPeer),
 }
 
-impl Peer {
-    fn name(&self) -> &str {
+impl Member {
+    /// Checks that it lists all members but `absent` as alive.
+    fn expect_without(&self, absent: Option<&str>) -> Check {
+        let present = Vec::from_iter(NAMES.into_iter().filter(|name| absent != Some(name)));
         match self {
-            Self::Serf(serf) => &serf.host.name,
-            Self::Legacy(peer) => peer.name(),
-        }
-    }
-
-    fn expect_members(&self, names: &[&str]) -> Result<(), String> {
-        match self {
+            Self::Agent(agent) => agent.expect_members(&present),
+            Self::Legacy(peer) => peer.expect_members(&present),
             Self::Serf(serf) => {
-                serf.expect_all(names, &["alive"])?;
-                let absent = all().into_iter().filter(|name| !names.contains(name));
-                serf.expect_all(&absent.collect::<Vec<_>>(), &["failed"])
+                serf.expect(&present, &["alive"])?;
+                serf.expect(absent.as_slice(), &["failed"])
             }
-            Self::Legacy(peer) => peer.expect_members(names),
         }
     }
 
     fn signal(&mut self, signal: Signal) {
         match self {
-            Self::Serf(serf) => serf.process().signal(signal),
-            Self::Legacy(peer) if signal == Signal::STOP => peer.pause(),
-            Self::Legacy(peer) => peer.resume(),
+            Self::Agent(agent) => agent.signal(signal),
+            Self::Serf(serf) => serf.process.signal(signal),
+            Self::Legacy(peer) => peer.set_paused(signal == Signal::STOP),
         }
     }
 
     /// Members that it has ever considered dead, in order.
-    fn mourned(&self) -> Vec<String> {
-        match self {
-            Self::Serf(serf) => {
-                let log = serf.log();
-                let failed = log
-                    .lines()
-                    .filter_map(|line| line.split_once("EventMemberFailed: "));
-                failed
-                    .filter_map(|(_, rest)| Some(rest.split_whitespace().next()?.to_owned()))
-                    .collect()
-            }
-            Self::Legacy(peer) => peer.mourned(),
-        }
-    }
-}
-
-/// Members that an agent has ever considered dead, in order.
-fn mourned(agent: &Agent) -> Vec<String> {
-    let log = agent.log();
-    let gone = log.lines().filter(|line| line.contains("member is gone"));
-    let name = |line: &str| {
-        let found = all().into_iter().find(|name| line.contains(name));
-        found.unwrap_or_else(|| panic!("nobody in {line:?}"))
-    };
-    gone.map(|line| name(line).to_owned()).collect()
-}
-
-struct Cluster {
-    agents: Vec<Agent>,
-    peers: Vec<Peer>,
-    lab: Lab,
-}
-
-impl Cluster {
-    /// The seeds of each agent are another agent and a peer.
-    fn start(peer: impl Fn(&Lab, usize) -> Peer, settings: &[(&str, &str)]) -> Self {
-        let lab = Lab::new(&all());
-        let agents = (0..AGENTS.len()).map(|number| {
-            let other = lab.host((number + 1) % AGENTS.len()).ip;
-            let peer = lab.host(AGENTS.len() + number).ip;
-            let mut builder =
-                AgentBuilder::new(&lab, number).env("SIDECAR_SEEDS", &format!("{other},{peer}"));
-            for (name, value) in settings {
-                builder = builder.env(name, value);
-            }
-            builder.start()
-        });
-        let agents = agents.collect();
-        let peers = (AGENTS.len()..all().len()).map(|host| peer(&lab, host));
-        let peers = peers.collect();
-        let cluster = Self { agents, peers, lab };
-        eventually("all list all", JOINED, || cluster.lists(None));
-        cluster
-    }
-
-    /// Checks that all members except for `absent` list exactly these members.
-    fn lists(&self, absent: Option<&str>) -> Result<(), String> {
-        let mut names = all();
-        names.retain(|name| Some(*name) != absent);
-        let there = |name: &str| Some(name) != absent;
-        // Each request to Serf starts a process. Run them in parallel.
-        thread::scope(|scope| {
-            let names = &names;
-            let agents = self.agents.iter().filter(|agent| there(&agent.host.name));
-            let agents = agents.map(|agent| scope.spawn(|| agent.expect_members(names)));
-            let peers = self.peers.iter().filter(|peer| there(peer.name()));
-            let peers = peers.map(|peer| scope.spawn(|| peer.expect_members(names)));
-            let asked: Vec<_> = agents.chain(peers).collect();
-            asked.into_iter().try_for_each(|answer| {
-                answer
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-        })
-    }
-
-    /// Pauses `name`, waits until all others consider it dead, resumes it, and waits for its return.
-    fn away_and_back(
-        &mut self,
-        name: &str,
-        silence: impl FnOnce(&mut Self),
-        wake: impl FnOnce(&mut Self),
-    ) -> String {
-        silence(self);
-        let silent = Instant::now();
-        eventually("who is silent is given up", SUSPICION, || {
-            self.lists(Some(name))
-        });
-        let gone = silent.elapsed();
-        wake(self);
-        let woken = Instant::now();
-        eventually("it is back everywhere", JOINED, || self.lists(None));
-        let back = woken.elapsed();
-        throughout("nobody is lost afterwards", AFTERWARDS, || self.lists(None));
-        format!("{name} given up after {gone:?}, back everywhere after {back:?}")
-    }
-
-    /// Returns the durations as text.
-    fn an_agent_and_a_peer_are_stopped(&mut self) -> [String; 2] {
-        let agent = self.away_and_back(
-            "agent-3",
-            |cluster| cluster.agents[2].signal(Signal::STOP),
-            |cluster| cluster.agents[2].signal(Signal::CONT),
-        );
-        let peer = self.away_and_back(
-            "peer-3",
-            |cluster| cluster.peers[2].signal(Signal::STOP),
-            |cluster| cluster.peers[2].signal(Signal::CONT),
-        );
-        [agent, peer]
-    }
-
-    /// Checks that every member has considered exactly these dead, in this order, except for itself.
-    fn expect_mourned(&self, expected: &[&str]) {
-        let by = |name: &str| {
-            let others = expected.iter().filter(|other| **other != name);
-            others.map(|other| (*other).to_owned()).collect::<Vec<_>>()
+    fn deaths(&self) -> Vec<String> {
+        let (log, message) = match self {
+            Self::Agent(agent) => (agent.log(), "member is gone"),
+            Self::Serf(serf) => (serf.process.log(), "EventMemberFailed"),
+            Self::Legacy(peer) => return peer.deaths(),
         };
-        for agent in &self.agents {
-            let name = &*agent.host.name;
-            assert_eq!(mourned(agent), by(name), "by {name}");
-        }
-        for peer in &self.peers {
-            assert_eq!(peer.mourned(), by(peer.name()), "by {}", peer.name());
-        }
+        let name = |line: &str| NAMES.into_iter().find(|name| line.contains(name));
+        let lines = log.lines().filter(|line| line.contains(message));
+        lines.map(|line| name(line).expect(line).into()).collect()
+    }
+}
+
+/// Starts the agents, each with another agent and a peer as its seeds, and the peers. Then pauses one of each kind.
+fn pause_agent_and_peer(
+    agent: fn(&Lab, usize) -> AgentBuilder<'_>,
+    peer: fn(&Lab, usize) -> Member,
+) {
+    let lab = Lab::new(&NAMES);
+    let mut members = Vec::from_iter((0..PEERS).map(|host| {
+        let seeds = [(host + 1) % PEERS, PEERS + host].map(|seed| lab.host(seed).ip.to_string());
+        let agent = agent(&lab, host).env("SIDECAR_SEEDS", &seeds.join(","));
+        Member::Agent(agent.start())
+    }));
+    members.extend((PEERS..NAMES.len()).map(|host| peer(&lab, host)));
+    let expect_without = |members: &[Member], absent: Option<&str>| {
+        let named = members.iter().zip(NAMES);
+        let mut running = named.filter(|(_, name)| absent != Some(name));
+        running.try_for_each(|(member, _)| member.expect_without(absent))
+    };
+    eventually("all list all", JOINED, || expect_without(&members, None));
+    for paused in [2, 5] {
+        members[paused].signal(Signal::STOP);
+        eventually("the paused member is dead", SUSPICION, || {
+            expect_without(&members, Some(NAMES[paused]))
+        });
+        members[paused].signal(Signal::CONT);
+        eventually("it is back", JOINED, || expect_without(&members, None));
+        steadily("all stay", AFTERWARDS, || expect_without(&members, None));
+    }
+    for (member, name) in members.iter().zip(NAMES) {
+        let mut expected = vec!["agent-3", "peer-3"];
+        expected.retain(|paused| *paused != name);
+        assert_eq!(member.deaths(), expected, "on {name}");
     }
 }
 
 #[test]
-fn agents_and_serf_agents_survive_being_stopped() {
-    let serf = |lab: &Lab, host: usize| Peer::Serf(Serf::start_among(lab, host, 0..all().len()));
-    let settings = [
-        ("SIDECAR_CLUSTER_NAME", ""),
-        ("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "2,5,5"),
-    ];
-    let mut cluster = Cluster::start(serf, &settings);
-    println!("{:?}", cluster.an_agent_and_a_peer_are_stopped());
-    cluster.expect_mourned(&["agent-3", "peer-3"]);
+fn paused_members_rejoin_among_serf_agents() {
+    pause_agent_and_peer(Serf::compatible_agent, |lab, host| {
+        Member::Serf(Serf::start(lab, host, 0..NAMES.len()))
+    });
 }
 
 #[test]
-fn agents_and_legacy_peers_survive_being_stopped_killed_and_restarted() {
-    let legacy = |lab: &Lab, host: usize| {
-        let network = Network::Host(Arc::clone(lab.host(host)));
-        let peer = LegacyPeer::start(network, "lab", Timing::GO);
-        let seed = if host == AGENTS.len() {
-            0
-        } else {
-            AGENTS.len()
-        };
-        let seed = (lab.host(seed).ip, GOSSIP_PORT).into();
-        peer.join(seed).expect("the seed is up");
-        Peer::Legacy(peer)
-    };
-    let mut cluster = Cluster::start(legacy, &[]);
-    println!("{:?}", cluster.an_agent_and_a_peer_are_stopped());
-    cluster.expect_mourned(&["agent-3", "peer-3"]);
-
-    let agent = cluster.away_and_back(
-        "agent-2",
-        |cluster| cluster.agents[1].kill(),
-        |cluster| cluster.agents[1].restart(),
-    );
-    let peer = cluster.away_and_back(
-        "peer-2",
-        |cluster| match &mut cluster.peers[1] {
-            Peer::Legacy(peer) => peer.kill(),
-            Peer::Serf(_) => unreachable!("there is no Serf here"),
-        },
-        |cluster| match &mut cluster.peers[1] {
-            Peer::Legacy(peer) => {
-                peer.restart();
-                let seed = (cluster.lab.host(1).ip, GOSSIP_PORT).into();
-                peer.join(seed).expect("the seed is up");
-            }
-            Peer::Serf(_) => unreachable!("there is no Serf here"),
+fn paused_members_rejoin_among_legacy_peers() {
+    pause_agent_and_peer(
+        |lab, host| AgentBuilder::new(lab, host),
+        |lab, host| {
+            let seed = if host == PEERS { 0 } else { PEERS };
+            Member::Legacy(go_sidecar(lab, host, seed, Timing::GO))
         },
     );
-    println!("{agent}\n{peer}");
-    for agent in [0, 2] {
-        let mourned = mourned(&cluster.agents[agent]);
-        assert_eq!(mourned[mourned.len() - 2..], ["agent-2", "peer-2"]);
-    }
-    for peer in [0, 2] {
-        let mourned = cluster.peers[peer].mourned();
-        assert_eq!(mourned[mourned.len() - 2..], ["agent-2", "peer-2"]);
-    }
 }

@@ -4,34 +4,39 @@
 //! The seeds of every agent are its own Serf agent and, for the records that Serf does not forward, the first agent.
 
 use std::{
-    collections::BTreeMap,
-    thread,
+    ops::Range,
     time::{Duration, Instant},
 };
 
-use blackbox::{Agent, AgentBuilder, Lab, Serf, Status, eventually, throughout};
+use blackbox::{Agent, Lab, Serf, Status, eventually};
 use rustix::process::Signal;
-use serde_json::{Value, json};
 
-const AGENTS: [&str; 5] = ["agent-1", "agent-2", "agent-3", "agent-4", "agent-5"];
-const SERFS: [&str; 5] = ["serf-1", "serf-2", "serf-3", "serf-4", "serf-5"];
-/// Index of the first Serf host. The agents come first.
-const SERF_HOSTS: usize = AGENTS.len();
+use crate::toolkit::{
+    Check, assert_clean_gossip, contains, metric, service, set_services, steadily,
+};
+
+/// The agents come first. Each has a service of its own name.
+const NAMES: [&str; 10] = [
+    "agent-1", "agent-2", "agent-3", "agent-4", "agent-5", "serf-1", "serf-2", "serf-3", "serf-4",
+    "serf-5",
+];
+const AGENTS: Range<usize> = 0..5;
+const SERFS: Range<usize> = 5..10;
 
 const JOINED: Duration = Duration::from_secs(15);
 /// Timeout for a dead host. With ten members, the suspicion timeout is at most thirty seconds, after a probe cycle.
 const SUSPICION: Duration = Duration::from_secs(40);
 /// Timeout for a graceful leave. It travels by gossip, with rounds of 200 ms, and must be faster than a suspicion of at
 /// least four seconds.
-const GOODBYE: Duration = Duration::from_secs(2);
+const LEAVE: Duration = Duration::from_secs(2);
 const SPREAD: Duration = Duration::from_secs(10);
 /// Interval at which an event is repeated, enough for it to reach all members.
-const AGAIN: Duration = Duration::from_secs(3);
+const REPEAT: Duration = Duration::from_secs(3);
 const LOSS: Duration = Duration::from_secs(20);
 const LOSS_PERCENT: u8 = 10;
 
 /// Log messages of memberlist and Serf about input that they could not decode.
-const COMPLAINTS: [&str; 7] = [
+const DECODE_ERRORS: [&str; 7] = [
     "decode",
     "decompress",
     "CRC",
@@ -46,301 +51,165 @@ const HARMLESS: [&str; 2] = [
     "Received message of unknown type: 123",
 ];
 
-fn service(name: &str) -> Value {
-    json!({
-        "Service": {
-            "Name": name,
-            "Ports": [{ "Type": "tcp", "Port": 8300 }],
-        },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
-}
-
-/// `service-3` of `agent-3`.
-fn service_of(agent: &str) -> String {
-    agent.replace("agent", "service")
-}
-
-fn all() -> Vec<&'static str> {
-    AGENTS.iter().chain(&SERFS).copied().collect()
-}
-
-fn all_but(absent: &[&str]) -> Vec<&'static str> {
-    let mut names = all();
-    names.retain(|name| !absent.contains(name));
-    names
-}
-
-/// Checks all members of one kind in parallel.
-fn each<T: Sync>(peers: &[T], ask: impl Fn(&T) -> Result<(), String> + Sync) -> Result<(), String> {
-    thread::scope(|scope| {
-        let answers: Vec<_> = peers.iter().map(|peer| scope.spawn(|| ask(peer))).collect();
-        answers.into_iter().try_for_each(|answer| {
-            answer
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    })
-}
-
 struct Cluster {
-    lab: Lab,
     agents: Vec<Agent>,
     serfs: Vec<Serf>,
+    lab: Lab,
 }
 
 impl Cluster {
     fn start() -> Self {
-        let lab = Lab::new(&all());
-        let hosts = SERF_HOSTS..SERF_HOSTS + SERFS.len();
-        let serfs: Vec<_> = hosts
-            .clone()
-            .map(|host| Serf::start_among(&lab, host, hosts.clone()))
-            .collect();
-        eventually("Serf is one cluster", JOINED, || {
-            each(&serfs, |serf| serf.expect_all(&SERFS, &["alive"]))
-        });
-        let agents = (0..AGENTS.len())
-            .map(|number| {
-                let serf = lab.host(SERF_HOSTS + number).ip.to_string();
-                let seeds = match number {
-                    0 => serf,
-                    _ => format!("{serf},{}", lab.host(0).ip),
-                };
-                AgentBuilder::new(&lab, number)
-                    .env("SIDECAR_CLUSTER_NAME", "")
-                    .env("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "2,5,5")
-                    .env("SIDECAR_SEEDS", &seeds)
-                    .services(&[service(&service_of(AGENTS[number]))])
-                    .start()
-            })
-            .collect();
-        Self { lab, agents, serfs }
+        let lab = Lab::new(&NAMES);
+        let serfs = Vec::from_iter(SERFS.map(|host| Serf::start(&lab, host, SERFS)));
+        for serf in &serfs {
+            eventually("Serf is one cluster", JOINED, || {
+                serf.expect(&NAMES[SERFS], &["alive"])
+            });
+        }
+        let agents = Vec::from_iter(AGENTS.map(|host| {
+            let mut seeds = lab.host(SERFS.start + host).ip.to_string();
+            seeds.extend((host > 0).then(|| format!(",{}", lab.host(0).ip)));
+            let agent = Serf::compatible_agent(&lab, host).env("SIDECAR_SEEDS", &seeds);
+            agent.services(&[service(NAMES[host], 0)]).start()
+        }));
+        Self { agents, serfs, lab }
     }
 
     /// Checks that all members outside `absent` list exactly each other, and that Serf lists the absent ones with one
     /// of `states`.
-    fn agrees(&self, absent: &[&str], states: &[&str]) -> Result<(), String> {
-        let present = all_but(absent);
-        let is_present = |name: &String| present.contains(&name.as_str());
-        each(&self.agents, |agent| {
-            if is_present(&agent.host.name) {
+    fn expect_without(&self, absent: &[&str], states: &[&str]) -> Check {
+        let present = Vec::from_iter(NAMES.into_iter().filter(|name| !absent.contains(name)));
+        for (agent, name) in self.agents.iter().zip(&NAMES[AGENTS]) {
+            if present.contains(name) {
                 agent.expect_members(&present)?;
             }
-            Ok(())
-        })?;
-        each(&self.serfs, |serf| {
-            if is_present(&serf.host.name) {
-                serf.expect_all(&present, &["alive"])?;
-                serf.expect_all(absent, states)?;
+        }
+        for (serf, name) in self.serfs.iter().zip(&NAMES[SERFS]) {
+            if present.contains(name) {
+                serf.expect(&present, &["alive"])?;
+                serf.expect(absent, states)?;
             }
-            Ok(())
-        })
-    }
-
-    fn whole(&self) -> Result<(), String> {
-        self.agrees(&[], &[])
-    }
-
-    /// Checks that every agent lists these services as alive, each on its host.
-    fn lists(&self, services: &[(String, &str)]) -> Result<(), String> {
-        each(&self.agents, |agent| {
-            services.iter().try_for_each(|(service, host)| {
-                agent.expect_instances(service, &[(host, Status::Alive)])
-            })
-        })
-    }
-
-    /// Number of deaths and departures that the agents have detected so far.
-    fn losses(&self) -> Result<BTreeMap<String, u64>, String> {
-        let mut losses = BTreeMap::new();
-        for agent in &self.agents {
-            let declared = agent.metrics("sidecar_gossip_deaths_declared_total")?;
-            let declared: f64 = declared.values().sum();
-            losses.insert(agent.host.name.clone(), declared as u64);
-        }
-        for serf in &self.serfs {
-            let lost = serf.mentions("EventMemberFailed") + serf.mentions("EventMemberLeave");
-            losses.insert(serf.host.name.clone(), lost as u64);
-        }
-        Ok(losses)
-    }
-}
-
-fn services() -> Vec<(String, &'static str)> {
-    let services = AGENTS.iter().map(|agent| (service_of(agent), *agent));
-    services.collect()
-}
-
-fn agents_announce_services_past_serf(cluster: &Cluster) {
-    eventually("every agent lists every service", SPREAD, || {
-        cluster.lists(&services())
-    });
-    // Serf's own messages must pass through the agents, too. Serf sends an event eight times, and only Serf agents
-    // forward it. With ten members, half of them agents, about one in forty events misses a member. So repeat it.
-    let mut said: Option<Instant> = None;
-    eventually("every Serf agent hears of an event", SPREAD, || {
-        if said.is_none_or(|at| at.elapsed() > AGAIN) {
-            let sent = cluster.serfs[4].command(&["event", "deploy", "past-the-agents"]);
-            assert!(sent.status.success(), "serf event: {sent:?}");
-            said = Some(Instant::now());
-        }
-        each(&cluster.serfs, |serf| {
-            let heard = serf.mentions("user-event: deploy") > 0;
-            heard
-                .then_some(())
-                .ok_or_else(|| format!("{} does not", serf.host.name))
-        })
-    });
-}
-
-/// Returns the duration as text, as do the phases below.
-fn deaths_are_noticed_and_forgiven(cluster: &mut Cluster) -> String {
-    cluster.agents[1].kill();
-    cluster.serfs[1].kill();
-    let dead = ["agent-2", "serf-2"];
-    let killed = Instant::now();
-    eventually("everybody notices two deaths", SUSPICION, || {
-        cluster.agrees(&dead, &["failed"])
-    });
-    let noticed = killed.elapsed();
-    cluster.serfs[1].restart(&cluster.lab);
-    cluster.agents[1].restart();
-    let restarted = Instant::now();
-    eventually("both are back everywhere", JOINED, || cluster.whole());
-    let back = restarted.elapsed();
-    eventually("every agent lists every service again", SPREAD, || {
-        cluster.lists(&services())
-    });
-    format!("dead everywhere {noticed:?} after kill -9, back everywhere {back:?} after the restart")
-}
-
-fn a_bad_network_loses_nobody(cluster: &Cluster) -> String {
-    let hosts = 0..all().len();
-    let before = cluster.losses().expect("every agent answers");
-    hosts
-        .clone()
-        .for_each(|host| cluster.lab.lose(host, LOSS_PERCENT));
-    let late: Vec<_> = AGENTS
-        .iter()
-        .map(|agent| (format!("late-{agent}"), *agent))
-        .collect();
-    for (name, agent) in &late {
-        let targets = json!([service(&service_of(agent)), service(name)]);
-        let file = format!("static-{agent}.json");
-        cluster.lab.write(&file, &targets.to_string());
-    }
-    let began = Instant::now();
-    let mut spread = None;
-    throughout("nobody is lost in a bad network", LOSS, || {
-        cluster.whole()?;
-        if spread.is_none() && cluster.lists(&late).is_ok() {
-            spread = Some(began.elapsed());
         }
         Ok(())
-    });
-    let dropped: Vec<u64> = hosts.map(|host| cluster.lab.lose_no_more(host)).collect();
-    assert!(
-        dropped.iter().all(|packets| *packets > 0),
-        "every host lost some: {dropped:?}"
-    );
-    let spread = spread.expect("new services reach every agent in a bad network");
-    // The counters also include deaths between two polls.
-    let after = cluster.losses().expect("every agent answers");
-    assert_eq!(after, before, "nobody was thought dead, however shortly");
-    format!("with {LOSS_PERCENT} % loss, {dropped:?} packets: services everywhere after {spread:?}")
-}
-
-fn an_agent_that_leaves_is_dropped_at_once(cluster: &mut Cluster) -> String {
-    let failed = |serf: &Serf| serf.mentions("EventMemberFailed: agent-5");
-    let before: Vec<usize> = cluster.serfs.iter().map(failed).collect();
-    cluster.agents[4].signal(Signal::TERM);
-    let told = Instant::now();
-    let stay = all_but(&["agent-5"]);
-    eventually("agents drop an agent that leaves", GOODBYE, || {
-        each(&cluster.agents[..4], |agent| agent.expect_members(&stay))
-    });
-    let ours = told.elapsed();
-    eventually("Serf drops an agent that leaves", GOODBYE, || {
-        let after: Vec<usize> = cluster.serfs.iter().map(failed).collect();
-        let all = after
-            .iter()
-            .zip(&before)
-            .all(|(after, before)| after > before);
-        all.then_some(())
-            .ok_or_else(|| format!("{before:?}, {after:?}"))
-    });
-    let theirs = told.elapsed();
-    // Serf recognises a leave only by a message of its own, so it takes an agent's leave for a failure.
-    eventually("the leave is known everywhere", GOODBYE, || {
-        cluster.agrees(&["agent-5"], &["failed"])
-    });
-    format!("an agent is gone from agents {ours:?}, from Serf {theirs:?} after SIGTERM")
-}
-
-fn a_serf_that_leaves_is_dropped_at_once(cluster: &Cluster) -> String {
-    let absent = ["agent-5", "serf-5"];
-    let stay = all_but(&absent);
-    let began = Instant::now();
-    let (agents, leaver) = (&cluster.agents[..4], &cluster.serfs[4]);
-    let (ours, left) = thread::scope(|scope| {
-        let leave = scope.spawn(|| leaver.command(&["leave"]));
-        // Serf first notifies the other Serf agents, which may take five seconds.
-        let ours = eventually("agents drop a Serf agent that leaves", SPREAD, || {
-            each(agents, |agent| agent.expect_members(&stay)).map(|()| began.elapsed())
-        });
-        (ours, leave.join().expect("the command was run"))
-    });
-    let ended = began.elapsed();
-    assert!(left.status.success(), "serf leave: {left:?}");
-    assert!(
-        ours < ended + GOODBYE,
-        "agents took a leave for a death: {ours:?}, when the command took {ended:?}"
-    );
-    eventually("the leave is known everywhere", GOODBYE, || {
-        cluster.agrees(&absent, &["left", "failed"])
-    });
-    // Serf's own leave message is sent eight times, and forwarded by Serf agents only. One of ten members may miss it
-    // and take the leave for a failure.
-    let knows = |serf: &&Serf| serf.expect("serf-5", &["left"]).is_ok();
-    let knowing = cluster.serfs[..4].iter().filter(knows).count();
-    assert!(knowing >= 1, "nobody of Serf knows of its own kind's leave");
-    format!("agents dropped a Serf agent {ours:?} after `serf leave`, which took {ended:?}")
-}
-
-fn nobody_complains(cluster: &Cluster) {
-    for serf in &cluster.serfs {
-        let log = serf.log();
-        let has = |line: &str, words: &[&str]| words.iter().any(|word| line.contains(word));
-        let complaint = log.lines().find(|line| {
-            has(line, &["[WARN]", "[ERR]"]) && has(line, &COMPLAINTS) && !has(line, &HARMLESS)
-        });
-        assert_eq!(complaint, None, "{} complains", serf.host.name);
-        assert_eq!(serf.mentions("panic:"), 0, "{}", serf.host.name);
     }
-    for agent in &cluster.agents[..4] {
-        let malformed = agent
-            .metrics("sidecar_gossip_malformed_total")
-            .expect("the agent answers");
-        assert!(
-            malformed.values().all(|count| *count == 0.0),
-            "{}: {malformed:?}",
-            agent.host.name
-        );
-        assert_eq!(agent.mentions("panicked"), 0);
+
+    /// Checks that every agent lists the service of each agent whose name has this prefix.
+    fn expect_services(&self, prefix: &str) -> Check {
+        for agent in &self.agents {
+            for host in &NAMES[AGENTS] {
+                agent.expect_instances(&format!("{prefix}{host}"), &[(host, Status::Alive)])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn await_whole(&self) {
+        eventually("all are alive", JOINED, || self.expect_without(&[], &[]));
+        eventually("all services are known", SPREAD, || {
+            self.expect_services("")
+        });
+    }
+
+    /// Number of deaths and departures that each member has detected so far.
+    fn losses(&self) -> (Vec<f64>, Vec<[usize; 2]>) {
+        let declared = |agent| metric(agent, "sidecar_gossip_deaths_declared_total").unwrap();
+        let events = ["EventMemberFailed", "EventMemberLeave"];
+        let logged = |serf: &Serf| events.map(|event| serf.process.mentions(event));
+        let agents = self.agents.iter().map(declared).collect();
+        (agents, self.serfs.iter().map(logged).collect())
+    }
+
+    /// Serf sends an event eight times, and only Serf agents forward it. With ten members, half of them agents, about
+    /// one in forty events misses a member. So it is repeated.
+    fn spread_serf_event(&self) {
+        let mut sent: Option<Instant> = None;
+        eventually("every Serf agent receives the event", SPREAD, || {
+            if sent.is_none_or(|at| at.elapsed() > REPEAT) {
+                self.serfs[4].command(&["event", "deploy", "past-the-agents"]);
+                sent = Some(Instant::now());
+            }
+            let has_event = |serf: &Serf| contains(&serf.process.log(), &["user-event: deploy"]);
+            self.serfs.iter().try_for_each(has_event)
+        });
+    }
+
+    fn kill_and_restart_one_of_each(&mut self) {
+        self.agents[1].kill();
+        self.serfs[1].process.kill();
+        eventually("both deaths are detected", SUSPICION, || {
+            self.expect_without(&["agent-2", "serf-2"], &["failed"])
+        });
+        self.serfs[1] = Serf::start(&self.lab, SERFS.start + 1, SERFS);
+        self.agents[1].restart();
+        self.await_whole();
+    }
+
+    fn announce_services_during_packet_loss(&self) {
+        let before = self.losses();
+        for host in 0..NAMES.len() {
+            self.lab.lose(host, LOSS_PERCENT);
+        }
+        for host in AGENTS {
+            let names = [NAMES[host], &format!("late-{}", NAMES[host])];
+            set_services(&self.lab, host, &names.map(|name| service(name, 0)));
+        }
+        steadily("no member is lost", LOSS, || self.expect_without(&[], &[]));
+        assert_eq!(self.expect_services("late-"), Ok(()));
+        for host in 0..NAMES.len() {
+            assert!(self.lab.lose_no_more(host) > 0, "no loss on host {host}");
+        }
+        // The counters also include deaths between two polls.
+        assert_eq!(self.losses(), before);
+    }
+
+    fn terminate_agent(&mut self) {
+        self.agents[4].signal(Signal::TERM);
+        // Serf recognises a leave only by a message of its own, so it takes an agent's leave for a failure.
+        eventually("the leave is known everywhere", LEAVE, || {
+            self.expect_without(&["agent-5"], &["failed"])
+        });
+    }
+
+    fn let_serf_leave_and_return(&mut self) {
+        let absent = ["agent-5", "serf-5"];
+        self.serfs[4].command(&["leave"]);
+        eventually("the leave is known everywhere", LEAVE, || {
+            self.expect_without(&absent, &["left", "failed"])
+        });
+        // Serf's own leave message is sent eight times, and forwarded by Serf agents only. One of ten members may miss it
+        // and take the leave for a failure.
+        let has_left = |serf: &Serf| serf.expect(&["serf-5"], &["left"]).is_ok();
+        assert!(self.serfs[..4].iter().any(has_left));
+        self.serfs[4].process.ends(SPREAD);
+        self.serfs[4] = Serf::start(&self.lab, SERFS.start + 4, 0..1);
+        for agent in &self.agents[..4] {
+            eventually("it is back", JOINED, || {
+                agent.expect_members(&[&NAMES[..4], &NAMES[SERFS]].concat())
+            });
+        }
+    }
+
+    fn assert_no_decode_errors(&self) {
+        let has = |line: &str, parts: &[&str]| parts.iter().any(|part| line.contains(part));
+        for serf in &self.serfs {
+            for line in serf.process.log().lines() {
+                let is_error = has(line, &["[WARN]", "[ERR]"]) && has(line, &DECODE_ERRORS);
+                assert!(!is_error || has(line, &HARMLESS), "{line}");
+                assert!(!line.contains("panic:"), "{line}");
+            }
+        }
+        self.agents[..4].iter().for_each(assert_clean_gossip);
     }
 }
 
 #[test]
-fn five_agents_and_five_serf_agents_live_together() {
+fn mixed_serf_cluster_survives_deaths_loss_and_leaves() {
     let mut cluster = Cluster::start();
-    let began = Instant::now();
-    eventually("all ten list all ten alive", JOINED, || cluster.whole());
-    println!("ten members agree after {:?}", began.elapsed());
-    agents_announce_services_past_serf(&cluster);
-    println!("{}", deaths_are_noticed_and_forgiven(&mut cluster));
-    println!("{}", a_bad_network_loses_nobody(&cluster));
-    println!("{}", an_agent_that_leaves_is_dropped_at_once(&mut cluster));
-    println!("{}", a_serf_that_leaves_is_dropped_at_once(&cluster));
-    nobody_complains(&cluster);
+    cluster.await_whole();
+    cluster.spread_serf_event();
+    cluster.kill_and_restart_one_of_each();
+    cluster.announce_services_during_packet_loss();
+    cluster.terminate_agent();
+    cluster.let_serf_leave_and_return();
+    cluster.assert_no_decode_errors();
 }

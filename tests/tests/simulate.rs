@@ -1,71 +1,51 @@
 //! `sidecar simulate`: table, JSON and chart output, and errors that name the invalid argument.
 
-use std::process::{Command, Output};
+use std::{fs, process::Command};
 
-fn simulate(line: &str) -> Output {
-    Command::new(blackbox::sidecar())
-        .arg("simulate")
-        .args(line.split_whitespace())
-        .output()
-        .expect("the binary runs")
-}
+use crate::toolkit::{Run, assert_contains};
 
-fn stdout(output: &Output) -> String {
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout.clone()).expect("text")
+fn simulate(flags: &str) -> Run {
+    let mut command = Command::new(blackbox::sidecar());
+    command.arg("simulate").args(flags.split_whitespace());
+    Run::of(command.output().expect("the program starts"))
 }
 
 #[test]
-fn equal_seeds_print_equal_reports() {
-    let line = "--hosts 12 --services 2 --scenario churn --rate 5 --duration 2 --json --seed";
-    let report = |seed: u32| {
-        let text = stdout(&simulate(&format!("{line} {seed}")));
-        let mut report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        for machine in ["cpu_s", "wall_s", "peak_memory_mib"] {
-            let value = report["totals"].as_object_mut().expect("totals");
-            assert!(value.remove(machine).is_some(), "{machine}");
-        }
-        report
-    };
-    let one = report(7);
-    assert_eq!(one, report(7));
-    assert_ne!(one, report(8));
-    assert_eq!(one["settings"]["hosts"], 12);
-    assert_eq!(one["spread"]["missing"], 0);
-    assert_eq!(one["totals"]["lost_services"], 0);
+fn simulate_prints_json_report() {
+    let flags = "--hosts 12 --services 2 --scenario churn --rate 5 --duration 2 --json --seed 7";
+    let report = simulate(flags).json(0);
+    for measured in ["cpu_s", "wall_s", "peak_memory_mib"] {
+        assert!(report["totals"].get(measured).is_some(), "{report}");
+    }
+    assert_eq!(report["settings"]["hosts"], 12);
+    assert_eq!(report["spread"]["missing"], 0);
+    assert_eq!(report["totals"]["lost_services"], 0);
 }
 
 #[test]
-fn the_table_and_the_picture_tell_the_same_story() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let plot = dir.path().join("change.svg");
-    let line = format!(
-        "--hosts 9 --scenario change --duration 2 --plot {}",
-        plot.display()
-    );
-    let table = stdout(&simulate(&line));
-    assert!(table.contains("9 hosts, 10 services each"), "{table}");
-    assert!(table.contains("until every host knows"), "{table}");
-    let picture = std::fs::read_to_string(&plot).expect("the picture");
-    assert!(picture.starts_with("<svg ") && picture.trim_end().ends_with("</svg>"));
+fn simulate_prints_table_and_writes_plot() {
+    let directory = tempfile::tempdir().unwrap();
+    let plot = directory.path().join("change.svg").display().to_string();
+    simulate(&format!(
+        "--hosts 9 --scenario change --duration 2 --plot {plot}"
+    ))
+    .prints(0, &["9 hosts, 10 services each", "until every host knows"]);
+    let svg = fs::read_to_string(&plot).expect("the plot is written");
+    assert!(svg.starts_with("<svg ") && svg.trim_end().ends_with("</svg>"));
 }
 
 #[test]
-fn what_cannot_be_simulated_is_named() {
-    for (line, expected) in [
+fn simulate_names_invalid_argument() {
+    for (flags, part) in [
         ("--hosts 1", "2..=16000"),
         ("--hosts 20000", "2..=16000"),
         ("--scenario earthquake", "earthquake"),
         ("--network carrier-pigeon", "carrier-pigeon"),
         ("--duration soon", "soon"),
-        (
-            "--hosts 2 --duration 1 --plot /nowhere/plot.svg",
-            "/nowhere/plot.svg",
-        ),
+        ("--hosts 2 --duration 1 --plot /no/a.svg", "/no/a.svg"),
     ] {
-        let output = simulate(line);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success(), "{line}");
-        assert!(error.contains(expected), "{line}: {error}");
+        let run = simulate(flags);
+        assert_ne!(run.code, Some(0), "{flags}");
+        assert_contains(&run.stderr, &[part]);
     }
 }

@@ -1,11 +1,10 @@
 //! Commands on a terminal of 80 columns, with long names and failing checks.
 
-use std::time::Duration;
-
 use blackbox::{Agent, AgentBuilder, Lab, Status, eventually, sidecar};
 use serde_json::{Value, json};
 
-const SETTLED: Duration = Duration::from_secs(30);
+use crate::toolkit::{SETTLED, contains};
+
 const COLUMNS: usize = 80;
 const HOSTS: [&str; 2] = [
     "ip-10-20-3-41.eu-central-1.compute",
@@ -21,15 +20,15 @@ fn piped(lab: &Lab, line: &str) -> String {
     let state = format!("SIDECAR_STATE_DIR={}/state", lab.dir().display());
     let shell = ["env", "-i", &path, &state, "sh", "-c", line];
     let output = lab.host(0).run(&shell);
-    String::from_utf8([output.stdout, output.stderr].concat()).expect("it writes UTF-8")
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("the output is UTF-8")
 }
 
 /// Runs a line in a pseudo-terminal, and returns the visible text.
 fn on_terminal(lab: &Lab, line: &str) -> String {
     let script = lab.write("typed", &format!("stty cols {COLUMNS} rows 24\n{line}\n"));
     let session = format!("script -qc 'sh {}' /dev/null", script.display());
-    let text = piped(lab, &session).replace('\r', "");
-    let mut pieces = text.split('\u{1b}');
+    let output = piped(lab, &session).replace('\r', "");
+    let mut pieces = output.split('\u{1b}');
     let plain = pieces.next().into_iter();
     let coloured = pieces.map(|piece| piece.split_once('m').expect("a colour").1);
     plain.chain(coloured).collect()
@@ -37,16 +36,12 @@ fn on_terminal(lab: &Lab, line: &str) -> String {
 
 /// Runs a line in a pseudo-terminal until it prints `expected`, and expects that only single words are too wide for it.
 fn fitting(lab: &Lab, line: &str, expected: &str) -> String {
-    let text = eventually(&format!("{line} prints {expected:?}"), SETTLED, || {
-        let text = on_terminal(lab, line);
-        let words = Vec::from_iter(text.split_whitespace()).join(" ");
-        if words.contains(expected) {
-            Ok(text)
-        } else {
-            Err(text)
-        }
+    let output = eventually(&format!("{line} prints {expected:?}"), SETTLED, || {
+        let output = on_terminal(lab, line);
+        let words = Vec::from_iter(output.split_whitespace()).join(" ");
+        contains(&words, &[expected]).map(|()| output)
     });
-    for row in text.lines() {
+    for row in output.lines() {
         let word = row.trim_end_matches(" \\");
         // A break in a quoted argument would change it.
         let is_quoted =
@@ -57,7 +52,7 @@ fn fitting(lab: &Lab, line: &str, expected: &str) -> String {
             "{line}: {row}"
         );
     }
-    text
+    output
 }
 
 fn start(lab: &Lab) -> [Agent; 2] {
@@ -103,42 +98,35 @@ fn no_command_is_wider_than_the_terminal() {
     let file = lab.dir().join("static-two.json").display().to_string();
     let reason = "no connection left after 30 attempts";
     let watch = format!(
-        "sidecar watch & watch=$!
+        "watch & watch=$!
          for action in drain undrain drain undrain; do sidecar $action {FAILING} --wait >/dev/null; done
          kill $watch"
     );
-    for (line, expected) in [
-        ("sidecar members".to_owned(), HOSTS[1]),
-        ("sidecar services".to_owned(), reason),
-        (format!("sidecar services {FAILING}"), reason),
-        ("sidecar history".to_owned(), reason),
-        (format!("sidecar wait {HEALTHY}"), "routed by"),
-        (format!("sidecar wait {FAILING} --timeout 1s"), reason),
-        (format!("sidecar explain {FAILING}"), reason),
-        (format!("sidecar explain {HEALTHY}"), "routed on"),
-        ("sidecar doctor".to_owned(), "agent"),
-        ("SIDECAR_SEDS=a sidecar config".to_owned(), "did you mean"),
-        (format!("sidecar static check {file}"), "announced:"),
-        ("sidecar join-token".to_owned(), "SIDECAR_JOIN="),
-        (format!("sidecar drain {FAILING} --wait"), "confirmed by"),
-        (watch, "Draining"),
-        ("sidecar members --addr 127.0.0.1:1".to_owned(), "refused"),
-        (
-            "SIDECAR_PROXY=nginx SIDECAR_GOSSIP_KEY=a sidecar".to_owned(),
-            "not usable",
-        ),
-        ("sidecar status".to_owned(), "unknown command"),
-        (
-            "sidecar services --status sick".to_owned(),
-            "possible values",
-        ),
-        (
-            "sidecar simulate --hosts 3 --duration 1 2>/dev/null".to_owned(),
-            "hosts",
-        ),
+    let simulate = "simulate --hosts 3 --duration 1 2>/dev/null";
+    for (arguments, expected) in [
+        ("members", HOSTS[1]),
+        ("services", reason),
+        (&format!("services {FAILING}"), reason),
+        ("history", reason),
+        (&format!("wait {HEALTHY}"), "routed by"),
+        (&format!("wait {FAILING} --timeout 1s"), reason),
+        (&format!("explain {FAILING}"), reason),
+        (&format!("explain {HEALTHY}"), "routed on"),
+        ("doctor", "agent"),
+        (&format!("static check {file}"), "announced:"),
+        ("join-token", "SIDECAR_JOIN="),
+        (&format!("drain {FAILING} --wait"), "confirmed by"),
+        (&watch, "Draining"),
+        ("members --addr 127.0.0.1:1", "refused"),
+        ("status", "unknown command"),
+        ("services --status sick", "possible values"),
+        (simulate, "hosts"),
     ] {
-        fitting(&lab, &line, expected);
+        fitting(&lab, &format!("sidecar {arguments}"), expected);
     }
+    fitting(&lab, "SIDECAR_SEDS=a sidecar config", "did you mean");
+    let invalid = "SIDECAR_PROXY=nginx SIDECAR_GOSSIP_KEY=a sidecar";
+    fitting(&lab, invalid, "not usable");
 
     let narrow = on_terminal(&lab, "COLUMNS=60 sidecar history");
     assert!(
@@ -149,27 +137,30 @@ fn no_command_is_wider_than_the_terminal() {
     let table = piped(&lab, &format!("COLUMNS=60 sidecar services {FAILING}"));
     assert_eq!(table.lines().count(), 3, "{table}");
     let document = on_terminal(&lab, "sidecar doctor --json");
-    serde_json::from_str::<Value>(&document).expect("JSON is not broken");
+    serde_json::from_str::<Value>(&document).expect("JSON is not wrapped");
 }
 
 #[test]
-fn a_broken_command_can_be_pasted() {
+fn wrapped_command_can_be_pasted() {
     let lab = Lab::new(&["one", "two"]);
     let _agents = start(&lab);
     let line = format!("sidecar drain {HEALTHY} --timeout 1h30m --wait=2m30s");
     let words = |message: &str| {
-        let command = message.split('`').nth(1).expect("it has a command");
+        let command = message
+            .split('`')
+            .nth(1)
+            .expect("the message has a command");
         let script = lab.write("pasted", &format!("printf '%s\\n' {command}\n"));
         piped(&lab, &format!("sh {}", script.display()))
     };
-    let broken = fitting(&lab, &line, "runs on");
-    assert!(broken.contains(" \\\n"), "{broken}");
-    assert_eq!(words(&broken), words(&piped(&lab, &line)));
-    assert!(words(&broken).ends_with("\n--token-file\nFILE\n"));
+    let wrapped = fitting(&lab, &line, "runs on");
+    assert!(wrapped.contains(" \\\n"), "{wrapped}");
+    assert_eq!(words(&wrapped), words(&piped(&lab, &line)));
+    assert!(words(&wrapped).ends_with("\n--token-file\nFILE\n"));
 }
 
 #[test]
-fn every_help_fits_and_that_of_the_program_has_two_screens() {
+fn help_fits_terminal_and_overview_has_two_screens() {
     let lab = Lab::new(&["one"]);
     let help = fitting(&lab, "sidecar --help", "sidecar help variables");
     assert!(help.lines().count() <= 48, "{help}");

@@ -1,103 +1,55 @@
 //! Two hosts with the same name, and a third that sees both.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::time::Duration;
 
-use blackbox::{Agent, AgentBuilder, Answer, Lab, Responder, Status, eventually, throughout};
-use serde_json::{Value, json};
+use blackbox::{AgentBuilder, Lab, Responder, Status, eventually};
 
-const HOSTS: [&str; 3] = ["first", "second", "third"];
+use crate::toolkit::{PORT, SETTLED, checked_service, contains, ensure, metric, on_all, steadily};
+
 /// Name of the first two hosts.
 const TWIN: &str = "twin";
 /// Interval of push/pull exchanges. The second host of the name receives updates only by these, so they are frequent
 /// here.
-const EXCHANGE_EVERY: &str = "2s";
-const TOLD: Duration = Duration::from_secs(30);
+const PUSH_PULL_INTERVAL: &str = "2s";
 /// Duration of several push/pull exchanges.
 const AFTERWARDS: Duration = Duration::from_secs(15);
 
-/// The service of one host.
-fn target(host: &str, service_port: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": format!("only-{host}"),
-            "Ports": [{ "Type": "tcp", "Port": 8300, "ServicePort": service_port }],
-        },
-        "Check": { "Type": "HttpGet", "Args": "http://127.0.0.1:8300/health" },
-    })
-}
-
-fn start(lab: &Lab, host: usize) -> Agent {
-    let third = lab.host(2).ip.to_string();
-    let agent = AgentBuilder::new(lab, host).env("SIDECAR_PUSH_PULL_INTERVAL", EXCHANGE_EVERY);
-    match host {
-        2 => agent.without("SIDECAR_SEEDS").start(),
-        _ => agent
-            .env("SIDECAR_NODE_NAME", TWIN)
-            .env("SIDECAR_SEEDS", &third)
-            .services(&[target(HOSTS[host], if host == 0 { 9600 } else { 9601 })])
-            .start(),
-    }
-}
-
-/// Checks that the third host lists the services of both.
-fn sees_both(third: &Agent) -> Result<(), String> {
-    third.expect_members(&["third", TWIN])?;
-    third.expect_instances("only-first", &[(TWIN, Status::Alive)])?;
-    third.expect_instances("only-second", &[(TWIN, Status::Alive)])
-}
-
-/// Checks that the log has both addresses and the remedy.
-fn warned(lab: &Lab, agent: &Agent) -> Result<(), String> {
-    let addresses = [0, 1].map(|host| lab.host(host).ip.to_string());
-    let log = agent.log();
-    let mut warnings = log.lines().filter(|line| {
-        line.contains("level=warning")
-            && line.contains("have the same name")
-            && line.contains("SIDECAR_NODE_NAME")
-            && addresses.iter().all(|address| line.contains(address))
-    });
-    warnings
-        .next()
-        .map(drop)
-        .ok_or_else(|| format!("no warning:\n{log}"))
-}
-
 #[test]
-fn both_are_warned_and_neither_loses_its_services() {
-    let lab = Lab::new(&HOSTS);
-    let _services: Vec<Responder> = (0..2)
-        .map(|host| {
-            let service = Responder::start(lab.host(host), (Ipv4Addr::UNSPECIFIED, 8300).into());
-            service.set("/", Answer::ok(HOSTS[host]));
-            service
-        })
-        .collect();
-    let third = start(&lab, 2);
-    let first = start(&lab, 0);
-    eventually("the first is known", TOLD, || {
-        third.expect_instances("only-first", &[(TWIN, Status::Alive)])
+fn name_conflict_is_reported_and_loses_no_service() {
+    let lab = Lab::new(&["first", "second", "third"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let ips = [0, 1, 2].map(|host| lab.host(host).ip.to_string());
+    let agent =
+        |host| AgentBuilder::new(&lab, host).env("SIDECAR_PUSH_PULL_INTERVAL", PUSH_PULL_INTERVAL);
+    let third = agent(2).without("SIDECAR_SEEDS").start();
+    let alive = [(TWIN, Status::Alive)];
+    let twins = [(0, "only-first", 9600), (1, "only-second", 9601)];
+    let [first, second] = twins.map(|(host, name, port)| {
+        let twin = agent(host).env("SIDECAR_NODE_NAME", TWIN);
+        let twin = twin.services(&[checked_service(name, port)]);
+        let twin = twin.env("SIDECAR_SEEDS", &ips[2]).start();
+        eventually(name, SETTLED, || third.expect_instances(name, &alive));
+        twin
     });
-    let second = start(&lab, 1);
-    eventually("the third sees the services of both", TOLD, || {
-        sees_both(&third)
+    let agents = [first, second, third];
+    let warning = ["level=warning", "SIDECAR_NODE_NAME", &ips[0], &ips[1]];
+    on_all("the log has both addresses", &agents, |agent| {
+        let log = agent.log();
+        let mut lines = log
+            .lines()
+            .filter(|line| line.contains("have the same name"));
+        ensure(lines.any(|line| contains(line, &warning).is_ok()), &log)
     });
-    eventually("both are warned, and the third is", TOLD, || {
-        [&first, &second, &third]
-            .into_iter()
-            .try_for_each(|agent| warned(&lab, agent))
-    });
-    for agent in [&first, &second] {
-        let counted = agent.metrics("sidecar_name_conflicts_total");
-        assert!(counted.is_ok_and(|it| it.values().all(|count| *count >= 1.0) && it.len() == 1));
+    for twin in &agents[..2] {
+        assert!(metric(twin, "sidecar_name_conflicts_total").unwrap() >= 1.0);
     }
-    let sent = |agent: &Agent| {
-        let metrics = agent.metrics("sidecar_records_broadcast_total");
-        let metrics = metrics.expect("the agent answers");
-        metrics.values().sum::<f64>()
-    };
-    let before = [&first, &second, &third].map(sent);
-    throughout("both stay", AFTERWARDS, || sees_both(&third));
-    let after = [&first, &second, &third].map(sent);
-    let more = after.iter().sum::<f64>() - before.iter().sum::<f64>();
-    assert!(more < 10.0, "a war: {before:?}, then {after:?}");
+    let sent = |agent| metric(agent, "sidecar_records_broadcast_total").unwrap();
+    let broadcasts = || agents.iter().map(sent).sum::<f64>();
+    let before = broadcasts();
+    steadily("the services of both stay", AFTERWARDS, || {
+        agents[2].expect_members(&["third", TWIN])?;
+        agents[2].expect_instances("only-first", &alive)?;
+        agents[2].expect_instances("only-second", &alive)
+    });
+    assert!(broadcasts() - before < 10.0, "the twins refute each other");
 }

@@ -23,7 +23,7 @@ const IDLE: usize = 9_000;
 const SETTLED: Duration = Duration::from_secs(2);
 
 fn seconds() -> u64 {
-    std::env::var("API_READS_SECONDS").map_or(4, |it| it.parse().unwrap())
+    std::env::var("API_READS_SECONDS").map_or(4, |seconds| seconds.parse().unwrap())
 }
 
 pub(crate) fn run() {
@@ -76,8 +76,10 @@ fn agent(lab: &Lab, instances: usize, foreign: bool) -> Agent {
         .env("SIDECAR_LOGGING_LEVEL", "warn")
         .start();
     eventually("all instances are alive", LOADED, || {
-        let answer = agent.api("/api/v2/overview").map_err(|it| it.to_string())?;
-        let overview: Value = serde_json::from_str(&answer.body).unwrap();
+        let response = agent
+            .api("/api/v2/overview")
+            .map_err(|error| error.to_string())?;
+        let overview: Value = serde_json::from_str(&response.body).unwrap();
         if overview["instances"]["alive"] == instances && overview["ready"] == true {
             return Ok(());
         }
@@ -95,14 +97,14 @@ fn get(agent: &Agent, path: &str, headers: &[(&str, &str)]) -> Response {
 }
 
 struct Row {
-    what: &'static str,
+    title: &'static str,
     path: &'static str,
     header: Option<String>,
 }
 
 fn rows(agent: &Agent) -> Vec<Row> {
-    let plain = |what, path| Row {
-        what,
+    let plain = |title, path| Row {
+        title,
         path,
         header: None,
     };
@@ -147,7 +149,7 @@ fn measure(host: &Host, agent: &Agent, instances: usize, row: &Row) {
     let used = usage::processor(agent.pid()) - before;
     println!(
         "| {instances} | {} | {:.0} | {:.0} | {:.2?} | {:.2?} | {:.1} | {:.0} |",
-        row.what,
+        row.title,
         report.per_second,
         report.requests / used.as_secs_f64(),
         report.p50,
@@ -179,8 +181,8 @@ fn drain_all(host: &Arc<Host>, agent: &Agent, ids: &[String], until: Instant) ->
             break;
         }
         let path = format!("/api/services/{id}/drain");
-        let answer = host.request(agent.api_address(), &Request::post(&path));
-        assert_eq!(answer.unwrap().status, 202);
+        let response = host.request(agent.api_address(), &Request::post(&path));
+        assert_eq!(response.unwrap().status, 202);
         done += 1;
         thread::sleep((started + pause * done).saturating_duration_since(Instant::now()));
     }
@@ -192,7 +194,7 @@ fn changes() {
         "{LISTENERS} listeners at /api/v2/events, {CHANGES_PER_SECOND} changes a second, 2,000 instances:\n"
     );
     head();
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for number in [0, 4, 5, 6] {
         let lab = Lab::alone(&["plain"]);
         let agent = agent(&lab, 2_000, false);
@@ -201,7 +203,7 @@ fn changes() {
         let instances = instances["instances"].as_array().unwrap();
         let ids: Vec<String> = instances
             .iter()
-            .map(|it| it["id"].as_str().unwrap().to_owned())
+            .map(|instance| instance["id"].as_str().unwrap().to_owned())
             .collect();
         let listeners = Listeners::open(lab.host(0), agent.api_address(), LISTENERS);
         let row = &rows(&agent)[number];
@@ -212,14 +214,14 @@ fn changes() {
             measure(lab.host(0), &agent, 2_000, row);
             drains.join().unwrap()
         });
-        told.push((row.what, drained, listeners.close(drained)));
+        results.push((row.title, drained, listeners.close(drained)));
     }
-    println!("\n| while asked for | changes | heard by | until heard, p50 | p99 |");
+    println!("\n| while requesting | changes | received by | latency, p50 | p99 |");
     println!("|---|---|---|---|---|");
-    for (what, changes, heard) in told {
+    for (title, changes, received) in results {
         println!(
-            "| {what} | {changes} | {} listeners | {:.1?} | {:.1?} |",
-            heard.listeners, heard.p50, heard.p99
+            "| {title} | {changes} | {} listeners | {:.1?} | {:.1?} |",
+            received.listeners, received.p50, received.p99
         );
     }
     println!();

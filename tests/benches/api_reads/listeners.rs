@@ -22,12 +22,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(crate) struct Listeners {
     stop: watch::Sender<usize>,
-    heard: mpsc::Receiver<Heard>,
+    received: mpsc::Receiver<Received>,
     thread: thread::JoinHandle<()>,
 }
 
 /// Events that the clients received.
-pub(crate) struct Heard {
+pub(crate) struct Received {
     /// Clients that received every change.
     pub(crate) listeners: usize,
     pub(crate) p50: Duration,
@@ -53,7 +53,7 @@ impl Listeners {
                 .collect()
         });
         let (stop, stopped) = watch::channel(usize::MAX);
-        let (tell, heard) = mpsc::channel();
+        let (received_tx, received) = mpsc::channel();
         let (greet, greeted) = mpsc::channel();
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -77,9 +77,9 @@ impl Listeners {
                 let mut times = Vec::new();
                 let mut complete = 0;
                 while let Some(one) = all.join_next().await {
-                    let (is_complete, its_times) = one.unwrap();
+                    let (is_complete, latencies) = one.unwrap();
                     complete += usize::from(is_complete);
-                    times.extend(its_times);
+                    times.extend(latencies);
                 }
                 times.sort_unstable();
                 let at = |part: f64| {
@@ -87,7 +87,7 @@ impl Listeners {
                     times.get(place).copied().unwrap_or_default()
                 };
                 // The receiver is closed when only memory is measured.
-                let _ = tell.send(Heard {
+                let _ = received_tx.send(Received {
                     listeners: complete,
                     p50: at(0.5),
                     p99: at(0.99),
@@ -97,17 +97,17 @@ impl Listeners {
         greeted.recv_timeout(PATIENCE * 2).unwrap();
         Self {
             stop,
-            heard,
+            received,
             thread,
         }
     }
 
     /// Waits until all clients have received this many changes, or until the timeout.
-    pub(crate) fn close(self, changes: usize) -> Heard {
+    pub(crate) fn close(self, changes: usize) -> Received {
         self.stop.send(changes).unwrap();
-        let heard = self.heard.recv_timeout(PATIENCE * 2).unwrap();
+        let received = self.received.recv_timeout(PATIENCE * 2).unwrap();
         self.thread.join().unwrap();
-        heard
+        received
     }
 }
 
@@ -119,18 +119,18 @@ async fn listen(
     mut stopped: watch::Receiver<usize>,
 ) -> (bool, Vec<Duration>) {
     let mut times = Vec::new();
-    let mut heard = 0;
+    let mut received = 0;
     let mut is_greeted = false;
-    let mut text = Vec::new();
+    let mut unread = Vec::new();
     let mut piece = vec![0; 4 * 1024];
     let mut deadline: Option<Instant> = None;
     loop {
-        let wanted = *stopped.borrow_and_update();
-        if wanted != usize::MAX {
+        let expected = *stopped.borrow_and_update();
+        if expected != usize::MAX {
             deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
         }
-        if heard >= wanted || deadline.is_some_and(|it| it < Instant::now()) {
-            return (heard == wanted, times);
+        if received >= expected || deadline.is_some_and(|deadline| deadline < Instant::now()) {
+            return (received == expected, times);
         }
         tokio::select! {
             read = stream.read(&mut piece) => {
@@ -138,7 +138,7 @@ async fn listen(
                 if count == 0 {
                     return (false, times);
                 }
-                text.extend_from_slice(&piece[..count]);
+                unread.extend_from_slice(&piece[..count]);
             }
             changed = stopped.changed() => {
                 if changed.is_err() {
@@ -149,18 +149,18 @@ async fn listen(
             () = tokio::time::sleep(PATIENCE) => continue,
         }
         // Parse complete events only. The rest stays in the buffer.
-        let Some(end) = text.windows(2).rposition(|it| it == b"\n\n") else {
+        let Some(end) = unread.windows(2).rposition(|pair| pair == b"\n\n") else {
             continue;
         };
-        let events = String::from_utf8_lossy(&text[..end + 2]).into_owned();
-        text.drain(..end + 2);
+        let events = String::from_utf8_lossy(&unread[..end + 2]).into_owned();
+        unread.drain(..end + 2);
         for line in events.lines() {
             if line == "event: hello" && !is_greeted {
                 is_greeted = true;
                 greeted();
             }
             if line == "event: change" {
-                heard += 1;
+                received += 1;
             }
             if is_timed && let Some(data) = line.strip_prefix("data: ") {
                 times.extend(age(data));

@@ -25,7 +25,7 @@ const CHECKED_PORT: u16 = 9501;
 const PUBLISHED_PORT: u16 = 18080;
 
 fn rounds() -> usize {
-    std::env::var("CONVERGENCE_ROUNDS").map_or(ROUNDS, |it| it.parse().expect("a number"))
+    std::env::var("CONVERGENCE_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("a number"))
 }
 
 pub(crate) fn run() {
@@ -53,32 +53,24 @@ pub(crate) fn run() {
     table.print();
 }
 
-/// Starts and kills a container. Measures from its first response on its own host to the first response at the service
+/// Starts and kills a container. Measures from its first answer on its own host to the first response at the service
 /// port of another host, and from its last response to the end of the route on all hosts. Polling begins before the start on
 /// all sides, because the return of the Docker client does not mark the moment.
 fn containers(lab: &Lab, engine: &Engine, table: &mut Table) {
-    engine.docker(&[
-        "create",
-        "--name",
-        "web",
-        "-l",
-        "ServiceName=container",
-        "-l",
-        "ServicePort_80=9500",
-        "-l",
-        "HealthCheck=HttpGet",
-        "-l",
-        "HealthCheckArgs=http://{{ host }}:{{ tcp 9500 }}/",
-        "-p",
-        &format!("{PUBLISHED_PORT}:80"),
-        IMAGE,
-    ]);
+    let line = format!(
+        "create --name web -p {PUBLISHED_PORT}:80 -l ServiceName=container -l ServicePort_80=9500 -l HealthCheck=HttpGet"
+    );
+    let check = "HealthCheckArgs=http://{{ host }}:{{ tcp 9500 }}/";
+    engine.docker(&Vec::from_iter(line.split(' ').chain(["-l", check, IMAGE])));
     let (dock, consumer) = (lab.host(0), lab.host(2));
     let at = SocketAddr::from((dock.ip, PUBLISHED_PORT));
-    let answers = || dock.get(at, "/").is_ok_and(|answer| answer.status == 200);
+    let responds = || {
+        dock.get(at, "/")
+            .is_ok_and(|response| response.status == 200)
+    };
     for _ in 0..rounds() {
         let (own, elsewhere) = thread::scope(|scope| {
-            let own = scope.spawn(|| until(answers));
+            let own = scope.spawn(|| until(responds));
             let elsewhere = scope.spawn(|| until(|| open(consumer, CONTAINER_PORT)));
             engine.docker(&["start", "web"]);
             (joined(own), joined(elsewhere))
@@ -90,7 +82,7 @@ fn containers(lab: &Lab, engine: &Engine, table: &mut Table) {
         );
         until(|| lab.hosts().iter().all(|host| open(host, CONTAINER_PORT)));
         let (own, everywhere) = thread::scope(|scope| {
-            let own = scope.spawn(|| until(|| !answers()));
+            let own = scope.spawn(|| until(|| !responds()));
             let everywhere = scope.spawn(|| {
                 until_all(lab.hosts(), |host| {
                     host.route(CONTAINER_PORT) == Route::Closed
@@ -174,8 +166,8 @@ fn ids(owner: &Agent) -> BTreeSet<String> {
     let instances = owner.instances("checked").unwrap_or_default();
     let alive = instances
         .into_iter()
-        .filter(|it| it.status == Status::Alive);
-    alive.map(|it| it.id).collect()
+        .filter(|instance| instance.status == Status::Alive);
+    alive.map(|instance| instance.id).collect()
 }
 
 /// Times of the first check after the change, of the new status in the API of the instance's own host, and of the
@@ -232,7 +224,7 @@ fn until(holds: impl Fn() -> bool) -> Instant {
         }
         assert!(
             start.elapsed() < PATIENCE,
-            "the lab does not get there in {PATIENCE:?}"
+            "the condition does not hold within {PATIENCE:?}"
         );
         thread::sleep(PAUSE);
     }
@@ -244,11 +236,11 @@ struct Table(Vec<(&'static str, Vec<Duration>)>);
 
 impl Table {
     /// Two polling threads may observe simultaneous events in the wrong order. That counts as zero.
-    fn add(&mut self, what: &'static str, then: Instant, since: Instant) {
+    fn add(&mut self, title: &'static str, then: Instant, since: Instant) {
         let time = then.saturating_duration_since(since);
-        match self.0.iter_mut().find(|(name, _)| *name == what) {
+        match self.0.iter_mut().find(|(name, _)| *name == title) {
             Some((_, times)) => times.push(time),
-            None => self.0.push((what, vec![time])),
+            None => self.0.push((title, vec![time])),
         }
     }
 
@@ -258,14 +250,14 @@ impl Table {
             "{:<56} {:>6} {:>9} {:>9} {:>9}",
             "", "rounds", "p50 ms", "p99 ms", "max ms"
         );
-        for (what, times) in &mut self.0 {
+        for (title, times) in &mut self.0 {
             times.sort();
             let at = |percent: usize| {
                 let rank = (times.len() * percent).div_ceil(100).max(1);
                 times[rank - 1].as_secs_f64() * 1000.0
             };
             println!(
-                "{what:<56} {:>6} {:>9.1} {:>9.1} {:>9.1}",
+                "{title:<56} {:>6} {:>9.1} {:>9.1} {:>9.1}",
                 times.len(),
                 at(50),
                 at(99),

@@ -44,14 +44,14 @@ pub(crate) fn run() -> ExitCode {
         before[0], before[1]
     );
 
-    let mut held = Connections::open(host, services.agent.api_address(), count);
+    let mut connections = Connections::open(host, services.agent.api_address(), count);
     thread::sleep(SETTLED);
     let (start, first) = (Instant::now(), services.usage());
     let (mut from, mut old, mut lost) = (start, first, 0);
     while start.elapsed() < time {
         thread::sleep(LINE.min(time - start.elapsed()));
         let new = services.usage();
-        let closed = held.reopen(host);
+        let closed = connections.reopen(host);
         lost += closed.lost;
         let after = format!("{} s", start.elapsed().as_secs());
         line(

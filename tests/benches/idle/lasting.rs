@@ -37,8 +37,10 @@ pub(crate) type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>
 /// The value of a variable, or the default.
 pub(crate) fn variable(name: &str, default: u64) -> u64 {
     let given = std::env::var(name).ok();
-    given.map_or(default, |it| {
-        it.parse().unwrap_or_else(|_| panic!("{name} is a number"))
+    given.map_or(default, |number| {
+        number
+            .parse()
+            .unwrap_or_else(|_| panic!("{name} is a number"))
     })
 }
 
@@ -79,9 +81,9 @@ impl Services {
             udp,
         ]);
         let agent = agent.start();
-        eventually("the services answer", STARTED, || {
-            let answer = host.get(at(WEB), "/").map_err(|error| error.to_string())?;
-            (answer.status == 200).then_some(()).ok_or(answer.body)
+        eventually("the services respond", STARTED, || {
+            let response = host.get(at(WEB), "/").map_err(|error| error.to_string())?;
+            (response.status == 200).then_some(()).ok_or(response.body)
         });
         let workers = host.processes("proxy-worker");
         let [proxy] = workers[..] else {
@@ -103,26 +105,26 @@ impl Services {
 /// Requests the small page on a kept connection.
 pub(crate) fn request(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")?;
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\nhello\n") {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\nhello\n") {
         let mut piece = [0; 1024];
         let count = stream.read(&mut piece)?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        answer.extend_from_slice(&piece[..count]);
+        response.extend_from_slice(&piece[..count]);
     }
-    match answer.starts_with(b"HTTP/1.1 200 ") {
+    match response.starts_with(b"HTTP/1.1 200 ") {
         true => Ok(()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&answer))),
+        false => Err(io::Error::other(String::from_utf8_lossy(&response))),
     }
 }
 
 /// Sends a query to an echo service, and reads the answer.
 pub(crate) fn query(stream: &mut TcpStream) -> io::Result<()> {
-    let mut answer = [0; 100];
-    stream.write_all(&answer)?;
-    stream.read_exact(&mut answer)
+    let mut response = [0; 100];
+    stream.write_all(&response)?;
+    stream.read_exact(&mut response)
 }
 
 /// Whether the other end has not closed the connection.

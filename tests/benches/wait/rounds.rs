@@ -38,7 +38,7 @@ fn millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-#[expect(clippy::print_stdout, reason = "the figures are what the bench is for")]
+#[expect(clippy::print_stdout, reason = "a bench prints its figures")]
 pub(super) fn run() {
     let names: Vec<String> = (1..=HOSTS).map(|number| format!("h{number:02}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -59,15 +59,7 @@ pub(super) fn run() {
     for round in 0..ROUNDS {
         let services: Vec<Value> = (0..=round).map(service).collect();
         let name = format!("service-{round}");
-        let command = [
-            &program,
-            "wait",
-            &name,
-            "--addr",
-            "127.0.0.1",
-            "--timeout",
-            "30s",
-        ];
+        let command = [&program, "wait", &name, "--addr=127.0.0.1", "--timeout=30s"];
         let (waited, reached, begun) = thread::scope(|scope| {
             let waiting = scope.spawn(|| {
                 let output = lab.host(1).run(&command);
@@ -83,7 +75,7 @@ pub(super) fn run() {
             let begun = Instant::now();
             lab.write("static-h01.json", &Value::from(services).to_string());
             let reached = clients.into_iter();
-            let reached = reached.map(|it| it.join().expect("a client does not panic"));
+            let reached = reached.map(|client| client.join().expect("a client does not panic"));
             let reached = reached.max().expect("there are clients");
             (waiting.join().expect("the command ends"), reached, begun)
         });

@@ -20,6 +20,10 @@ const CHANGE_REPEATS: u32 = 5;
 const TOMBSTONE_REPEATS: u32 = 10;
 /// Older records are dropped.
 const STALE: Duration = Duration::from_secs(3 * 3600 + 60);
+/// Interval of the program's loops, and between repeated announcements.
+const LOOP_INTERVAL: Duration = Duration::from_secs(1);
+/// Age at which a record that was not refreshed becomes a tombstone.
+const LIFESPAN: Duration = Duration::from_secs(80);
 const DRAINING_LIFESPAN: Duration = Duration::from_secs(600);
 
 pub(super) const ALIVE: i64 = 0;
@@ -46,7 +50,7 @@ pub struct LegacyPort {
 /// A record as Go encodes it, with its keys in this order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-#[expect(missing_docs, reason = "the words of the wire format")]
+#[expect(missing_docs, reason = "the keys of the wire format")]
 pub struct LegacyRecord {
     #[serde(rename = "ID")]
     pub id: String,
@@ -75,16 +79,16 @@ impl LegacyRecord {
     pub(super) fn check(&self) -> Result<(), String> {
         let empty = [&self.id, &self.name, &self.hostname]
             .iter()
-            .any(|text| text.is_empty());
+            .any(|field| field.is_empty());
         if empty || !(0..=4).contains(&self.status) {
-            return Err(format!("no record of Go's: {self:?}"));
+            return Err(format!("invalid record: {self:?}"));
         }
         stamp::parse(&self.created)?;
         stamp::parse(&self.updated).map(drop)
     }
 
     fn stamp(&self) -> i128 {
-        stamp::parse(&self.updated).expect("checked when it came")
+        stamp::parse(&self.updated).expect("validated on arrival")
     }
 
     fn at(mut self, nanos: i128) -> Self {
@@ -129,9 +133,8 @@ pub(super) struct Document {
 impl Document {
     /// Decodes a state with the checks of Go's decoder and of the code that uses it.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let shown = || String::from_utf8_lossy(bytes).into_owned();
-        let document: Self =
-            serde_json::from_slice(bytes).map_err(|error| format!("{error}: {}", shown()))?;
+        let document: Self = serde_json::from_slice(bytes)
+            .map_err(|error| format!("{error}: {}", String::from_utf8_lossy(bytes)))?;
         document.check()?;
         Ok(document)
     }
@@ -218,11 +221,11 @@ impl Catalog {
             return;
         }
         let key = (record.hostname.clone(), record.id.clone());
-        if let Some(held) = self.records.get(&key) {
-            if record.stamp() <= held.stamp() {
+        if let Some(existing) = self.records.get(&key) {
+            if record.stamp() <= existing.stamp() {
                 return;
             }
-            if held.status == DRAINING && record.status == ALIVE {
+            if existing.status == DRAINING && record.status == ALIVE {
                 record.status = DRAINING;
             }
         }
@@ -280,13 +283,13 @@ impl Catalog {
         if !living {
             return;
         }
-        let mut buried = Vec::new();
+        let mut tombstones = Vec::new();
         for record in self.records.values_mut().filter(of_node) {
             record.status = TOMBSTONE;
             record.updated = stamp::format(nanos_now());
-            buried.push(record.clone());
+            tombstones.push(record.clone());
         }
-        self.repeat(buried, TOMBSTONE_REPEATS, false, now);
+        self.repeat(tombstones, TOMBSTONE_REPEATS, false, now);
     }
 
     /// Runs the program's periodic tasks: discovery, announcements and expiry.
@@ -304,45 +307,49 @@ impl Catalog {
         if now < self.next_look {
             return;
         }
-        self.next_look = now + self.timing.second;
+        self.next_look = now + LOOP_INTERVAL;
         self.announce(now);
-        self.bury(now);
+        self.expire(now);
     }
 
     fn announce(&mut self, now: Instant) {
         let stamp = nanos_now();
-        let is_news = |record: &LegacyRecord| {
+        let has_changed = |record: &LegacyRecord| {
             let key = (self.host.clone(), record.id.clone());
-            let held = self.records.get(&key);
-            held.is_none_or(|held| held.status != record.status)
+            let existing = self.records.get(&key);
+            existing.is_none_or(|existing| existing.status != record.status)
         };
-        let found: Vec<LegacyRecord> = self
+        let discovered: Vec<LegacyRecord> = self
             .local
             .values()
             .map(|record| record.clone().at(stamp))
             .collect();
-        let (news, known): (Vec<_>, Vec<_>) = found
+        let (changed, unchanged): (Vec<_>, Vec<_>) = discovered
             .clone()
             .into_iter()
-            .partition(|record| is_news(record));
-        let refresh = now >= self.announced + self.timing.refresh && !known.is_empty();
-        let repeats = if news.is_empty() { 1 } else { CHANGE_REPEATS };
-        let mut announced = news;
+            .partition(|record| has_changed(record));
+        let refresh = now >= self.announced + self.timing.refresh && !unchanged.is_empty();
+        let repeats = if changed.is_empty() {
+            1
+        } else {
+            CHANGE_REPEATS
+        };
+        let mut announced = changed;
         if refresh {
-            announced.extend(known);
+            announced.extend(unchanged);
         }
         if !announced.is_empty() {
             self.announced = now;
             self.repeat(announced, repeats, false, now);
         }
-        for record in found {
+        for record in discovered {
             self.merge(record);
         }
     }
 
-    fn bury(&mut self, now: Instant) {
+    fn expire(&mut self, now: Instant) {
         let stamp = nanos_now();
-        let found: BTreeSet<&String> = self.local.keys().collect();
+        let discovered: BTreeSet<&String> = self.local.keys().collect();
         let (mut gone, mut expired) = (Vec::new(), Vec::new());
         for record in self.records.values_mut() {
             if record.status == TOMBSTONE {
@@ -350,9 +357,9 @@ impl Catalog {
             }
             let lifespan = match record.status {
                 DRAINING => DRAINING_LIFESPAN,
-                _ => self.timing.lifespan,
+                _ => LIFESPAN,
             };
-            if record.hostname == self.host && !found.contains(&record.id) {
+            if record.hostname == self.host && !discovered.contains(&record.id) {
                 record.status = TOMBSTONE;
                 record.updated = stamp::format(stamp);
                 gone.push(record.clone());
@@ -372,7 +379,7 @@ impl Catalog {
             for time in 0..times {
                 let stamp = record.stamp() + i128::from(time) * STEP;
                 self.sends.push(Send {
-                    at: now + self.timing.second * (time + 1),
+                    at: now + LOOP_INTERVAL * (time + 1),
                     record: record.clone().at(stamp),
                     twice,
                 });

@@ -13,11 +13,14 @@ use std::{
 use super::{
     Timing,
     catalog::{Catalog, LegacyRecord},
-    wire::{self, Announcement, Exchange, Message, StreamMessage},
+    wire::{self, Accusation, Announcement, Exchange, Message, StreamMessage},
 };
 
 /// Protocol versions that the fork announces. It has no delegate versions.
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
+/// Half of it is the timeout of the direct ping.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 const BUDGET: usize = 1400;
 const GOSSIP_MESSAGES: usize = 15;
 const FANOUT: usize = 3;
@@ -27,7 +30,7 @@ const RETRANSMIT_MULT: u32 = 4;
 
 /// State of a member in the fork's table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LegacyState {
+pub(super) enum State {
     /// It responds to probes.
     Alive,
     /// It has not responded to a probe. Still a member.
@@ -38,15 +41,15 @@ pub enum LegacyState {
 
 #[derive(Debug)]
 struct Entry {
-    said: Announcement,
-    state: LegacyState,
+    announced: Announcement,
+    state: State,
     changed: Instant,
     suspicion: Option<Suspicion>,
 }
 
 impl Entry {
     fn address(&self) -> SocketAddr {
-        (self.said.ip, self.said.port).into()
+        (self.announced.ip, self.announced.port).into()
     }
 }
 
@@ -95,7 +98,7 @@ struct Relay {
 
 /// An outgoing connection.
 pub(super) enum Dial {
-    Exchange { to: SocketAddr, join: bool },
+    Exchange(SocketAddr),
     Ping { to: SocketAddr, message: Vec<u8> },
 }
 
@@ -118,7 +121,7 @@ pub(super) struct Membership {
     next_exchange: Instant,
     pub(super) catalog: Catalog,
     /// Members that this node has declared dead, or that peers reported as dead, in order.
-    pub(super) mourned: Vec<String>,
+    pub(super) deaths: Vec<String>,
     /// Until then, members may mistake this node for the agent that it replaces, and send it payloads of the agents'
     /// protocol. The original logs and drops payloads that it cannot decode.
     pub(super) mistaken_until: Option<Instant>,
@@ -136,7 +139,7 @@ impl Membership {
         timing: Timing,
         now: Instant,
     ) -> Self {
-        let said = Announcement {
+        let announced = Announcement {
             name: name.to_owned(),
             ip: address.0,
             port: address.1,
@@ -157,27 +160,27 @@ impl Membership {
             order: Vec::new(),
             seq_no: 0,
             dice: u64::from(u32::from(address.0)) | 1,
-            next_probe: now + timing.probe,
-            next_gossip: now + timing.gossip,
+            next_probe: now + PROBE_INTERVAL,
+            next_gossip: now + GOSSIP_INTERVAL,
             next_exchange: now + timing.push_pull,
             catalog: Catalog::new(name, cluster, timing, now),
-            mourned: Vec::new(),
+            deaths: Vec::new(),
             mistaken_until: None,
             out: Vec::new(),
             dials: Vec::new(),
         };
         let entry = Entry {
-            said: said.clone(),
-            state: LegacyState::Alive,
+            announced: announced.clone(),
+            state: State::Alive,
             changed: now,
             suspicion: None,
         };
         membership.table.insert(name.to_owned(), entry);
-        membership.queue(name, &Message::Alive(said));
+        membership.queue(name, &Message::Alive(announced));
         membership
     }
 
-    pub(super) fn members(&self) -> BTreeMap<String, LegacyState> {
+    pub(super) fn members(&self) -> BTreeMap<String, State> {
         let states = self.table.iter();
         states
             .map(|(name, entry)| (name.clone(), entry.state))
@@ -199,9 +202,9 @@ impl Membership {
         let messages = wire::read_datagram(bytes, &self.cluster)
             .map_err(|problem| format!("datagram of {from}: {problem}: {bytes:02x?}"))?;
         for message in messages {
-            let shown = format!("{message:?}");
+            let description = format!("{message:?}");
             self.message(from, message, now)
-                .map_err(|problem| format!("datagram of {from}: {problem}: {shown}"))?;
+                .map_err(|problem| format!("datagram of {from}: {problem}: {description}"))?;
         }
         Ok(())
     }
@@ -227,24 +230,16 @@ impl Membership {
                     theirs: seq_no,
                     ours,
                     nack,
-                    until: now + self.timing.probe / 2,
+                    until: now + PROBE_INTERVAL / 2,
                 });
                 let ping = Message::Ping { seq_no: ours, node };
                 self.send_with_gossip((ip, port).into(), &ping);
             }
             Message::Ack { seq_no } => self.acked(seq_no),
             Message::Nack { .. } => {}
-            Message::Suspect {
-                incarnation,
-                node,
-                from,
-            } => self.suspect(incarnation, &node, &from, now),
-            Message::Alive(said) => self.alive(said, now)?,
-            Message::Dead {
-                incarnation,
-                node,
-                from,
-            } => self.dead(incarnation, &node, &from, now),
+            Message::Suspect(accusation) => self.suspect(accusation, now),
+            Message::Alive(announced) => self.alive(announced, now)?,
+            Message::Dead(accusation) => self.dead(accusation, now),
             Message::User(payload) => self.user(&payload)?,
         }
         Ok(())
@@ -259,7 +254,7 @@ impl Membership {
     }
 
     fn unless_mistaken(&self, merged: Result<(), String>) -> Result<(), String> {
-        let is_mistaken = self.mistaken_until.is_some_and(|it| Instant::now() < it);
+        let is_mistaken = self.mistaken_until.is_some_and(|end| Instant::now() < end);
         merged.or_else(|problem| if is_mistaken { Ok(()) } else { Err(problem) })
     }
 
@@ -284,10 +279,10 @@ impl Membership {
         now: Instant,
     ) -> Result<Option<StreamMessage>, String> {
         match request {
-            StreamMessage::Ping { seq_no, node } => {
-                Ok((node == self.name).then_some(StreamMessage::Ack { seq_no }))
+            StreamMessage::Probe(Message::Ping { seq_no, node }) => {
+                Ok((node == self.name).then_some(StreamMessage::Probe(Message::Ack { seq_no })))
             }
-            StreamMessage::Ack { .. } => Err("an ack that answers nothing".to_owned()),
+            StreamMessage::Probe(_) => Err("an ack without a ping".to_owned()),
             StreamMessage::User(payload) => self.user(&payload).map(|()| None),
             StreamMessage::Exchange(theirs) => {
                 // Build the local side first. The peer's state is merged afterwards.
@@ -301,7 +296,7 @@ impl Membership {
     /// Local side of a push/pull exchange.
     pub(super) fn exchange(&self, join: bool) -> Exchange {
         let entries = self.table.values();
-        let entries = entries.map(|entry| (entry.said.clone(), entry.state as u8));
+        let entries = entries.map(|entry| (entry.announced.clone(), entry.state as u8));
         Exchange {
             join,
             entries: entries.collect(),
@@ -312,15 +307,18 @@ impl Membership {
     /// Merges the peer's side of a push/pull exchange.
     pub(super) fn merge(&mut self, theirs: Exchange, now: Instant) -> Result<(), String> {
         // The fork rejects the whole exchange for one entry with incompatible versions.
-        if let Some((said, _)) = theirs.entries.iter().find(|(said, _)| !fit(said.versions)) {
-            return Err(format!("versions that spoil the exchange: {said:?}"));
+        if let Some((announced, _)) = theirs
+            .entries
+            .iter()
+            .find(|(announced, _)| !fit(announced.versions))
+        {
+            return Err(format!("versions that spoil the exchange: {announced:?}"));
         }
-        for (said, state) in theirs.entries {
-            let us = self.name.clone();
+        for (announced, state) in theirs.entries {
             match state {
-                0 => self.alive(said, now)?,
+                0 => self.alive(announced, now)?,
                 // A peer's report of a death only raises a suspicion.
-                _ => self.suspect(said.incarnation, &said.name, &us, now),
+                _ => self.suspect(self.accuse(&announced), now),
             }
         }
         if theirs.user_state.is_empty() {
@@ -332,76 +330,86 @@ impl Membership {
 
     // === Membership ===
 
-    fn alive(&mut self, said: Announcement, now: Instant) -> Result<(), String> {
-        let name = said.name.clone();
+    fn alive(&mut self, announced: Announcement, now: Instant) -> Result<(), String> {
+        let name = announced.name.clone();
         if name == self.name {
-            let own = &self.table[&name].said;
-            if (said.ip, said.port) != (own.ip, own.port) {
-                return Err(format!("our name at another address: {said:?}"));
+            let own = &self.table[&name].announced;
+            if (announced.ip, announced.port) != (own.ip, own.port) {
+                return Err(format!("our name at another address: {announced:?}"));
             }
-            let same = said.meta == own.meta && said.versions == own.versions;
-            if said.incarnation > own.incarnation || (said.incarnation == own.incarnation && !same)
+            let same = announced.meta == own.meta && announced.versions == own.versions;
+            if announced.incarnation > own.incarnation
+                || (announced.incarnation == own.incarnation && !same)
             {
-                self.refute(said.incarnation);
+                self.refute(announced.incarnation);
             }
             return Ok(());
         }
         let entry = self.table.entry(name.clone()).or_insert_with(|| Entry {
-            said: Announcement {
+            announced: Announcement {
                 incarnation: 0,
-                ..said.clone()
+                ..announced.clone()
             },
-            state: LegacyState::Dead,
+            state: State::Dead,
             changed: now,
             suspicion: None,
         });
-        if (said.ip, said.port) != (entry.said.ip, entry.said.port) {
-            return Err(format!("{name} moved from {} to {said:?}", entry.address()));
+        if (announced.ip, announced.port) != (entry.announced.ip, entry.announced.port) {
+            return Err(format!(
+                "{name} moved from {} to {announced:?}",
+                entry.address()
+            ));
         }
-        if said.incarnation <= entry.said.incarnation {
+        if announced.incarnation <= entry.announced.incarnation {
             return Ok(());
         }
-        entry.said = said.clone();
+        entry.announced = announced.clone();
         entry.suspicion = None;
-        if entry.state != LegacyState::Alive {
-            (entry.state, entry.changed) = (LegacyState::Alive, now);
+        if entry.state != State::Alive {
+            (entry.state, entry.changed) = (State::Alive, now);
         }
-        self.queue(&name, &Message::Alive(said));
+        self.queue(&name, &Message::Alive(announced));
         Ok(())
     }
 
-    fn suspect(&mut self, incarnation: u32, node: &str, from: &str, now: Instant) {
+    fn accuse(&self, announced: &Announcement) -> Accusation {
+        Accusation {
+            incarnation: announced.incarnation,
+            node: announced.name.clone(),
+            from: self.name.clone(),
+        }
+    }
+
+    fn suspect(&mut self, accusation: Accusation, now: Instant) {
+        let (incarnation, node, from) =
+            (accusation.incarnation, &*accusation.node, &*accusation.from);
         let members = self.table.len();
         let Some(entry) = self.table.get_mut(node) else {
             return;
         };
-        if incarnation < entry.said.incarnation {
+        if incarnation < entry.announced.incarnation {
             return;
         }
-        let message = Message::Suspect {
-            incarnation,
-            node: node.to_owned(),
-            from: from.to_owned(),
-        };
+        let message = Message::Suspect(accusation.clone());
         if let Some(suspicion) = &mut entry.suspicion {
-            let known = suspicion.accusers.iter().any(|accuser| accuser == from);
-            if !known && suspicion.accusers.len() <= suspicion.wanted {
+            let is_repeated = suspicion.accusers.iter().any(|accuser| accuser == from);
+            if !is_repeated && suspicion.accusers.len() <= suspicion.wanted {
                 suspicion.accusers.push(from.to_owned());
                 self.queue(node, &message);
             }
             return;
         }
-        if entry.state != LegacyState::Alive {
+        if entry.state != State::Alive {
             return;
         }
         if node == self.name {
             return self.refute(incarnation);
         }
         let scale = (members as f64).log10().max(1.0);
-        let min = self.timing.probe.mul_f64(scale) * SUSPICION_MULT;
+        let min = PROBE_INTERVAL.mul_f64(scale) * SUSPICION_MULT;
         let wanted = SUSPICION_MULT as usize - 2;
-        entry.said.incarnation = incarnation;
-        (entry.state, entry.changed) = (LegacyState::Suspect, now);
+        entry.announced.incarnation = incarnation;
+        (entry.state, entry.changed) = (State::Suspect, now);
         entry.suspicion = Some(Suspicion {
             began: now,
             accusers: vec![from.to_owned()],
@@ -412,29 +420,25 @@ impl Membership {
         self.queue(node, &message);
     }
 
-    fn dead(&mut self, incarnation: u32, node: &str, from: &str, now: Instant) {
+    fn dead(&mut self, accusation: Accusation, now: Instant) {
+        let (incarnation, node) = (accusation.incarnation, &*accusation.node);
         let Some(entry) = self.table.get_mut(node) else {
             return;
         };
-        if incarnation < entry.said.incarnation {
+        if incarnation < entry.announced.incarnation {
             return;
         }
         entry.suspicion = None;
-        if entry.state == LegacyState::Dead {
+        if entry.state == State::Dead {
             return;
         }
         if node == self.name {
             return self.refute(incarnation);
         }
-        entry.said.incarnation = incarnation;
-        (entry.state, entry.changed) = (LegacyState::Dead, now);
-        let message = Message::Dead {
-            incarnation,
-            node: node.to_owned(),
-            from: from.to_owned(),
-        };
-        self.queue(node, &message);
-        self.mourned.push(node.to_owned());
+        entry.announced.incarnation = incarnation;
+        (entry.state, entry.changed) = (State::Dead, now);
+        self.queue(node, &Message::Dead(accusation.clone()));
+        self.deaths.push(node.to_owned());
         self.catalog.node_left(node, now);
     }
 
@@ -444,9 +448,9 @@ impl Membership {
         let Some(entry) = self.table.get_mut(&us) else {
             return;
         };
-        entry.said.incarnation = self.incarnation;
-        let said = entry.said.clone();
-        self.queue(&us, &Message::Alive(said));
+        entry.announced.incarnation = self.incarnation;
+        let announced = entry.announced.clone();
+        self.queue(&us, &Message::Alive(announced));
     }
 
     // === Time ===
@@ -458,16 +462,13 @@ impl Membership {
         self.catalog.tick(now);
         self.users.splice(0..0, self.catalog.take_outbox());
         if now >= self.next_gossip {
-            self.next_gossip = now + self.timing.gossip;
+            self.next_gossip = now + GOSSIP_INTERVAL;
             self.gossip(now);
         }
         if now >= self.next_exchange {
             self.next_exchange = now + self.timing.push_pull;
-            let partner = self.pick(1, |entry| entry.state == LegacyState::Alive);
-            let dials = partner
-                .into_iter()
-                .map(|to| Dial::Exchange { to, join: false });
-            self.dials.extend(dials);
+            let partner = self.pick(1, |entry| entry.state == State::Alive);
+            self.dials.extend(partner.into_iter().map(Dial::Exchange));
         }
     }
 
@@ -485,58 +486,54 @@ impl Membership {
     }
 
     fn suspicions_tick(&mut self, now: Instant) {
-        let over = |entry: &Entry| entry.suspicion.as_ref().is_some_and(|s| s.ends() <= now);
-        let over: Vec<(String, u32)> = self
-            .table
-            .iter()
-            .filter(|(_, entry)| over(entry))
-            .map(|(name, entry)| (name.clone(), entry.said.incarnation))
-            .collect();
-        let us = self.name.clone();
-        for (name, incarnation) in over {
-            self.dead(incarnation, &name, &us, now);
+        let mut expired = Vec::new();
+        for entry in self.table.values() {
+            if entry
+                .suspicion
+                .as_ref()
+                .is_some_and(|suspicion| suspicion.ends() <= now)
+            {
+                expired.push(self.accuse(&entry.announced));
+            }
+        }
+        for accusation in expired {
+            self.dead(accusation, now);
         }
     }
 
     fn probe_tick(&mut self, now: Instant) {
         if let Some(probe) = &self.probe {
             let waited = now.duration_since(probe.began);
-            if probe.acked || waited >= self.timing.probe {
-                let probe = self.probe.take().expect("just seen");
-                let held = self.table.get(&probe.target);
-                if let Some(incarnation) = held.map(|entry| entry.said.incarnation)
-                    && !probe.acked
+            if probe.acked || waited >= PROBE_INTERVAL {
+                let probe = self.probe.take().expect("a probe is running");
+                if !probe.acked
+                    && let Some(entry) = self.table.get(&probe.target)
                 {
-                    let us = self.name.clone();
-                    self.suspect(incarnation, &probe.target, &us, now);
+                    self.suspect(self.accuse(&entry.announced), now);
                 }
-            } else if waited >= self.timing.probe / 2 && !probe.asked_others {
+            } else if waited >= PROBE_INTERVAL / 2 && !probe.asked_others {
                 self.ask_others();
             }
         }
         if now < self.next_probe || self.probe.is_some() {
             return;
         }
-        self.next_probe = now + self.timing.probe;
+        self.next_probe = now + PROBE_INTERVAL;
         let Some(target) = self.next_target(now) else {
             return;
         };
         let seq_no = self.next_seq_no();
         let entry = &self.table[&target];
-        let (to, state, incarnation) = (entry.address(), entry.state, entry.said.incarnation);
+        let to = entry.address();
         let ping = Message::Ping {
             seq_no,
             node: target.clone(),
         };
-        if state == LegacyState::Alive {
+        if entry.state == State::Alive {
             self.send_with_gossip(to, &ping);
         } else {
             // The suspected member can refute.
-            let suspect = Message::Suspect {
-                incarnation,
-                node: target.clone(),
-                from: self.name.clone(),
-            };
+            let suspect = Message::Suspect(self.accuse(&entry.announced));
             let parts = [ping, suspect].map(|message| wire::encode(&message, &self.cluster));
             self.out.push((to, wire::datagram(&parts, true)));
         }
@@ -553,28 +550,26 @@ impl Membership {
         let Some(probe) = &mut self.probe else { return };
         probe.asked_others = true;
         let (target, seq_no) = (probe.target.clone(), probe.seq_no);
-        let Some(said) = self.table.get(&target).map(|entry| entry.said.clone()) else {
+        let Some(announced) = self.table.get(&target).map(|entry| entry.announced.clone()) else {
             return;
         };
         let relays = self.pick(FANOUT, |entry| {
-            entry.state == LegacyState::Alive && entry.said.name != target
+            entry.state == State::Alive && entry.announced.name != target
         });
         let request = Message::IndirectPing {
             seq_no,
-            ip: said.ip,
-            port: said.port,
+            ip: announced.ip,
+            port: announced.port,
             node: target.clone(),
             nack: true,
         };
         for relay in relays {
             self.send_with_gossip(relay, &request);
         }
-        let ping = StreamMessage::Ping {
-            seq_no,
-            node: target,
-        };
+        let node = target;
+        let ping = StreamMessage::Probe(Message::Ping { seq_no, node });
         self.dials.push(Dial::Ping {
-            to: (said.ip, said.port).into(),
+            to: (announced.ip, announced.port).into(),
             message: wire::stream(&ping, &self.cluster),
         });
     }
@@ -584,7 +579,7 @@ impl Membership {
         if self.order.is_empty() {
             let to_the_dead = self.timing.gossip_to_the_dead;
             self.table.retain(|_, entry| {
-                entry.state != LegacyState::Dead || now.duration_since(entry.changed) <= to_the_dead
+                entry.state != State::Dead || now.duration_since(entry.changed) <= to_the_dead
             });
             let us = &self.name;
             let mut order: Vec<String> = self.table.keys().filter(|n| *n != us).cloned().collect();
@@ -595,7 +590,7 @@ impl Membership {
         }
         while let Some(name) = self.order.pop() {
             let entry = self.table.get(&name);
-            if entry.is_some_and(|entry| entry.state != LegacyState::Dead) {
+            if entry.is_some_and(|entry| entry.state != State::Dead) {
                 return Some(name);
             }
         }
@@ -607,7 +602,7 @@ impl Membership {
     fn gossip(&mut self, now: Instant) {
         let to_the_dead = self.timing.gossip_to_the_dead;
         let targets = self.pick(FANOUT, |entry| {
-            entry.state != LegacyState::Dead || now.duration_since(entry.changed) <= to_the_dead
+            entry.state != State::Dead || now.duration_since(entry.changed) <= to_the_dead
         });
         for _ in 0..GOSSIP_MESSAGES {
             let batch = self.batch(BUDGET - 2);
@@ -665,7 +660,7 @@ impl Membership {
 
     fn pick(&mut self, count: usize, wanted: impl Fn(&Entry) -> bool) -> Vec<SocketAddr> {
         let others = self.table.values();
-        let others = others.filter(|entry| entry.said.name != self.name && wanted(entry));
+        let others = others.filter(|entry| entry.announced.name != self.name && wanted(entry));
         let mut others: Vec<SocketAddr> = others.map(Entry::address).collect();
         let mut picked = Vec::new();
         while picked.len() < count && !others.is_empty() {

@@ -27,9 +27,9 @@ mod wire;
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind, Read, Write},
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
@@ -37,8 +37,8 @@ use std::{
 };
 
 use self::{
-    membership::{Dial, Membership},
-    wire::{Problem, StreamMessage},
+    membership::{Dial, Membership, State},
+    wire::{Message, Problem, StreamMessage},
 };
 use crate::{
     Host,
@@ -48,7 +48,6 @@ use crate::{
 pub use self::{
     catalog::{LegacyPort, LegacyRecord},
     executor::{Judgement, LegacyExecutor},
-    membership::LegacyState,
     receiver::LegacyReceiver,
 };
 
@@ -58,38 +57,31 @@ const STREAM: Duration = Duration::from_secs(10);
 /// may be busy.
 const MISTAKEN: Duration = Duration::from_secs(10);
 /// Granularity of the peer's clock.
-const BEAT: Duration = Duration::from_millis(5);
+const BEAT: Duration = Duration::from_millis(20);
 
-/// Intervals and timeouts of the program. [`Timing::GO`] has the original's. A script may shorten them to save time.
+/// Intervals of the program that a script may shorten to save time.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// Interval of its loops, and between repeated announcements. 1 s.
-    pub second: Duration,
-    /// Time without an announcement after which all records are announced again. 60 s.
+    /// Time without an announcement after which all records are announced again.
     pub refresh: Duration,
-    /// Age at which a record that was not refreshed becomes a tombstone. 80 s.
-    pub lifespan: Duration,
-    /// Probe interval. Half of it is the timeout of the direct ping, and the shortest suspicion timeout is five times
-    /// as long. 1 s.
-    pub probe: Duration,
-    /// Gossip interval. 200 ms.
-    pub gossip: Duration,
-    /// Time for which dead members still receive gossip. Then they are removed from the table. 30 s.
+    /// Time for which dead members still receive gossip. Then they are removed from the table.
     pub gossip_to_the_dead: Duration,
-    /// Interval of push/pull exchanges. 20 s.
+    /// Interval of push/pull exchanges.
     pub push_pull: Duration,
 }
 
 impl Timing {
     /// Go Sidecar's defaults.
     pub const GO: Self = Self {
-        second: Duration::from_secs(1),
         refresh: Duration::from_secs(60),
-        lifespan: Duration::from_secs(80),
-        probe: Duration::from_secs(1),
-        gossip: Duration::from_millis(200),
         gossip_to_the_dead: Duration::from_secs(30),
         push_pull: Duration::from_secs(20),
+    };
+    /// Shorter intervals where tests would only wait.
+    pub const FAST: Self = Self {
+        refresh: Duration::from_secs(4),
+        push_pull: Duration::from_secs(3),
+        ..Self::GO
     };
 }
 
@@ -98,53 +90,14 @@ impl Timing {
 pub enum Network {
     /// A host of the lab.
     Host(Arc<Host>),
-    /// The network of the test itself, with a name and an address for the peer.
-    Here {
-        /// Name of the node and of its host.
-        name: String,
-        /// Listen address.
-        address: SocketAddr,
-    },
-}
-
-impl Network {
-    fn name(&self) -> &str {
-        match self {
-            Self::Host(host) => &host.name,
-            Self::Here { name, .. } => name,
-        }
-    }
-
-    fn address(&self) -> SocketAddr {
-        match self {
-            Self::Host(host) => (host.ip, GOSSIP_PORT).into(),
-            Self::Here { address, .. } => *address,
-        }
-    }
-
-    fn open(&self) -> io::Result<(UdpSocket, TcpListener)> {
-        let address = self.address();
-        let open = || Ok((UdpSocket::bind(address)?, TcpListener::bind(address)?));
-        match self {
-            Self::Host(host) => host.within(open),
-            Self::Here { .. } => open(),
-        }
-    }
-
-    fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        match self {
-            Self::Host(host) => host.within(|| TcpStream::connect_timeout(&to, STREAM)),
-            Self::Here { .. } => TcpStream::connect_timeout(&to, STREAM),
-        }
-    }
 }
 
 /// State that the threads of a running peer share.
 struct Shared {
-    network: Network,
+    host: Arc<Host>,
     cluster: String,
     membership: Mutex<Membership>,
-    failure: Mutex<Option<String>>,
+    failure: OnceLock<String>,
     stop: AtomicBool,
     paused: AtomicBool,
 }
@@ -167,8 +120,17 @@ impl Shared {
     /// Keeps the first input that a Go node could not process.
     fn note(&self, outcome: Result<(), String>) {
         if let Err(problem) = outcome {
-            let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
-            failure.get_or_insert(problem);
+            self.failure.get_or_init(|| problem);
+        }
+    }
+
+    /// Panics with that input, if there was any.
+    fn check(&self) {
+        if let Some(problem) = self.failure.get() {
+            panic!(
+                "Go Sidecar on {} could not process {problem}",
+                self.host.name
+            );
         }
     }
 }
@@ -176,7 +138,7 @@ impl Shared {
 /// A legacy peer. Between [`LegacyPeer::kill`] and [`LegacyPeer::restart`] its sockets are closed.
 #[derive(Debug)]
 pub struct LegacyPeer {
-    network: Network,
+    host: Arc<Host>,
     cluster: String,
     timing: Timing,
     running: Option<Running>,
@@ -203,9 +165,9 @@ impl LegacyPeer {
     ///
     /// # Panics
     /// When its sockets cannot be opened.
-    pub fn start(network: Network, cluster: &str, timing: Timing) -> Self {
+    pub fn start(Network::Host(host): Network, cluster: &str, timing: Timing) -> Self {
         let mut peer = Self {
-            network,
+            host,
             cluster: cluster.to_owned(),
             timing,
             running: None,
@@ -215,16 +177,6 @@ impl LegacyPeer {
         };
         peer.restart();
         peer
-    }
-
-    /// Node name.
-    pub fn name(&self) -> &str {
-        self.network.name()
-    }
-
-    /// Listen address.
-    pub fn address(&self) -> SocketAddr {
-        self.network.address()
     }
 
     /// Restarts the program without its former state, but with the same instances.
@@ -253,26 +205,20 @@ impl LegacyPeer {
                     .insert(id.clone(), LegacyRecord { id, ..record });
             }
         }
-        let IpAddr::V4(ip) = self.address().ip() else {
-            panic!("{} has no address of version 4", self.name());
-        };
-        let port = self.address().port();
-        let now = Instant::now();
+        let (address, now) = ((self.host.ip, GOSSIP_PORT), Instant::now());
         let mut membership =
-            Membership::new(self.name(), (ip, port), &self.cluster, self.timing, now);
+            Membership::new(&self.host.name, address, &self.cluster, self.timing, now);
         membership.mistaken_until = mistaken_until;
         for record in self.offered.values() {
             membership.catalog.offer(record.clone());
         }
-        let (udp, tcp) = self
-            .network
-            .open()
-            .unwrap_or_else(|error| panic!("{} at {}: {error}", self.name(), self.address()));
+        let udp = self.host.datagrams(address.into());
+        let tcp = self.host.listen(address.into());
         let shared = Arc::new(Shared {
-            network: self.network.clone(),
+            host: Arc::clone(&self.host),
             cluster: self.cluster.clone(),
             membership: Mutex::new(membership),
-            failure: Mutex::new(None),
+            failure: OnceLock::new(),
             stop: AtomicBool::new(false),
             paused: AtomicBool::new(false),
         });
@@ -298,23 +244,19 @@ impl LegacyPeer {
                 std::panic::resume_unwind(panic);
             }
         }
-        check(&running.shared, self.name());
+        running.shared.check();
     }
 
-    /// Pauses the program, as SIGSTOP does. Its sockets still queue input.
-    pub fn pause(&self) {
-        self.shared().paused.store(true, Ordering::SeqCst);
-    }
-
-    /// Resumes the program. All its timers are late, and the queued input follows.
-    pub fn resume(&self) {
-        self.shared().paused.store(false, Ordering::SeqCst);
+    /// Pauses or resumes the program, as SIGSTOP and SIGCONT do. Its sockets still queue input. After a pause all its
+    /// timers are late, and the queued input follows.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.shared().paused.store(is_paused, Ordering::SeqCst);
     }
 
     fn shared(&self) -> &Arc<Shared> {
         let running = self.running.as_ref();
-        let shared = &running.expect("the script does not ask a dead peer").shared;
-        check(shared, self.name());
+        let shared = &running.expect("the peer is running").shared;
+        shared.check();
         shared
     }
 
@@ -344,13 +286,19 @@ impl LegacyPeer {
         status: Status,
         change: impl FnOnce(&mut LegacyRecord),
     ) {
-        let IpAddr::V4(ip) = self.address().ip() else {
-            panic!("{} has no address of version 4", self.name());
-        };
-        let mut record = record(self.name(), ip, id, service, status);
+        let mut record = record(&self.host.name, self.host.ip, id, service, status);
         change(&mut record);
         self.offered.insert(id.to_owned(), record.clone());
         self.shared().membership().catalog.offer(record);
+    }
+
+    /// Adds a healthy instance with this port on its host, and this service port.
+    pub fn offer_routed(&mut self, id: &str, service: &str, port: u16, service_port: u16) {
+        self.offer_with(id, service, Status::Alive, |record| {
+            for published in record.ports.iter_mut().flatten() {
+                (published.port, published.service_port) = (port.into(), service_port.into());
+            }
+        });
     }
 
     /// Adds an instance from the static file.
@@ -372,15 +320,15 @@ impl LegacyPeer {
         self.shared().membership().catalog.withdraw(id);
     }
 
-    /// All members in its table.
-    pub fn members(&self) -> BTreeMap<String, LegacyState> {
-        self.shared().membership().members()
+    /// All members in its table, including dead ones.
+    pub fn members(&self) -> Vec<String> {
+        self.shared().membership().members().into_keys().collect()
     }
 
     /// Members that it has considered dead since its start, in order. A member that returned and died again is listed
     /// twice.
-    pub fn mourned(&self) -> Vec<String> {
-        self.shared().membership().mourned.clone()
+    pub fn deaths(&self) -> Vec<String> {
+        self.shared().membership().deaths.clone()
     }
 
     /// Checks that its members are exactly these, including suspects.
@@ -388,15 +336,18 @@ impl LegacyPeer {
     /// # Errors
     /// With the members that it has.
     pub fn expect_members(&self, names: &[&str]) -> Result<(), String> {
-        let mut members = self.members();
-        members.retain(|_, state| *state != LegacyState::Dead);
-        let found: Vec<&str> = members.keys().map(String::as_str).collect();
-        let mut wanted = names.to_vec();
-        wanted.sort_unstable();
-        if found == wanted {
+        let mut members = self.shared().membership().members();
+        members.retain(|_, state| *state != State::Dead);
+        let listed: Vec<&str> = members.keys().map(String::as_str).collect();
+        let mut expected = names.to_vec();
+        expected.sort_unstable();
+        if listed == expected {
             return Ok(());
         }
-        Err(format!("{} lists {found:?}, not {wanted:?}", self.name()))
+        Err(format!(
+            "{} lists {listed:?}, not {expected:?}",
+            self.host.name
+        ))
     }
 
     /// Its record of an instance.
@@ -428,18 +379,25 @@ impl LegacyPeer {
     ///
     /// # Errors
     /// With the instances that it lists.
-    pub fn expect_instances(&self, service: &str, wanted: &[(&str, Status)]) -> Result<(), String> {
-        let found = self.instances(service);
-        let mut found: Vec<_> = found.iter().map(|i| (i.host.as_str(), i.status)).collect();
-        let mut wanted = wanted.to_vec();
-        found.sort();
-        wanted.sort();
-        if found == wanted {
+    pub fn expect_instances(
+        &self,
+        service: &str,
+        expected: &[(&str, Status)],
+    ) -> Result<(), String> {
+        let listed = self.instances(service);
+        let mut listed: Vec<_> = listed
+            .iter()
+            .map(|instance| (&*instance.host, instance.status))
+            .collect();
+        let mut expected = expected.to_vec();
+        listed.sort();
+        expected.sort();
+        if listed == expected {
             return Ok(());
         }
         Err(format!(
-            "{} lists {found:?} of {service}, not {wanted:?}",
-            self.name()
+            "{} lists {listed:?} of {service}, not {expected:?}",
+            self.host.name
         ))
     }
 }
@@ -454,16 +412,6 @@ impl Drop for LegacyPeer {
             return;
         }
         self.kill();
-    }
-}
-
-fn check(shared: &Shared, name: &str) {
-    let failure = shared
-        .failure
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
-    if let Some(problem) = &*failure {
-        panic!("the Go program on {name} could not digest this: {problem}");
     }
 }
 
@@ -510,17 +458,17 @@ fn serve_datagrams(shared: &Arc<Shared>, socket: &UdpSocket) {
         }
         for dial in dials {
             let shared = Arc::clone(shared);
-            thread::spawn(move || carry_out(&shared, dial));
+            thread::spawn(move || connect(&shared, dial));
         }
     }
 }
 
-fn carry_out(shared: &Shared, dial: Dial) {
+fn connect(shared: &Shared, dial: Dial) {
     // An unreachable peer is no failure of the test.
     match dial {
-        Dial::Exchange { to, join } => drop(exchange(shared, to, join)),
+        Dial::Exchange(to) => drop(exchange(shared, to, false)),
         Dial::Ping { to, message } => {
-            if let Ok(StreamMessage::Ack { seq_no }) = ask(shared, to, &message) {
+            if let Ok(StreamMessage::Probe(Message::Ack { seq_no })) = send(shared, to, &message) {
                 shared.membership().acked(seq_no);
             }
         }
@@ -530,22 +478,24 @@ fn carry_out(shared: &Shared, dial: Dial) {
 fn exchange(shared: &Shared, to: SocketAddr, join: bool) -> io::Result<()> {
     let ours = shared.membership().exchange(join);
     let ours = wire::stream(&StreamMessage::Exchange(ours), &shared.cluster);
-    match ask(shared, to, &ours)? {
+    match send(shared, to, &ours)? {
         StreamMessage::Exchange(theirs) => {
             let merged = shared.membership().merge(theirs, Instant::now());
             shared.note(merged.map_err(|problem| format!("state of {to}: {problem}")));
             Ok(())
         }
         other => {
-            shared.note(Err(format!("{to} answers a state by {other:?}")));
+            shared.note(Err(format!("{other:?} of {to} in response to a state")));
             Err(ErrorKind::InvalidData.into())
         }
     }
 }
 
 /// Sends one request on a new connection and returns the response.
-fn ask(shared: &Shared, to: SocketAddr, request: &[u8]) -> io::Result<StreamMessage> {
-    let mut stream = shared.network.connect(to)?;
+fn send(shared: &Shared, to: SocketAddr, request: &[u8]) -> io::Result<StreamMessage> {
+    let mut stream = shared
+        .host
+        .within(|| TcpStream::connect_timeout(&to, STREAM))?;
     stream.write_all(request)?;
     read(shared, &mut stream)
 }
@@ -590,18 +540,18 @@ fn serve_streams(shared: &Arc<Shared>, listener: &TcpListener) {
 fn serve_stream(shared: &Shared, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     let request = read(shared, &mut stream)?;
-    let shown = format!("{request:?}");
-    let answer = shared.membership().stream(request, Instant::now());
-    match answer {
-        Ok(Some(answer)) => {
-            stream.write_all(&wire::stream(&answer, &shared.cluster))?;
+    let description = format!("{request:?}");
+    let response = shared.membership().stream(request, Instant::now());
+    match response {
+        Ok(Some(response)) => {
+            stream.write_all(&wire::stream(&response, &shared.cluster))?;
             // Wait until the client closes the connection.
             let mut rest = [0; 1];
             stream.read(&mut rest).map(drop)
         }
         Ok(None) => Ok(()),
         Err(problem) => {
-            shared.note(Err(format!("{problem}: {shown}")));
+            shared.note(Err(format!("{problem}: {description}")));
             Ok(())
         }
     }

@@ -86,5 +86,7 @@ fn alive(document: Document) -> BTreeSet<(String, String, String)> {
     let servers = document.servers.into_values();
     let records = servers.flat_map(|server| server.services.into_values());
     let alive = records.filter(|record| record.status == ALIVE);
-    alive.map(|it| (it.name, it.hostname, it.id)).collect()
+    alive
+        .map(|record| (record.name, record.hostname, record.id))
+        .collect()
 }

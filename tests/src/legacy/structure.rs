@@ -82,7 +82,7 @@ impl<'a> Fields<'a> {
         let mut last = "";
         for _ in 0..head & 0x0f {
             let Value::Bytes(key) = value(rest)? else {
-                return Problem::bad("key that is no string");
+                return Problem::bad("a key is not a string");
             };
             let key = std::str::from_utf8(key).map_err(|error| Problem::Bad(error.to_string()))?;
             if key <= last {
@@ -94,8 +94,9 @@ impl<'a> Fields<'a> {
         Ok(Self(fields))
     }
 
-    pub(super) fn has(&self, keys: &[&str]) -> Result<(), Problem> {
-        if self.0.keys().eq(keys.iter()) {
+    /// Checks that it has exactly these keys, which are separated by blanks.
+    pub(super) fn has(&self, keys: &str) -> Result<(), Problem> {
+        if self.0.keys().copied().eq(keys.split(' ')) {
             return Ok(());
         }
         Problem::bad(format!("fields {:?}, not {keys:?}", self.0.keys()))
@@ -146,11 +147,11 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn name(&self, key: &str) -> Result<String, Problem> {
-        let text = self.text(key)?;
-        if text.is_empty() {
+        let name = self.text(key)?;
+        if name.is_empty() {
             return Problem::bad(format!("{key} is empty"));
         }
-        Ok(text)
+        Ok(name)
     }
 
     /// Members of Go Sidecar have IPv4 addresses and compare their bytes.

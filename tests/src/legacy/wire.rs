@@ -26,8 +26,8 @@ pub(super) enum Problem {
 }
 
 impl Problem {
-    pub(super) fn bad<T>(text: impl Into<String>) -> Result<T, Self> {
-        Err(Self::Bad(text.into()))
+    pub(super) fn bad<T>(reason: impl Into<String>) -> Result<T, Self> {
+        Err(Self::Bad(reason.into()))
     }
 }
 
@@ -35,7 +35,7 @@ impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Short => f.write_str("cut off"),
-            Self::Bad(text) => f.write_str(text),
+            Self::Bad(reason) => f.write_str(reason),
         }
     }
 }
@@ -49,6 +49,14 @@ pub(super) struct Announcement {
     pub(super) meta: Vec<u8>,
     pub(super) incarnation: u32,
     pub(super) versions: [u8; 6],
+}
+
+/// Claim of the member `from` that `node` does not respond.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Accusation {
+    pub(super) incarnation: u32,
+    pub(super) node: String,
+    pub(super) from: String,
 }
 
 /// A single message, or a part of a compound.
@@ -71,17 +79,9 @@ pub(super) enum Message {
     Nack {
         seq_no: u32,
     },
-    Suspect {
-        incarnation: u32,
-        node: String,
-        from: String,
-    },
+    Suspect(Accusation),
     Alive(Announcement),
-    Dead {
-        incarnation: u32,
-        node: String,
-        from: String,
-    },
+    Dead(Accusation),
     User(Vec<u8>),
 }
 
@@ -96,8 +96,8 @@ pub(super) struct Exchange {
 /// Message in one direction of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StreamMessage {
-    Ping { seq_no: u32, node: String },
-    Ack { seq_no: u32 },
+    /// A ping or an ack, encoded as in a datagram.
+    Probe(Message),
     Exchange(Exchange),
     User(Vec<u8>),
 }
@@ -143,36 +143,27 @@ pub(super) fn encode(message: &Message, cluster: &str) -> Vec<u8> {
             out.push(11);
             put_map(&mut out, &[("SeqNo", number(*seq_no))]);
         }
-        Message::Suspect {
-            incarnation,
-            node,
-            from,
-        }
-        | Message::Dead {
-            incarnation,
-            node,
-            from,
-        } => {
-            let suspect = matches!(message, Message::Suspect { .. });
+        Message::Suspect(accusation) | Message::Dead(accusation) => {
+            let suspect = matches!(message, Message::Suspect(_));
             out.push(if suspect { 3 } else { 5 });
             let fields = [
                 ("ClusterName", cluster),
-                ("From", Put::Bytes(from.as_bytes())),
-                ("Incarnation", number(*incarnation)),
-                ("Node", Put::Bytes(node.as_bytes())),
+                ("From", Put::Bytes(accusation.from.as_bytes())),
+                ("Incarnation", number(accusation.incarnation)),
+                ("Node", Put::Bytes(accusation.node.as_bytes())),
             ];
             put_map(&mut out, &fields);
         }
-        Message::Alive(said) => {
+        Message::Alive(node) => {
             out.push(4);
             let fields = [
-                ("Addr", Put::Bytes(&said.ip.octets())),
+                ("Addr", Put::Bytes(&node.ip.octets())),
                 ("ClusterName", cluster),
-                ("Incarnation", number(said.incarnation)),
-                ("Meta", Put::Bytes(&said.meta)),
-                ("Node", Put::Bytes(said.name.as_bytes())),
-                ("Port", number(said.port.into())),
-                ("Vsn", Put::Bytes(&said.versions)),
+                ("Incarnation", number(node.incarnation)),
+                ("Meta", Put::Bytes(&node.meta)),
+                ("Node", Put::Bytes(node.name.as_bytes())),
+                ("Port", number(node.port.into())),
+                ("Vsn", Put::Bytes(&node.versions)),
             ];
             put_map(&mut out, &fields);
         }
@@ -187,7 +178,7 @@ pub(super) fn encode(message: &Message, cluster: &str) -> Vec<u8> {
 fn compressed(message: &[u8]) -> Vec<u8> {
     let buffer = Encoder::new(BitOrder::Lsb, 8)
         .encode(message)
-        .expect("memory has room for it");
+        .expect("encoding into memory cannot fail");
     let mut out = vec![9];
     put_map(
         &mut out,
@@ -226,14 +217,7 @@ pub(super) fn datagram(messages: &[Vec<u8>], checksum: bool) -> Vec<u8> {
 pub(super) fn stream(message: &StreamMessage, cluster: &str) -> Vec<u8> {
     let number = |number: usize| Put::Number(number as u64);
     let plain = match message {
-        StreamMessage::Ping { seq_no, node } => encode(
-            &Message::Ping {
-                seq_no: *seq_no,
-                node: node.clone(),
-            },
-            cluster,
-        ),
-        StreamMessage::Ack { seq_no } => encode(&Message::Ack { seq_no: *seq_no }, cluster),
+        StreamMessage::Probe(probe) => encode(probe, cluster),
         StreamMessage::User(payload) => {
             let mut out = vec![8];
             put_map(&mut out, &[("UserMsgLen", number(payload.len()))]);
@@ -249,15 +233,15 @@ pub(super) fn stream(message: &StreamMessage, cluster: &str) -> Vec<u8> {
                 ("UserStateLen", number(exchange.user_state.len())),
             ];
             put_map(&mut out, &header);
-            for (said, state) in &exchange.entries {
+            for (node, state) in &exchange.entries {
                 let fields = [
-                    ("Addr", Put::Bytes(&said.ip.octets())),
-                    ("Incarnation", Put::Number(said.incarnation.into())),
-                    ("Meta", Put::Bytes(&said.meta)),
-                    ("Name", Put::Bytes(said.name.as_bytes())),
-                    ("Port", Put::Number(said.port.into())),
+                    ("Addr", Put::Bytes(&node.ip.octets())),
+                    ("Incarnation", Put::Number(node.incarnation.into())),
+                    ("Meta", Put::Bytes(&node.meta)),
+                    ("Name", Put::Bytes(node.name.as_bytes())),
+                    ("Port", Put::Number(node.port.into())),
                     ("State", Put::Number((*state).into())),
-                    ("Vsn", Put::Bytes(&said.versions)),
+                    ("Vsn", Put::Bytes(&node.versions)),
                 ];
                 put_map(&mut out, &fields);
             }
@@ -329,7 +313,7 @@ fn read_message(message: &[u8], cluster: &str) -> Result<Message, Problem> {
     match kind {
         0 => fields.ping(),
         1 => {
-            fields.has(&["Nack", "Node", "Port", "SeqNo", "Target"])?;
+            fields.has("Nack Node Port SeqNo Target")?;
             Ok(Message::IndirectPing {
                 seq_no: fields.u32("SeqNo")?,
                 ip: fields.ip("Target")?,
@@ -340,48 +324,36 @@ fn read_message(message: &[u8], cluster: &str) -> Result<Message, Problem> {
         }
         2 => fields.ack(),
         11 => {
-            fields.has(&["SeqNo"])?;
+            fields.has("SeqNo")?;
             Ok(Message::Nack {
                 seq_no: fields.u32("SeqNo")?,
             })
         }
         4 => {
-            let keys = [
-                "Addr",
-                "ClusterName",
-                "Incarnation",
-                "Meta",
-                "Node",
-                "Port",
-                "Vsn",
-            ];
-            fields.has(&keys)?;
+            fields.has("Addr ClusterName Incarnation Meta Node Port Vsn")?;
             fields.cluster(cluster)?;
-            let said = fields.announcement("Node")?;
-            if said.incarnation == 0 {
+            let node = fields.announcement("Node")?;
+            if node.incarnation == 0 {
                 return Problem::bad("alive with incarnation 0, a ghost in the fork's table");
             }
-            Ok(Message::Alive(said))
+            Ok(Message::Alive(node))
         }
         _ => {
-            fields.has(&["ClusterName", "From", "Incarnation", "Node"])?;
+            fields.has("ClusterName From Incarnation Node")?;
             fields.cluster(cluster)?;
             let (node, from) = (fields.name("Node")?, fields.text("From")?);
             let incarnation = fields.u32("Incarnation")?;
             if incarnation == u32::MAX {
                 return Problem::bad(format!("accusation of {node} that it cannot refute"));
             }
+            let accusation = Accusation {
+                incarnation,
+                node,
+                from,
+            };
             Ok(match kind {
-                3 => Message::Suspect {
-                    incarnation,
-                    node,
-                    from,
-                },
-                _ => Message::Dead {
-                    incarnation,
-                    node,
-                    from,
-                },
+                3 => Message::Suspect(accusation),
+                _ => Message::Dead(accusation),
             })
         }
     }
@@ -405,37 +377,22 @@ pub(super) fn read_stream(bytes: &[u8], cluster: &str) -> Result<StreamMessage, 
 fn read_plain_stream(bytes: &[u8], cluster: &str) -> Result<StreamMessage, Problem> {
     let (kind, mut rest) = bytes.split_first().ok_or(Problem::Short)?;
     let message = match kind {
-        0 => match Fields::read(&mut rest)?.ping()? {
-            Message::Ping { seq_no, node } => StreamMessage::Ping { seq_no, node },
-            other => return Problem::bad(format!("{other:?} on a stream")),
-        },
-        2 => match Fields::read(&mut rest)?.ack()? {
-            Message::Ack { seq_no } => StreamMessage::Ack { seq_no },
-            other => return Problem::bad(format!("{other:?} on a stream")),
-        },
+        0 => StreamMessage::Probe(Fields::read(&mut rest)?.ping()?),
+        2 => StreamMessage::Probe(Fields::read(&mut rest)?.ack()?),
         8 => {
             let header = Fields::read(&mut rest)?;
-            header.has(&["UserMsgLen"])?;
+            header.has("UserMsgLen")?;
             let length = header.length("UserMsgLen")?;
             StreamMessage::User(take(&mut rest, length)?.to_vec())
         }
         6 => {
             let header = Fields::read(&mut rest)?;
-            header.has(&["ClusterName", "Join", "Nodes", "UserStateLen"])?;
+            header.has("ClusterName Join Nodes UserStateLen")?;
             header.cluster(cluster)?;
             let mut entries = Vec::new();
             for _ in 0..header.length("Nodes")? {
                 let entry = Fields::read(&mut rest)?;
-                let keys = [
-                    "Addr",
-                    "Incarnation",
-                    "Meta",
-                    "Name",
-                    "Port",
-                    "State",
-                    "Vsn",
-                ];
-                entry.has(&keys)?;
+                entry.has("Addr Incarnation Meta Name Port State Vsn")?;
                 let state = entry.number("State")?;
                 let Some(state) = u8::try_from(state).ok().filter(|state| *state <= 2) else {
                     return Problem::bad(format!("state {state}, which the fork ignores"));
@@ -457,7 +414,7 @@ fn read_plain_stream(bytes: &[u8], cluster: &str) -> Result<StreamMessage, Probl
 
 fn inflate(rest: &mut &[u8]) -> Result<Vec<u8>, Problem> {
     let fields = Fields::read(rest)?;
-    fields.has(&["Algo", "Buf"])?;
+    fields.has("Algo Buf")?;
     if fields.number("Algo")? != 0 {
         return Problem::bad("unknown compression");
     }
@@ -472,7 +429,7 @@ fn inflate(rest: &mut &[u8]) -> Result<Vec<u8>, Problem> {
 
 impl Fields<'_> {
     fn ping(&self) -> Result<Message, Problem> {
-        self.has(&["Node", "SeqNo"])?;
+        self.has("Node SeqNo")?;
         Ok(Message::Ping {
             seq_no: self.u32("SeqNo")?,
             node: self.name("Node")?,
@@ -480,7 +437,7 @@ impl Fields<'_> {
     }
 
     fn ack(&self) -> Result<Message, Problem> {
-        self.has(&["Payload", "SeqNo"])?;
+        self.has("Payload SeqNo")?;
         self.bytes("Payload")?;
         Ok(Message::Ack {
             seq_no: self.u32("SeqNo")?,

@@ -99,43 +99,43 @@ fn number(text: &str) -> Option<u64> {
     }
     let factors = text
         .split('*')
-        .map(|it| it.trim().replace('_', "").parse::<u64>().ok());
+        .map(|factor| factor.trim().replace('_', "").parse::<u64>().ok());
     factors.product()
 }
 
 /// Value of a constant, or of a field in a `Default` implementation.
 fn bound(source: &str, name: &str) -> Option<Bound> {
     let constant = format!("const {name}: ");
-    let text = match source.split_once(&constant) {
+    let expression = match source.split_once(&constant) {
         Some((_, rest)) => rest.split_once(" = ")?.1.split_once(';')?.0,
         None => {
             let (_, rest) = source.split_once(&format!("\n            {name}: "))?;
             rest.split_once(",\n")?.0
         }
     };
-    let time = text
+    let time = expression
         .strip_prefix("Duration::from_")
-        .and_then(|it| it.strip_suffix(')'));
-    match time.and_then(|it| it.split_once('(')) {
-        Some(("secs", text)) => Some(Bound::Millis(number(text)? * 1000)),
-        Some(("millis", text)) => Some(Bound::Millis(number(text)?)),
+        .and_then(|call| call.strip_suffix(')'));
+    match time.and_then(|call| call.split_once('(')) {
+        Some(("secs", count)) => Some(Bound::Millis(number(count)? * 1000)),
+        Some(("millis", count)) => Some(Bound::Millis(number(count)?)),
         Some(_) => None,
-        None => number(text).map(Bound::Number),
+        None => number(expression).map(Bound::Number),
     }
 }
 
 /// The accepted notations in the page: `1,024`, `16 MiB`, `10 min`.
-fn shown(bound: Bound, name: &str) -> Vec<String> {
+fn notations(bound: Bound, name: &str) -> Vec<String> {
     let grouped = |value: u64| {
         let digits = value.to_string();
-        let mut text = String::new();
+        let mut grouped = String::new();
         for (place, digit) in digits.char_indices() {
             if place > 0 && (digits.len() - place).is_multiple_of(3) {
-                text.push(',');
+                grouped.push(',');
             }
-            text.push(digit);
+            grouped.push(digit);
         }
-        text
+        grouped
     };
     let units = |value: u64, units: &[(u64, &str)]| {
         let fitting = units.iter().filter(|(unit, _)| value.is_multiple_of(*unit));
@@ -159,29 +159,29 @@ fn shown(bound: Bound, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_bound_is_that_of_the_source() {
+fn documented_limits_match_source() {
     let page = Page::read("docs/limits.md");
     let rows = page.text.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| ")?.split(" | ");
-        Some((cells.next()?, cells.next()?)).filter(|(what, _)| *what != "what")
+        Some((cells.next()?, cells.next()?)).filter(|(subject, _)| *subject != "what")
     });
     let rows: Vec<(&str, &str)> = rows.collect();
     let mut named = BTreeSet::new();
     for line in BOUNDS.lines() {
-        let (what, place) = line.split_once(" | ").unwrap();
+        let (subject, place) = line.split_once(" | ").unwrap();
         let (file, name) = place.split_once(' ').unwrap();
         let source = fs::read_to_string(project().join("crates").join(file));
         let source = source.unwrap_or_else(|error| panic!("{file}: {error}"));
-        let found = bound(&source, name).unwrap_or_else(|| panic!("{file} has no {name}"));
-        let row = rows.iter().find(|(it, _)| *it == what);
-        let (_, said) = row.unwrap_or_else(|| panic!("the page says nothing of {what:?}"));
-        let shown = shown(found, name);
+        let value = bound(&source, name).unwrap_or_else(|| panic!("{file} has no {name}"));
+        let row = rows.iter().find(|(title, _)| *title == subject);
+        let (_, documented) = row.unwrap_or_else(|| panic!("the page has no row {subject:?}"));
+        let notations = notations(value, name);
         assert!(
-            shown.iter().any(|it| it == said),
-            "{what}: {said}, and {name} is {shown:?}"
+            notations.iter().any(|notation| notation == documented),
+            "{subject}: {documented}, and {name} is {notations:?}"
         );
-        named.insert(what);
+        named.insert(subject);
     }
-    let unnamed = rows.iter().find(|(what, _)| !named.contains(what));
-    assert_eq!(unnamed, None, "which constant is it?");
+    let unnamed = rows.iter().find(|(subject, _)| !named.contains(subject));
+    assert_eq!(unnamed, None, "this row has no constant");
 }

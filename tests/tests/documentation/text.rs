@@ -107,7 +107,7 @@ fn agents_are_started_with_the_join_line() {
 }
 
 #[test]
-fn every_block_says_what_it_is_and_holds_that() {
+fn blocks_match_their_language() {
     for page in Page::all() {
         for block in page.blocks() {
             let at = format!("{}:{}", page.name, block.line);
@@ -136,32 +136,40 @@ fn every_block_says_what_it_is_and_holds_that() {
 }
 
 #[test]
-fn every_command_is_typed_by_a_test_or_there_is_a_reason() {
+fn every_command_is_tested_or_exempt() {
     let here = fs::read_to_string(project().join("tests/tests/documentation.rs")).unwrap();
     // Calls with a page's name follow the list `ASIDE`.
     let calls = here
         .split("ASIDE: &")
         .nth(1)
-        .and_then(|it| it.split_once("];"))
+        .and_then(|rest| rest.split_once("];"))
         .unwrap()
         .1;
-    let mut shown = BTreeSet::new();
-    let mut on_the_front = Vec::new();
-    let mut aside: Vec<_> = ASIDE.to_vec();
+    let mut in_manual = BTreeSet::new();
+    let mut in_readme = Vec::new();
+    let mut unused = ASIDE.to_vec();
     for page in Page::all() {
         let commands = page.blocks().into_iter().filter_map(|block| block.script());
         let commands: Vec<String> = commands.collect();
-        let first = |script: &String| script.lines().next().unwrap_or_default().to_owned();
-        let is_aside = |script: &String| {
-            let line = first(script);
-            ASIDE.iter().any(|it| it.0 == page.name && it.1 == line)
+        let entry = |script: &String| {
+            (
+                &*page.name,
+                script.lines().next().unwrap_or_default().to_owned(),
+            )
         };
-        aside.retain(|it| {
-            !(it.0 == page.name && commands.iter().any(|script| first(script) == it.1))
+        let is_aside = |script: &String| {
+            ASIDE
+                .iter()
+                .any(|(name, line, _)| (*name, line.to_string()) == entry(script))
+        };
+        unused.retain(|(name, line, _)| {
+            commands
+                .iter()
+                .all(|script| (*name, line.to_string()) != entry(script))
         });
         if page.name == "README.md" {
-            on_the_front = commands;
-            on_the_front.retain(|script| !is_aside(script));
+            in_readme = commands;
+            in_readme.retain(|script| !is_aside(script));
             continue;
         }
         if !commands.iter().all(is_aside) {
@@ -171,12 +179,12 @@ fn every_command_is_typed_by_a_test_or_there_is_a_reason() {
                 page.name
             );
         }
-        shown.extend(commands);
+        in_manual.extend(commands);
     }
-    assert!(aside.is_empty(), "these are shown nowhere: {aside:?}");
-    for script in on_the_front {
+    assert!(unused.is_empty(), "no page has {unused:?}");
+    for script in in_readme {
         assert!(
-            shown.contains(&script),
+            in_manual.contains(&script),
             "only the front page has {script:?}"
         );
     }
@@ -192,7 +200,7 @@ fn every_command_is_typed_by_a_test_or_there_is_a_reason() {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn links_resolve() {
     let mut dead = Vec::new();
     let mut pages = Page::all();
     pages.extend(["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(Page::read));
@@ -215,13 +223,14 @@ fn every_link_leads_somewhere() {
 #[test]
 fn every_variable_is_known_to_the_program() {
     let sources = ["config/variables.rs", "haproxy_api/settings.rs"].map(|name| {
-        fs::read_to_string(project().join("crates/sidecar/src").join(name)).expect("it is readable")
+        fs::read_to_string(project().join("crates/sidecar/src").join(name)).expect(name)
     });
     let sources = sources.concat();
     for page in Page::all() {
-        let is_part = |it: char| it.is_ascii_uppercase() || it.is_ascii_digit() || it == '_';
-        for word in page.text.split(|it| !is_part(it)) {
-            let is_ours = PREFIXES.iter().any(|it| word.starts_with(it));
+        let is_part =
+            |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
+        for word in page.text.split(|char| !is_part(char)) {
+            let is_ours = PREFIXES.iter().any(|prefix| word.starts_with(prefix));
             // `SIDECAR_HAPROXY_…` stands for all variables with this prefix.
             let quoted = match word.ends_with('_') {
                 true => format!("\"{word}"),
@@ -238,15 +247,18 @@ fn every_variable_is_known_to_the_program() {
 
 /// Command lines of the program in the running text, and in blocks that no test runs.
 fn mentioned(page: &Page) -> Vec<String> {
-    let aside = ASIDE.iter().filter(|it| it.0 == page.name);
-    let lines = page.code().into_iter().chain(aside.map(|it| it.1));
+    let aside = ASIDE.iter().filter(|(name, ..)| *name == page.name);
+    let lines = page
+        .code()
+        .into_iter()
+        .chain(aside.map(|(_, line, _)| *line));
     // Skip syntax descriptions with choices or placeholders.
     let is_whole = |line: &&str| line.starts_with("sidecar ") && !line.contains(['[', '|', '…']);
     lines.filter(is_whole).map(str::to_owned).collect()
 }
 
 #[test]
-fn every_command_line_in_the_text_is_one_of_the_program() {
+fn inline_commands_are_valid() {
     let program = sidecar();
     let lines: BTreeSet<String> = Page::all().iter().flat_map(mentioned).collect();
     assert!(lines.len() > 10, "{lines:?}");
@@ -257,7 +269,7 @@ fn every_command_line_in_the_text_is_one_of_the_program() {
         command.args(own.split_whitespace().skip(1));
         command.args((!own.starts_with("sidecar help")).then_some("--help"));
         let output = command.output().expect("the program starts");
-        let words = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{line:?}: {words}");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{line:?}: {error}");
     }
 }

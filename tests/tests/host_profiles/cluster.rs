@@ -1,19 +1,15 @@
 //! Core scenarios on two hosts with Docker engines, set up with the README's commands.
 
-use std::{
-    collections::BTreeMap,
-    net::Ipv4Addr,
-    path::Path,
-    sync::OnceLock,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::Ipv4Addr, path::Path, sync::OnceLock, time::Duration};
 
 use blackbox::{
     API_PORT, Block, Engine, Image, Lab, PROXY_IP, Page, Profile, Reader, Traffic, eventually,
+    stripped,
 };
 use rustix::process::Signal;
 
-use super::{CASES, HOSTS, addresses};
+use super::{HOSTS, addresses, expected_addresses};
+use crate::toolkit::{Check, SETTLED, ensure, equal};
 
 /// Service port of the README's service.
 const HELLO: u16 = 9500;
@@ -28,7 +24,6 @@ const PER_SECOND: u32 = 20;
 /// Requests on each host before the restart of an agent: from then on clients reuse their connections.
 const BEFORE_RESTART: usize = 60;
 
-const SETTLED: Duration = Duration::from_secs(30);
 /// A probe takes at most two seconds, and the suspicion five.
 const SUSPICION: Duration = Duration::from_secs(20);
 /// Time until a host is reached at its new address.
@@ -36,32 +31,25 @@ const MOVED: Duration = Duration::from_secs(40);
 /// Next addresses of a host with a lease.
 const NEW_ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 22), Ipv4Addr::new(10, 0, 0, 33)];
 
-/// Runs all scenarios on the hosts of one profile, and prints the time after each of them.
-#[expect(
-    clippy::print_stdout,
-    reason = "the test's own report, caught by the test harness"
-)]
+/// Runs all scenarios on the hosts of one profile.
 pub(crate) fn run(profile: Profile) {
     let lab = &Lab::with_profile(profile, &HOSTS);
-    let began = Instant::now();
-    let passed = |scenario: &str| {
-        println!("{:4.1} s: {scenario}", began.elapsed().as_secs_f32());
-    };
     let mut cluster = Cluster::start(lab, profile);
-    passed("engines started");
     cluster.follow_readme();
-    passed("README commands typed, requests balanced");
+    if profile == Profile::Vpn {
+        let api_in_lan = (Ipv4Addr::new(192, 168, 1, 12), API_PORT).into();
+        lab.host(0)
+            .connect(api_in_lan)
+            .expect_err("only the VPN connects the hosts");
+    }
     if profile == Profile::Leased {
         lab.change_address(1, NEW_ADDRESSES[0], 24);
         eventually("the host is reached at its new address", MOVED, || {
             cluster.check_balance()
         });
-        passed("address changed");
     }
     cluster.restart_and_drain();
-    passed("agent restarted, instance drained and undrained");
     cluster.cut_off_host();
-    passed("dead host removed from the routes");
     if profile == Profile::Leased {
         // A laptop that resumes in another network.
         lab.change_address(1, NEW_ADDRESSES[1], 24);
@@ -69,7 +57,6 @@ pub(crate) fn run(profile: Profile) {
         eventually("the host returns with another address", MOVED, || {
             cluster.check_balance()
         });
-        passed("host returned with another address");
     }
 }
 
@@ -94,10 +81,11 @@ impl<'lab> Cluster<'lab> {
             );
             engine.import(image(lab), WHOAMI, &["EXPOSE 80", &command]);
             run_beside(engine, HOSTS[number], profile);
+            assert_eq!(
+                addresses(lab.host(number)),
+                expected_addresses(profile, number + 1)
+            );
         }
-        let (_, expected) = CASES.iter().find(|it| it.0 == profile).expect("a case");
-        let found: Vec<_> = lab.hosts().iter().map(|host| addresses(host)).collect();
-        assert_eq!(found, expected, "{profile:?}");
         Self {
             lab,
             reader,
@@ -112,9 +100,9 @@ impl<'lab> Cluster<'lab> {
         let [token, agent, container, requests] = &scripts[..] else {
             panic!("expected four blocks (token, agent, container, requests), got {scripts:?}");
         };
-        let said = self.types(0, &format!("{} 2>&1", token.trim_end()));
+        let output = self.types(0, &format!("{} 2>&1", token.trim_end()));
         // On a host with several networks, the command says how to select another one.
-        if let Some(other) = said.split('`').nth(1) {
+        if let Some(other) = output.split('`').nth(1) {
             self.types(0, other);
         }
         for host in 0..HOSTS.len() {
@@ -128,19 +116,17 @@ impl<'lab> Cluster<'lab> {
         });
         for host in 0..HOSTS.len() {
             eventually("each container gets one request", SETTLED, || {
-                let said = self.reader.types(host, requests, 0)?;
-                let mut said: Vec<&str> = said.lines().collect();
-                said.sort_unstable();
-                (said == HOSTS.map(hello))
-                    .then_some(())
-                    .ok_or_else(|| format!("on host {host}: {said:?}"))
+                let output = self.reader.types(host, requests, 0)?;
+                let mut lines = Vec::from_iter(output.lines());
+                lines.sort_unstable();
+                equal(lines, HOSTS.map(hello))
             });
         }
     }
 
     fn types(&self, host: usize, script: &str) -> String {
-        let said = self.reader.types(host, script, 0);
-        said.unwrap_or_else(|said| panic!("{script:?} on {}: {said}", HOSTS[host]))
+        let output = self.reader.types(host, script, 0);
+        output.unwrap_or_else(|error| panic!("{script:?} on {}: {error}", HOSTS[host]))
     }
 
     /// Checks on both hosts that the requests to either service are balanced over its containers, and that none reaches
@@ -148,7 +134,7 @@ impl<'lab> Cluster<'lab> {
     ///
     /// # Errors
     /// With the answers that differ.
-    fn check_balance(&self) -> Result<(), String> {
+    fn check_balance(&self) -> Check {
         self.lab.hosts().iter().try_for_each(|host| {
             check_shares(&host.answers(HELLO, REQUESTS)?, &HOSTS, hello)
                 .and_then(|()| check_shares(&host.answers(OTHER, REQUESTS)?, &HOSTS, other))
@@ -165,16 +151,14 @@ impl<'lab> Cluster<'lab> {
             .collect();
         eventually("clients reuse their connections", SETTLED, || {
             let sent = traffic.iter().map(Traffic::sent).min();
-            (sent >= Some(BEFORE_RESTART))
-                .then_some(())
-                .ok_or_else(|| format!("{sent:?} requests"))
+            ensure(sent >= Some(BEFORE_RESTART), sent)
         });
         self.reader.restarts(1, Signal::USR1);
         eventually("the agent is ready again", SETTLED, || {
             let api = (Ipv4Addr::LOCALHOST, API_PORT).into();
-            let answer = self.lab.host(1).get(api, "/ready");
-            let answer = answer.map_err(|error| error.to_string())?;
-            (answer.status == 200).then_some(()).ok_or(answer.body)
+            let response = self.lab.host(1).get(api, "/ready");
+            let response = response.map_err(|error| error.to_string())?;
+            (response.status == 200).then_some(()).ok_or(response.body)
         });
         eventually("it routes as before", SETTLED, || self.check_balance());
 
@@ -182,7 +166,7 @@ impl<'lab> Cluster<'lab> {
         self.types(1, "sidecar drain hello --wait");
         for host in self.lab.hosts() {
             let answers = host.answers(HELLO, REQUESTS);
-            let drained = answers.and_then(|it| check_shares(&it, &HOSTS[..1], hello));
+            let drained = answers.and_then(|counts| check_shares(&counts, &HOSTS[..1], hello));
             assert_eq!(drained, Ok(()), "drained, on {}", host.name);
         }
         self.types(1, "sidecar undrain hello --wait");
@@ -194,8 +178,8 @@ impl<'lab> Cluster<'lab> {
         for (name, traffic) in HOSTS.iter().zip(traffic) {
             let report = traffic.stop();
             assert_eq!(report.failed, 0, "on {name}: {:#?}", report.failures);
-            let wanted = HOSTS.map(hello);
-            assert!(report.answers.keys().eq(&wanted), "{:?}", report.answers);
+            let expected = HOSTS.map(hello);
+            assert!(report.answers.keys().eq(&expected), "{:?}", report.answers);
         }
     }
 
@@ -204,8 +188,8 @@ impl<'lab> Cluster<'lab> {
         self.lab.cable(1, false);
         eventually("each host routes to itself alone", SUSPICION, || {
             for (host, name) in self.lab.hosts().iter().zip(HOSTS) {
-                for (port, answer) in [(HELLO, hello as fn(&str) -> String), (OTHER, other)] {
-                    check_shares(&host.answers(port, REQUESTS)?, &[name], answer)
+                for (port, response) in [(HELLO, hello as fn(&str) -> String), (OTHER, other)] {
+                    check_shares(&host.answers(port, REQUESTS)?, &[name], response)
                         .map_err(|error| format!("on {name}: {error}"))?;
                 }
             }
@@ -234,24 +218,24 @@ fn other(host: &str) -> String {
 fn check_shares(
     counts: &BTreeMap<String, usize>,
     hosts: &[&str],
-    answer: fn(&str) -> String,
-) -> Result<(), String> {
-    let service = HOSTS.map(answer);
-    let is_of_service = counts.keys().all(|it| service.contains(it));
+    response: fn(&str) -> String,
+) -> Check {
+    let service = HOSTS.map(response);
+    let is_of_service = counts.keys().all(|body| service.contains(body));
     assert!(is_of_service, "wrong service: {counts:?}, not {service:?}");
-    let wanted: Vec<_> = hosts.iter().map(|host| answer(host)).collect();
+    let expected: Vec<_> = hosts.iter().map(|host| response(host)).collect();
     let least = REQUESTS / hosts.len() / 2;
-    let are_fair = counts.keys().eq(&wanted) && counts.values().all(|&count| count >= least);
-    are_fair
-        .then_some(())
-        .ok_or_else(|| format!("{counts:?}, not {wanted:?} in equal shares"))
+    let are_fair = counts.keys().eq(&expected) && counts.values().all(|&count| count >= least);
+    ensure(are_fair, (counts, "instead of equal shares of", expected))
 }
 
 /// Image of all containers, packed once for all profiles.
 fn image(lab: &Lab) -> &'static Image {
     static IMAGE: OnceLock<Image> = OnceLock::new();
     let program = Path::new(env!("CARGO_BIN_EXE_lab-backend"));
-    IMAGE.get_or_init(|| Image::of_files(lab, &[(program, "lab-backend")]))
+    IMAGE.get_or_init(|| {
+        Image::of_files(lab, &[(Path::new(&stripped(lab, program)), "lab-backend")])
+    })
 }
 
 /// Runs the second service.
@@ -260,8 +244,8 @@ fn image(lab: &Lab) -> &'static Image {
 /// to the README's container: they have a port counter for each family, and a container with an IPv4 port only has
 /// shifted one of them.
 fn run_beside(engine: &Engine, host: &str, profile: Profile) {
-    let run = |options: &[&str], answer: &str| {
-        let command = ["/lab-backend", "0.0.0.0:80", answer];
+    let run = |options: &[&str], response: &str| {
+        let command = ["/lab-backend", "0.0.0.0:80", response];
         engine.docker(&[&["run", "-d"], options, &[WHOAMI], &command].concat());
     };
     let mut options = vec!["--name", "other"];

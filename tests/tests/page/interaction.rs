@@ -1,0 +1,196 @@
+//! User actions and live updates.
+
+use blackbox::{Answer, Key, Status, eventually};
+
+use super::{NAMES, Site, services};
+use crate::toolkit::{SETTLED, checked_service, on_all, set_services};
+
+/// Waits until the row of a host's instance of `shared` has this word.
+fn await_row(site: &Site, host: &str, word: &str) {
+    site.until(&format!(
+        "visibleTexts('#services [data-key=shared] .instances tbody tr')
+             .some(row => row.includes('{host}') && row.includes('{word}'))"
+    ));
+}
+
+/// Adds a service on the third host.
+fn add_newcomer(site: &Site) {
+    let newcomer = vec![checked_service("newcomer", 9700)];
+    set_services(&site.lab, 2, &[services(2), newcomer].concat());
+}
+
+#[test]
+fn changes_on_other_hosts_appear_without_a_reload() {
+    let site = Site::cluster();
+    let browser = &site.browser;
+    site.open_cluster("#services?open=shared");
+    site.eval("window.unchanged = true");
+    await_row(&site, "beta", "Alive");
+    // The agent has the evidence of its own check.
+    await_row(&site, "alpha", "200");
+    for (http_status, status) in [(503, "Unhealthy"), (200, "Alive")] {
+        site.responders[1].set("/health", Answer::status(http_status));
+        await_row(&site, "beta", status);
+    }
+    browser.click("#services [data-key=shared] .history summary");
+    site.until(
+        "visibleTexts('#services [data-key=shared] .history li')
+             .some(event => /beta/.test(event) && /Unhealthy/.test(event) && /503/.test(event))",
+    );
+
+    add_newcomer(&site);
+    site.until("one('#services [data-key=newcomer]') !== null");
+    browser.type_text("4");
+    site.until("visibleText('#routes [data-key=\"9700\"] .of-endpoints') === '1 endpoint'");
+    browser.type_text("5");
+    let changes = "visibleTexts('#changes .timeline li')";
+    site.until(&format!(
+        "{changes}.some(change => /newcomer/.test(change) && /took [\\d.]+ m?s/.test(change))
+         && {changes}.some(change => /shared/.test(change) && /beta/.test(change) && /Unhealthy/.test(change))"
+    ));
+    browser.type_text("1");
+    site.until("visibleText('body').includes('not encrypted; sidecar join-token')");
+    assert_eq!(site.eval("window.unchanged"), true);
+    site.assert_no_errors();
+}
+
+pub(super) fn url_keeps_section_and_filter(site: &Site) {
+    let browser = &site.browser;
+    site.open_cluster("");
+    browser.click("#tabs a[href^='#services']");
+    browser.click("#filter");
+    browser.type_text("host:beta only");
+    // The filter finds one service, and opens it.
+    let is_filtered = "all('#services .fold').map(fold => fold.dataset.key).join() === 'only-beta'
+        && one('#services .fold .instances') !== null && location.hash.includes('q=host%3Abeta+only')";
+    site.until(is_filtered);
+    browser.reload();
+    site.until(is_filtered);
+    assert_eq!(site.eval("one('#filter').value"), "host:beta only");
+    browser.click("#tabs a[href^='#hosts']");
+    site.until(
+        "location.hash.startsWith('#hosts') && visibleText('#hosts .hosts tbody').includes('beta')",
+    );
+    browser.back();
+    site.until(is_filtered);
+    browser.back();
+    site.until("location.hash === '#services' && one('#filter').value === '' && all('#services .fold').length === 4");
+    browser.click("#gone");
+    site.until("location.hash.includes('gone=1')");
+}
+
+#[test]
+fn page_drains_only_instances_of_its_own_host() {
+    let site = Site::cluster();
+    let browser = &site.browser;
+    site.open_cluster("#services?open=shared");
+    // A late update could move a button away from the mouse pointer.
+    await_row(&site, "alpha", "200");
+    for host in NAMES {
+        await_row(&site, host, "Alive");
+    }
+    // The instance of another host has a link to the page there instead of a command.
+    let beta = "all('.instances tbody tr').find(row => row.innerText.includes('beta'))";
+    site.until(&format!(
+        "{beta}.querySelector('.command') === null
+         && {beta}.querySelector('.of-check a').href.startsWith('http://10.88.0.2:7777/ui/#services')"
+    ));
+
+    let await_status = |status| {
+        let mut instances = NAMES.map(|host| (host, Status::Alive));
+        instances[0].1 = status;
+        on_all("all hosts have the status", &site.agents, |agent| {
+            agent.expect_instances("shared", &instances)
+        });
+        await_row(&site, "alpha", &format!("{status:?}"));
+    };
+    // The response arrives after all events of the change, as on a busy machine.
+    let delay_commands = "const send = window.fetch;
+        window.fetch = async (path, options) => {
+            const response = await send(path, options);
+            if (options?.method === 'POST') await new Promise(done => setTimeout(done, 3000));
+            return response;
+        }";
+    browser.run(delay_commands, &[]);
+    let command = "#services [data-key=shared] .command";
+    browser.click(command);
+    site.until("one('#ask').open");
+    browser.click("#ask .primary");
+    await_status(Status::Draining);
+    site.until("visibleText('#toasts .good').includes('Draining')");
+    await_row(&site, "alpha", "Undrain");
+    browser.click(command);
+    await_status(Status::Alive);
+    site.assert_no_errors();
+
+    // The page of another host: its agent rejects commands from here, and the page shows that.
+    browser.open("http://10.88.0.2:7777/ui/#services?open=shared");
+    await_row(&site, "beta", "Drain");
+    browser.click(command);
+    browser.click("#ask .primary");
+    site.until("visibleText('#toasts .bad').includes('Cannot drain shared')");
+}
+
+#[test]
+fn banners_report_unreachable_agent_and_hosts() {
+    let mut site = Site::cluster();
+    site.open_cluster("#services");
+    site.eval("window.unchanged = true");
+    site.agents[0].kill();
+    site.until("visibleText('#banners .bad').includes(\"Can't reach the agent on alpha\")");
+    site.until("one('body.stale') !== null && all('#services .fold').length === 4");
+    // The stopped agent misses this change.
+    add_newcomer(&site);
+    eventually("a peer has the new service", SETTLED, || {
+        site.agents[1].expect_instances("newcomer", &[("gamma", Status::Alive)])
+    });
+    site.agents[0].restart();
+    site.until(
+        "one('#banners .bad, body.stale') === null && visibleText('#live').trim() === 'live'",
+    );
+    site.until("one('#services [data-key=newcomer]') !== null");
+    assert_eq!(site.eval("window.unchanged"), true);
+
+    site.open("#hosts");
+    site.agents[1].kill();
+    site.agents[2].kill();
+    site.until("visibleText('#banners .warn').includes('2 of 3 hosts do not answer')");
+    site.until("visibleTexts('#hosts .hosts tbody .status').filter(status => status.trim() === 'Down').length === 2");
+}
+
+pub(super) fn keyboard_reaches_every_control(site: &Site) {
+    let browser = &site.browser;
+    site.open_cluster("");
+    let await_focus = |selector: &str| {
+        site.until(&format!(
+            "document.activeElement.matches('{selector}:focus-visible')"
+        ))
+    };
+    browser.press(&[Key::Tab]);
+    await_focus("#skip");
+    browser.type_text("2");
+    site.until("!one('#services').hidden");
+    browser.type_text("/");
+    await_focus("#filter");
+    browser.type_text("shared");
+    site.until(
+        "all('#services .fold').length === 1 && visibleText('#found').includes('1 service')",
+    );
+    browser.press(&[Key::Escape]);
+    site.until("one('#filter').value === '' && all('#services .fold').length === 4");
+    // Tab order after the filter: the checkbox for tombstones, statuses, windows, headings, the first service.
+    for _ in 0..30 {
+        browser.press(&[Key::Tab]);
+        if site.eval("document.activeElement.className") == "opener" {
+            break;
+        }
+    }
+    await_focus(".opener");
+    let outline = "getComputedStyle(document.activeElement, '::after').outlineStyle";
+    assert_eq!(site.eval(outline), "solid", "the focus is visible");
+    browser.press(&[Key::Enter]);
+    await_focus("[aria-expanded=true]");
+    site.until("one('#services .instances tbody tr') !== null");
+    browser.press(&[Key::Tab, Key::Enter]);
+    site.until("visibleText('#services .detail').includes('registry.lab') && location.hash.includes('at=')");
+}
