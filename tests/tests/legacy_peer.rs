@@ -105,7 +105,10 @@ impl Cluster {
     }
 
     fn assert_clean_gossip(&self) {
-        self.agents.iter().for_each(assert_clean_gossip);
+        for agent in &self.agents {
+            assert_clean_gossip(agent);
+            assert_eq!(agent.mentions("cannot be read"), 0);
+        }
     }
 }
 

@@ -144,8 +144,8 @@ pub(crate) fn metric(agent: &Agent, name: &str) -> Result<f64, String> {
 /// Asserts that the agent could decode all gossip so far.
 pub(crate) fn assert_clean_gossip(agent: &Agent) {
     let malformed = metric(agent, "sidecar_gossip_malformed_total");
-    let logged = ["panicked", "cannot be read"].map(|message| agent.mentions(message));
-    assert_eq!((malformed, logged), (Ok(0.0), [0, 0]), "{}", agent.log());
+    let panics = agent.mentions("panicked");
+    assert_eq!((malformed, panics), (Ok(0.0), 0), "{}", agent.log());
 }
 
 /// Exit code and output of a command.
