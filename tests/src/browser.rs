@@ -22,8 +22,8 @@ use crate::{
 const DRIVER_PORT: u16 = 9515;
 /// A browser starts in a second, but takes much longer on a busy machine.
 const START: Duration = Duration::from_secs(90);
-/// Timeout of a single command.
-const COMMAND: Duration = Duration::from_secs(60);
+/// Timeout of a single command. The first one also waits for the start of the renderer.
+const COMMAND: Duration = Duration::from_secs(120);
 /// Key of element references in the WebDriver protocol.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 

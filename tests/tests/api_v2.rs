@@ -28,7 +28,10 @@ fn cluster(lab: &Lab) -> Vec<Agent> {
 
 fn subscribe(agent: &Agent) -> EventStream {
     let path = "/api/v2/events?topics=changes";
-    let mut stream = agent.host.events(agent.api_address(), path, &[]).unwrap();
+    let mut stream = agent
+        .host
+        .events(agent.api_address(), path, &[])
+        .expect(path);
     assert_eq!(stream.next(AT_ONCE).name, "hello");
     stream
 }

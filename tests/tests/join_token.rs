@@ -109,7 +109,7 @@ fn await_members(agents: &[Agent], names: &[&str]) {
 }
 
 fn expect_encrypted(agent: &Agent, expected: bool) -> Check {
-    equal(&document(agent, "overview")?["encrypted"], &expected)
+    equal(&document(agent, "overview")?["encrypted"], expected)
 }
 
 #[test]

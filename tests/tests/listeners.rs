@@ -24,7 +24,7 @@ fn await_events(hook: &Hook, count: usize, service: &str, status: Status) -> Pos
 }
 
 fn listeners(agent: &Agent) -> Value {
-    document(agent, "local").unwrap()["listeners"].take()
+    document(agent, "local").expect("the API responds")["listeners"].take()
 }
 
 #[test]

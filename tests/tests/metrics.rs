@@ -28,7 +28,7 @@ impl Statsd {
         let socket = lab
             .host(0)
             .datagrams((Ipv4Addr::LOCALHOST, STATSD_PORT).into());
-        socket.set_nonblocking(true).unwrap();
+        socket.set_nonblocking(true).expect("the socket is open");
         let values = BTreeMap::new();
         Self { socket, values }
     }

@@ -112,7 +112,8 @@ impl Cluster {
 
     /// Number of deaths and departures that each member has detected so far.
     fn losses(&self) -> (Vec<f64>, Vec<[usize; 2]>) {
-        let declared = |agent| metric(agent, "sidecar_gossip_deaths_declared_total").unwrap();
+        let declared =
+            |agent| metric(agent, "sidecar_gossip_deaths_declared_total").expect("metrics");
         let events = ["EventMemberFailed", "EventMemberLeave"];
         let logged = |serf: &Serf| events.map(|event| serf.process.mentions(event));
         let agents = self.agents.iter().map(declared).collect();
