@@ -10,7 +10,7 @@ use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{event::Event, journal::History, merge::Report, recorder::failure};
+use crate::{Event, History, merge::Report, recorder::failure};
 
 /// Maximum number of events in an answer.
 pub const EVENTS_MAX: usize = 1000;
@@ -29,12 +29,9 @@ pub struct Question {
 }
 
 impl Question {
-    fn since(&self) -> Timestamp {
-        Timestamp::EPOCH.plus(Duration::from_secs(self.since))
-    }
-
     fn answer(&self, history: &History) -> Vec<Arc<Event>> {
-        history.events(self.service.as_deref(), self.since(), EVENTS_MAX)
+        let since = Timestamp::EPOCH.plus(Duration::from_secs(self.since));
+        history.events(self.service.as_deref(), since, EVENTS_MAX)
     }
 }
 
@@ -115,8 +112,8 @@ impl ClusterHistory {
             reports: vec![own],
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
         };
-        let asked = PeerQuestion::History(question.clone());
-        for (Member { name: from, .. }, answer) in self.ask(snapshot, members, &asked).await {
+        let request = PeerQuestion::History(question.clone());
+        for (Member { name: from, .. }, answer) in self.ask(snapshot, members, &request).await {
             match answer {
                 Ok(PeerAnswer::History(events)) => collected.reports.push(Report { from, events }),
                 _ => collected.unanswered.push(from),
@@ -169,13 +166,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{
-        event::{
-            Incident,
-            tests::{at, event},
-        },
-        journal::Journal,
-    };
+    use crate::event::tests::{at, event, with_reason};
 
     fn checks(healthy: bool) -> Checks {
         let last = CheckEvidence {
@@ -208,11 +199,8 @@ mod tests {
 
     #[test]
     fn agents_answer_with_the_latest_failed_check() {
-        let mut fell = event("b", "1", 5, Status::Unhealthy);
-        if let Incident::Instance { reason, .. } = &mut fell.incident {
-            *reason = Some("connection refused".into());
-        }
-        let history = History::new(Journal::of([fell], at(9)));
+        let failed = event("b", "1", 5, Status::Unhealthy);
+        let history = History::of([with_reason(failed, "connection refused")], at(9));
         let question = Bytes::from(r#"{"failure":{"host":"b","id":"1"}}"#);
         for (healthy, evidence) in [
             (false, "status 503: wrong password for orders-db"),

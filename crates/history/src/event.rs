@@ -1,8 +1,6 @@
 //! An event, as one agent has observed it. The serialised form is that of the history file and of answers to peers:
 //! fields may be added, but never changed.
 
-use std::time::Duration;
-
 use catalog::{Service, Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -65,14 +63,14 @@ pub enum HostState {
 }
 
 impl Event {
-    /// The event of an instance with this record, known to this agent at `known`.
+    /// The event of an instance with this record, known to this agent at `observed`.
     pub fn of_instance(
         service: &Service,
         previous: Status,
         reason: Option<String>,
-        known: Timestamp,
+        observed: Timestamp,
     ) -> Self {
-        let delay = known.since(service.updated);
+        let delay = observed.since(service.updated);
         // For an image without a tag, Go Sidecar's version is the name of the image.
         let version = Some(service.version()).filter(|version| *version != service.image);
         Self {
@@ -86,7 +84,7 @@ impl Event {
                 status: service.status,
                 reason: reason.map(|reason| shortened(&reason)),
             },
-            delay_us: Some(micros(delay)),
+            delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),
         }
     }
 
@@ -109,10 +107,6 @@ impl Event {
     }
 }
 
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
 /// Truncates the evidence of a check.
 fn shortened(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
@@ -120,44 +114,64 @@ fn shortened(reason: &str) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::time::{Duration, Instant};
+
     use super::*;
 
     pub(crate) fn at(seconds: u64) -> Timestamp {
         Timestamp::EPOCH.plus(Duration::from_secs(seconds))
     }
 
-    pub(crate) fn event(host: &str, id: &str, seconds: u64, status: Status) -> Event {
-        Event {
-            at: at(seconds),
-            host: host.into(),
-            incident: Incident::Instance {
-                service: "web".into(),
-                id: id.into(),
-                version: "1.4".into(),
-                previous: Status::Unknown,
-                status,
-                reason: None,
-            },
-            delay_us: Some(1500),
+    /// An instance of `web` on host `b`.
+    pub(crate) fn record(id: &str, updated: Timestamp, status: Status) -> Service {
+        Service {
+            id: id.into(),
+            name: "web".into(),
+            image: "web:1.4".into(),
+            created: at(1),
+            hostname: "b".into(),
+            ports: None,
+            updated,
+            proxy_mode: String::new(),
+            status,
+            weight: None,
+            locality: None,
         }
+    }
+
+    /// Applies the record of a new instance, and returns its change.
+    pub(crate) fn apply(state: &mut catalog::State, record: Service) -> catalog::Change {
+        let (wall, monotonic) = (record.updated, Instant::now());
+        match state.apply(
+            record,
+            catalog::Author::Peer,
+            catalog::Now { wall, monotonic },
+        ) {
+            Ok(catalog::Applied::New(Some(change))) => change,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The event of a new instance, observed after 1.5 ms.
+    pub(crate) fn event(host: &str, id: &str, seconds: u64, status: Status) -> Event {
+        let mut record = record(id, at(seconds), status);
+        record.hostname = host.into();
+        let observed = record.updated.plus(Duration::from_micros(1500));
+        Event::of_instance(&record, Status::Unknown, None, observed)
+    }
+
+    pub(crate) fn with_reason(mut event: Event, evidence: &str) -> Event {
+        if let Incident::Instance { reason, .. } = &mut event.incident {
+            *reason = Some(evidence.into());
+        }
+        event
     }
 
     #[test]
     fn image_without_a_tag_has_no_version() {
         for (image, expected) in [("web:1.4", "1.4"), ("nginx", ""), ("host:5000/web", "")] {
-            let service = Service {
-                id: "1".into(),
-                name: "web".into(),
-                image: image.into(),
-                created: at(1),
-                hostname: "b".into(),
-                ports: None,
-                updated: at(1),
-                proxy_mode: String::new(),
-                status: Status::Alive,
-                weight: None,
-                locality: None,
-            };
+            let mut service = record("1", at(1), Status::Alive);
+            service.image = image.into();
             let event = Event::of_instance(&service, Status::Unknown, None, at(2));
             let event = serde_json::to_value(event).unwrap();
             assert_eq!(event["version"], expected, "{image}");
@@ -165,20 +179,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_serialised_form_is_stable() {
-        let mut event = event("web-01", "540612366b7d", 7, Status::Unhealthy);
-        let Incident::Instance { reason, .. } = &mut event.incident else {
-            panic!("an instance");
-        };
-        *reason = Some("status 503: busy".into());
-        let text = r#"{"at":"1970-01-01T00:00:07Z","host":"web-01","kind":"instance","service":"web","id":"540612366b7d","version":"1.4","previous":"Unknown","status":"Unhealthy","reason":"status 503: busy","delay_us":1500}"#;
-        assert_eq!(serde_json::to_string(&event).unwrap(), text);
-        assert_eq!(serde_json::from_str::<Event>(text).unwrap(), event);
+    fn serialised_form_is_stable() {
+        let event = event("web-01", "540612366b7d", 7, Status::Unhealthy);
+        let event = with_reason(event, "status 503: busy");
+        let json = r#"{"at":"1970-01-01T00:00:07Z","host":"web-01","kind":"instance","service":"web","id":"540612366b7d","version":"1.4","previous":"Unknown","status":"Unhealthy","reason":"status 503: busy","delay_us":1500}"#;
+        assert_eq!(serde_json::to_string(&event).unwrap(), json);
+        assert_eq!(serde_json::from_str::<Event>(json).unwrap(), event);
 
         let lost = Event::of_host("web-02", HostState::Dead, at(8));
-        let text = r#"{"at":"1970-01-01T00:00:08Z","host":"web-02","kind":"host","state":"dead"}"#;
-        assert_eq!(serde_json::to_string(&lost).unwrap(), text);
-        assert_eq!(serde_json::from_str::<Event>(text).unwrap(), lost);
+        let json = r#"{"at":"1970-01-01T00:00:08Z","host":"web-02","kind":"host","state":"dead"}"#;
+        assert_eq!(serde_json::to_string(&lost).unwrap(), json);
+        assert_eq!(serde_json::from_str::<Event>(json).unwrap(), lost);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::{
 use net::state_file::{Kind, StateDirectory, StateFile};
 use serde::Deserialize;
 
-use super::{event::Event, journal::EVENTS_MAX};
+use crate::{Event, History, journal::EVENTS_MAX};
 
 const FILE: StateFile = StateFile {
     name: "history.jsonl",
@@ -42,27 +42,37 @@ pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
     events.unwrap_or_default()
 }
 
-/// Appends `new` to a file with so many `lines`, or writes `all` anew. Returns the number of events in the file. It is
-/// `None` at the start and after an error: the end of the file may be incomplete, so nothing can be appended. Blocks.
+/// Cursor of the file in the journal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Written {
+    cursor: u64,
+    /// Number of events in the file.
+    lines: usize,
+}
+
+/// Appends the events after the cursor, or writes the file anew. There is no cursor at the start and after an error: the
+/// end of the file may be incomplete, so nothing can be appended. Blocks.
 pub(super) fn write(
     directory: &StateDirectory,
-    lines: Option<usize>,
-    new: &[Arc<Event>],
-    all: &[Arc<Event>],
-) -> Option<usize> {
+    history: &History,
+    written: Option<Written>,
+) -> Option<Written> {
     let path = directory.path()?.join(FILE.name);
-    let append = |content: Vec<u8>| {
-        OpenOptions::new()
-            .append(true)
-            .open(path)?
-            .write_all(&content)
-    };
-    let lines = lines.map(|lines| lines + new.len());
-    if lines.is_some_and(|lines| lines <= LINES_MAX) && append(encode("", new)).is_ok() {
-        return lines;
+    let journal = history.journal();
+    let (cursor, all) = (journal.last(), Vec::from_iter(journal.entries().cloned()));
+    let new =
+        written.and_then(|written| Some((written.lines, journal.after(written.cursor)?.len())));
+    drop(journal);
+    if let Some((old, new)) = new
+        && let lines @ ..=LINES_MAX = old + new
+        && let Ok(mut file) = OpenOptions::new().append(true).open(path)
+        && file.write_all(&encode("", &all[all.len() - new..])).is_ok()
+    {
+        return Some(Written { cursor, lines });
     }
-    let content = encode(&format!("{{\"version\":{VERSION}}}\n"), all);
-    directory.save(FILE, content).then_some(all.len())
+    let (header, lines) = (format!("{{\"version\":{VERSION}}}\n"), all.len());
+    let is_saved = directory.save(FILE, encode(&header, &all));
+    is_saved.then_some(Written { cursor, lines })
 }
 
 fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {
@@ -80,44 +90,44 @@ mod tests {
     use catalog::Status;
 
     use super::*;
-    use crate::event::tests::event;
+    use crate::event::tests::{at, event};
 
-    fn events(range: std::ops::Range<u64>) -> Vec<Arc<Event>> {
-        let events = range.map(|at| Arc::new(event("a", "1", at, Status::Alive)));
-        events.collect()
-    }
-
-    fn loaded(directory: &StateDirectory) -> Vec<Arc<Event>> {
-        load(directory).into_iter().map(Arc::new).collect()
+    fn events(range: std::ops::Range<u64>) -> Vec<Event> {
+        Vec::from_iter(range.map(|seconds| event("a", "1", seconds, Status::Alive)))
     }
 
     #[test]
     fn stored_events_are_loaded_and_malformed_lines_skipped() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        assert_eq!(loaded(&directory), []);
-        let lines = write(&directory, None, &events(0..2), &events(0..2));
-        write(&directory, lines, &events(2..3), &events(0..3));
-        assert_eq!(loaded(&directory), events(0..3));
+        assert_eq!(load(&directory), []);
+        let history = History::of(events(0..2), at(2));
+        let written = write(&directory, &history, None);
+        history.add(events(2..3).remove(0), at(2));
+        write(&directory, &history, written);
+        assert_eq!(load(&directory), events(0..3));
         let path = path.path().join(FILE.name);
-        let text = std::fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("{\"version\":1}\n"), "{text}");
-        std::fs::write(&path, &text[..text.len() - 20]).unwrap();
-        assert_eq!(loaded(&directory), events(0..2));
-        std::fs::write(&path, text.replace("\"version\":1}", "\"version\":2}")).unwrap();
-        assert_eq!(loaded(&directory), []);
+        let content = std::fs::read_to_string(&path).unwrap();
+        assert!(content.starts_with("{\"version\":1}\n"), "{content}");
+        std::fs::write(&path, &content[..content.len() - 20]).unwrap();
+        assert_eq!(load(&directory), events(0..2));
+        std::fs::write(&path, content.replace("\"version\":1}", "\"version\":2}")).unwrap();
+        assert_eq!(load(&directory), []);
     }
 
     #[test]
-    fn old_lines_are_removed_after_some_time() {
+    fn expired_lines_are_removed_when_the_file_is_full() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        let kept = events(0..3);
-        let lines = write(&directory, None, &kept, &kept);
-        let many = events(3..LINES_MAX as u64);
-        let lines = write(&directory, lines, &many, &many);
-        assert_eq!(loaded(&directory).len(), LINES_MAX);
-        write(&directory, lines, &events(7..8), &kept);
-        assert_eq!(loaded(&directory), kept);
+        let history = History::of(events(0..2), at(2));
+        let mut written = write(&directory, &history, None);
+        written.as_mut().unwrap().lines = LINES_MAX - 1;
+        // The first event has expired.
+        let now = at(1).plus(crate::LIFESPAN);
+        for (seconds, expected) in [(2, 0..3), (3, 1..4)] {
+            history.add(event("a", "1", seconds, Status::Alive), now);
+            written = write(&directory, &history, written);
+            assert_eq!(load(&directory), events(expected));
+        }
     }
 }

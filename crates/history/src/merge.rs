@@ -68,16 +68,14 @@ pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Ve
                 last: report.from.clone(),
                 delay_us,
             });
-            match merged.get_mut(&key) {
-                Some(known) => known.add(event, reached),
-                None => {
-                    let event = Event {
-                        delay_us: None,
-                        ..Event::clone(event)
-                    };
-                    merged.insert(key, ClusterEvent { event, reached });
-                }
-            }
+            let first = || ClusterEvent {
+                event: Event {
+                    delay_us: None,
+                    ..Event::clone(event)
+                },
+                reached: None,
+            };
+            merged.entry(key).or_insert_with(first).add(event, reached);
         }
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
@@ -86,7 +84,7 @@ pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Ve
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
-        events.retain(|it| hosts.contains(&*it.event.host));
+        events.retain(|merged| hosts.contains(&*merged.event.host));
     }
     events.sort_by(|a, b| (a.event.at, &a.event.host).cmp(&(b.event.at, &b.event.host)));
     events.drain(..events.len().saturating_sub(events_max));
@@ -94,16 +92,14 @@ pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Ve
 }
 
 impl ClusterEvent {
-    /// Adds the observation of another agent.
+    /// Adds the observation of an agent.
     fn add(&mut self, event: &Event, reached: Option<Reached>) {
         self.event.at = self.event.at.min(event.at);
         if let Incident::Instance { reason, .. } = &mut self.event.incident
-            && let Incident::Instance {
-                reason: Some(known),
-                ..
-            } = &event.incident
+            && let Incident::Instance { reason: other, .. } = &event.incident
+            && other.is_some()
         {
-            *reason = Some(known.clone());
+            reason.clone_from(other);
         }
         self.reached = match (self.reached.take(), reached) {
             (Some(a), Some(b)) => {
@@ -182,17 +178,12 @@ fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::{
-        HostState,
-        tests::{at, event},
-    };
+    use crate::HostState;
+    use crate::event::tests::{at, event, record, with_reason};
 
     fn report(from: &str, events: Vec<Event>) -> Report {
-        let events = events.into_iter().map(Arc::new).collect();
-        Report {
-            from: from.into(),
-            events,
-        }
+        let (from, events) = (from.into(), events.into_iter().map(Arc::new).collect());
+        Report { from, events }
     }
 
     fn delayed(delay_us: u64, event: Event) -> Event {
@@ -201,12 +192,9 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_listed_once_with_its_evidence_and_the_slowest_agent() {
+    fn event_is_listed_once_with_evidence_and_slowest_agent() {
         let fell = event("a", "1", 5, Status::Unhealthy);
-        let mut own = delayed(0, fell.clone());
-        if let Incident::Instance { reason, .. } = &mut own.incident {
-            *reason = Some("status 503".into());
-        }
+        let own = with_reason(delayed(0, fell.clone()), "status 503");
         let reports = [
             report("b", vec![delayed(9_000, fell.clone())]),
             report("a", vec![event("a", "1", 3, Status::Alive), own.clone()]),
@@ -226,29 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_a_host_is_one_event_for_all_observers() {
+    fn host_loss_is_one_event_for_all_observers() {
         let lost = |seconds| Event::of_host("b", HostState::Dead, at(seconds));
-        let gone = |seconds| {
-            let delay_us = None;
-            let event = event("b", "1", seconds, Status::Tombstone);
-            Event { delay_us, ..event }
+        let derived = |seconds, previous, status| Event {
+            delay_us: None,
+            ..Event::of_instance(&record("1", at(seconds), status), previous, None, at(0))
         };
-        let back = |seconds| {
-            let mut event = gone(seconds);
-            if let Incident::Instance {
-                previous, status, ..
-            } = &mut event.incident
-            {
-                (*previous, *status) = (Status::Tombstone, Status::Alive);
-            }
-            event
-        };
+        let gone = |seconds| derived(seconds, Status::Unknown, Status::Tombstone);
+        let back = |seconds| derived(seconds, Status::Tombstone, Status::Alive);
         let mut reports = [
             report("a", vec![lost(100), gone(100), back(110), lost(1000)]),
             report("c", vec![lost(102), gone(102), back(111), lost(1001)]),
         ];
         let merged = merge(&reports, None, 10);
-        let times: Vec<_> = merged.iter().map(|it| it.event.at).collect();
+        let times: Vec<_> = merged.iter().map(|loss| loss.event.at).collect();
         assert_eq!(times, [at(100), at(1000)]);
         let reached = merged[0].reached.as_ref().unwrap();
         assert_eq!((reached.hosts, &*reached.last), (2, "c"));
@@ -256,24 +235,24 @@ mod tests {
         assert_eq!(merge(&reports, Some("web"), 10), merged);
         // Without an instance of the service, the host is not relevant.
         for report in &mut reports {
-            report.events.retain(|it| it.instance().is_none());
+            report.events.retain(|event| event.instance().is_none());
         }
         assert_eq!(merge(&reports, Some("web"), 10), []);
     }
 
     #[test]
-    fn losses_that_follow_each_other_are_separate_events() {
+    fn consecutive_losses_are_separate_events() {
         let lost = |seconds| Event::of_host("c", HostState::Dead, at(seconds));
         let reports = [
             report("a", vec![lost(100), lost(115)]),
             report("b", vec![lost(101), lost(114)]),
         ];
         let merged = merge(&reports, None, 10);
-        let found = merged.iter().map(|it| {
-            let reached = it.reached.as_ref().unwrap();
-            (it.event.at, reached.hosts, reached.delay_us)
+        let losses = merged.iter().map(|loss| {
+            let reached = loss.reached.as_ref().unwrap();
+            (loss.event.at, reached.hosts, reached.delay_us)
         });
         let expected = [(at(100), 2, 1_000_000), (at(114), 2, 1_000_000)];
-        assert_eq!(found.collect::<Vec<_>>(), expected);
+        assert_eq!(losses.collect::<Vec<_>>(), expected);
     }
 }

@@ -21,11 +21,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{
-    event::{Event, HostState},
-    file,
-    journal::{History, Journal},
-};
+use crate::{Event, History, HostState, file};
 
 /// Delay before a write, to collect events.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
@@ -52,8 +48,7 @@ pub(super) fn failure(checks: &Checks, id: &str) -> Option<String> {
 /// The evidence of a failed check in one line: its summary, and the beginning of the output.
 fn evidence_text(evidence: &CheckEvidence) -> String {
     let output = evidence.output.lines().map(str::trim);
-    let output = output.filter(|line| !line.is_empty());
-    let output: Vec<&str> = output.collect();
+    let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
     match output.join(" ") {
         output if output.is_empty() => evidence.summary.clone(),
         output => format!("{}: {output}", evidence.summary),
@@ -64,21 +59,11 @@ fn now() -> Timestamp {
     SystemTime::now().into()
 }
 
-/// Events that are not on disk yet.
-#[derive(Default)]
-struct Writer {
-    directory: StateDirectory,
-    /// See [`file::write`].
-    lines: Option<usize>,
-    pending: Vec<Arc<Event>>,
-    due: Option<Instant>,
-}
-
 impl Recorder {
     /// Loads the history of the previous agent from the state directory.
     pub async fn load(directory: StateDirectory) -> Arc<History> {
         let events = blocking(move || file::load(&directory)).await;
-        Arc::new(History::new(Journal::of(events, now())))
+        Arc::new(History::of(events, now()))
     }
 
     /// Records events until `shutdown`. Instances found at the start are no events.
@@ -92,23 +77,24 @@ impl Recorder {
         if !matches!(begun.await, Some(Some(()))) {
             return;
         }
-        let mut writer = Writer {
-            directory,
-            ..Writer::default()
+        let write = async |written| {
+            let (directory, history) = (directory.clone(), history.clone());
+            blocking(move || file::write(&directory, &history, written)).await
         };
+        let (mut written, mut write_due) = (None, None);
         self.changes_rx = self.changes_rx.resubscribe();
         self.members_rx = self.members_rx.resubscribe();
         let snapshot = self.views_rx.borrow().catalog.clone();
-        let missed = history.journal().missed(&snapshot, now());
-        for event in missed {
-            writer.add(&history, event);
+        for event in history.missed(&snapshot, now()) {
+            history.add(event, now());
+            write_due = Some(Instant::now() + WRITE_DELAY);
         }
         loop {
             let event = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                () = until(writer.due) => {
-                    writer.write(&history).await;
+                () = until(write_due) => {
+                    (written, write_due) = (write(written).await, None);
                     continue;
                 }
                 change = self.changes_rx.recv() => match change {
@@ -130,9 +116,12 @@ impl Recorder {
                     Event::of_host(&change.name, state, now())
                 }
             };
-            writer.add(&history, event);
+            history.add(event, now());
+            write_due.get_or_insert_with(|| Instant::now() + WRITE_DELAY);
         }
-        writer.write(&history).await;
+        if write_due.is_some() {
+            write(written).await;
+        }
     }
 
     fn event_of(&self, change: &Change) -> Event {
@@ -140,80 +129,24 @@ impl Recorder {
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
         let has_failed = is_own && service.status == Status::Unhealthy;
         let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
-        let event = Event::of_instance(service, change.previous, reason.flatten(), now());
+        let mut event = Event::of_instance(service, change.previous, reason.flatten(), now());
         if change.derived {
             // The stamp is that of the last record and not of the change.
-            let (at, delay_us) = (now(), None);
-            return Event {
-                at,
-                delay_us,
-                ..event
-            };
+            (event.at, event.delay_us) = (now(), None);
         }
         event
     }
 }
 
-impl Writer {
-    fn add(&mut self, history: &History, event: Event) {
-        let mut journal = history.journal();
-        journal.add(event, now());
-        if self.directory.path().is_some() {
-            self.pending.extend(journal.events().next_back().cloned());
-            self.due.get_or_insert_with(|| Instant::now() + WRITE_DELAY);
-        }
-    }
-
-    /// Writes the pending events.
-    async fn write(&mut self, history: &History) {
-        self.due = None;
-        let new = std::mem::take(&mut self.pending);
-        if !new.is_empty() {
-            let all: Vec<_> = history.journal().events().cloned().collect();
-            let (directory, lines) = (self.directory.clone(), self.lines);
-            self.lines = blocking(move || file::write(&directory, lines, &new, &all)).await;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use catalog::{Author, Now, Service, State};
-
     use super::*;
-
-    /// Applies a new instance, and returns its change.
-    fn start(state: &mut State, id: &str) -> Change {
-        // Old events would be dropped.
-        let wall = now();
-        let record = Service {
-            id: id.into(),
-            name: "web".into(),
-            image: "web:1.4".into(),
-            created: wall,
-            hostname: "b".into(),
-            ports: None,
-            updated: wall,
-            proxy_mode: String::new(),
-            status: Status::Alive,
-            weight: None,
-            locality: None,
-        };
-        let now = Now {
-            wall,
-            monotonic: std::time::Instant::now(),
-        };
-        let applied = state.apply(Arc::new(record), Author::Peer, now);
-        match applied.expect("it is newer") {
-            catalog::Applied::New(Some(change)) => change,
-            other => panic!("{other:?}"),
-        }
-    }
+    use crate::event::tests::{apply, record};
 
     #[tokio::test]
-    async fn changes_that_the_first_view_contains_are_no_events() {
-        let mut state = State::new("a", "lab");
-        let found = start(&mut state, "found");
+    async fn changes_in_the_first_view_are_not_recorded() {
+        let mut state = catalog::State::new("a", "lab");
+        let old = apply(&mut state, record("old", now(), Status::Alive));
         let view = View {
             is_routing: true,
             ..View::of(state.snapshot().clone())
@@ -229,22 +162,19 @@ mod tests {
             checks_rx,
         };
         let history = Arc::new(History::default());
-        let running = recorder.run(
-            history.clone(),
-            StateDirectory::default(),
-            CancellationToken::new(),
-        );
+        let (directory, shutdown) = (StateDirectory::default(), CancellationToken::new());
+        let running = recorder.run(history.clone(), directory, shutdown);
         let publish = async move {
             // The recorder has subscribed by now.
-            changes_tx.send(found).expect("it is received");
-            let new = start(&mut state, "new");
-            changes_tx.send(new).expect("it is received");
+            changes_tx.send(old).unwrap();
+            let new = apply(&mut state, record("new", now(), Status::Alive));
+            changes_tx.send(new).unwrap();
             // Ends the recorder.
             drop(changes_tx);
         };
         tokio::join!(biased; running, publish);
         let events = history.events(None, Timestamp::EPOCH, 9);
-        let ids: Vec<_> = events.iter().map(|it| it.instance()).collect();
+        let ids: Vec<_> = events.iter().map(|event| event.instance()).collect();
         assert_eq!(ids, [Some("new")]);
     }
 }

@@ -1,0 +1,164 @@
+//! The recorded events of the last day, oldest first.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use catalog::{Snapshot, Status, Timestamp};
+
+use crate::{Event, Incident, Journal};
+
+/// Time for which events are kept.
+pub const LIFESPAN: Duration = Duration::from_secs(24 * 3600);
+
+/// Journal that the recorder writes and all others read.
+#[derive(Debug, Default)]
+pub struct History(Mutex<Journal<Arc<Event>>>);
+
+impl History {
+    /// Creates a history from stored events.
+    pub(super) fn of(events: impl IntoIterator<Item = Event>, now: Timestamp) -> Self {
+        let history = Self::default();
+        events.into_iter().for_each(|event| history.add(event, now));
+        history
+    }
+
+    pub(super) fn journal(&self) -> MutexGuard<'_, Journal<Arc<Event>>> {
+        net::lock(&self.0)
+    }
+
+    /// Appends an event, and drops old ones.
+    pub(super) fn add(&self, event: Event, now: Timestamp) {
+        let mut journal = self.journal();
+        journal.push(Arc::new(event));
+        journal.expire(|event| event.at < now.minus(LIFESPAN));
+    }
+
+    /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service, only its events and
+    /// those of hosts.
+    pub(super) fn events(
+        &self,
+        service: Option<&str>,
+        since: Timestamp,
+        events_max: usize,
+    ) -> Vec<Arc<Event>> {
+        let is_wanted = |event: &&Arc<Event>| match (&event.incident, service) {
+            (Incident::Instance { service, .. }, Some(wanted)) if service != wanted => false,
+            _ => event.at >= since,
+        };
+        let journal = self.journal();
+        let newest = journal.entries().rev().filter(is_wanted);
+        let mut events: Vec<_> = newest.take(events_max).cloned().collect();
+        events.reverse();
+        events
+    }
+
+    /// Returns the evidence with which an instance last became unhealthy.
+    pub(super) fn last_failure(&self, host: &str, id: &str) -> Option<String> {
+        self.newest(host, id, |_, reason| reason.clone())
+    }
+
+    /// Returns the events of changes that happened while this agent did not run: instances of the snapshot that have
+    /// another status than in the journal, and a newer record than the whole journal.
+    pub(super) fn missed(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
+        let Some(newest) = self.journal().entries().map(|event| event.at).max() else {
+            return Vec::new();
+        };
+        let mut missed = Vec::new();
+        for service in snapshot.services().filter(|record| record.updated > newest) {
+            let recorded = self.newest(&service.hostname, &service.id, |status, _| Some(status));
+            if recorded != Some(service.status) {
+                // Another agent derives the return of an instance from that of its host; this one has a new record.
+                let previous = recorded.filter(|status| *status != Status::Tombstone);
+                let event =
+                    Event::of_instance(service, previous.unwrap_or(Status::Unknown), None, now);
+                // It was not observed.
+                let delay_us = None;
+                missed.push(Event { delay_us, ..event });
+            }
+        }
+        missed.sort_by_key(|event| event.at);
+        missed
+    }
+
+    /// Searches the statuses of an instance and their evidence, newest first.
+    fn newest<T>(
+        &self,
+        host: &str,
+        id: &str,
+        pick: fn(Status, &Option<String>) -> Option<T>,
+    ) -> Option<T> {
+        let journal = self.journal();
+        let events = journal.entries().rev();
+        let mut events = events.filter(|event| event.host == host && event.instance() == Some(id));
+        events.find_map(|event| match &event.incident {
+            Incident::Instance { status, reason, .. } => pick(*status, reason),
+            Incident::Host { .. } => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event::tests::{apply, at, event, record};
+
+    fn times(history: &History, service: Option<&str>, since: u64, events_max: usize) -> Vec<u64> {
+        let events = history.events(service, at(since), events_max);
+        Vec::from_iter(events.iter().map(|event| event.at.since(at(0)).as_secs()))
+    }
+
+    #[test]
+    fn history_is_bounded_in_number_and_age() {
+        let alive = |seconds| event("a", "1", seconds, Status::Alive);
+        let history = History::of((0..10_005).map(alive), at(10_005));
+        assert!(
+            times(&history, None, 0, usize::MAX)
+                .into_iter()
+                .eq(5..10_005)
+        );
+        let day = 24 * 3600;
+        history.add(alive(day + 100), at(day + 100));
+        assert_eq!(times(&history, None, 0, usize::MAX)[0], 100);
+    }
+
+    #[test]
+    fn events_are_filtered_by_service_and_time() {
+        let web = |seconds| event("a", "1", seconds, Status::Alive);
+        let mut db = record("2", at(2), Status::Alive);
+        db.name = "db".into();
+        let db = Event::of_instance(&db, Status::Unknown, None, at(2));
+        let lost = Event::of_host("b", crate::HostState::Dead, at(3));
+        let history = History::of([web(1), db, lost, web(4)], at(4));
+        assert_eq!(times(&history, None, 0, 9), [1, 2, 3, 4]);
+        assert_eq!(times(&history, Some("web"), 0, 9), [1, 3, 4]);
+        assert_eq!(times(&history, Some("web"), 2, 9), [3, 4]);
+        assert_eq!(times(&history, None, 0, 2), [3, 4]);
+    }
+
+    #[test]
+    fn changes_during_a_restart_are_found_in_the_catalog() {
+        use Status::{Alive, Tombstone, Unhealthy, Unknown};
+        let mut state = catalog::State::new("a", "lab");
+        for (id, seconds, status) in [
+            ("same", 50, Alive),
+            ("fell", 60, Unhealthy),
+            ("new", 70, Alive),
+            ("back", 80, Alive),
+            ("old", 10, Alive),
+        ] {
+            apply(&mut state, record(id, at(seconds), status));
+        }
+        let stored = [("same", Alive), ("fell", Alive), ("back", Tombstone)];
+        let stored = stored.map(|(id, status)| event("b", id, 20, status));
+        let missed = History::of(stored, at(100)).missed(state.snapshot(), at(100));
+        let missed = missed.iter().map(|event| match &event.incident {
+            Incident::Instance { id, previous, .. } => (&**id, *previous),
+            Incident::Host { .. } => panic!("{event:?}"),
+        });
+        let expected = [("fell", Alive), ("new", Unknown), ("back", Unknown)];
+        assert_eq!(Vec::from_iter(missed), expected);
+        assert_eq!(History::default().missed(state.snapshot(), at(100)), []);
+    }
+}
