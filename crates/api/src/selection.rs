@@ -8,30 +8,26 @@ pub const PREFIX_CHARS_MIN: usize = 4;
 const SIMILAR_MAX: usize = 3;
 
 /// Returns the instances with this ID or, if there are none, with this prefix of an ID.
-pub fn by_id<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
-    let exact: Vec<_> = instances.iter().filter(|it| it.id == word).collect();
-    if !exact.is_empty() || word.chars().count() < PREFIX_CHARS_MIN {
-        return exact;
-    }
-    instances
-        .iter()
-        .filter(|it| it.id.starts_with(word))
-        .collect()
+pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+    let matching = instances.iter().filter(|other| other.id.starts_with(id));
+    let (exact, longer): (Vec<_>, _) = matching.partition(|other| other.id == id);
+    let is_prefix = exact.is_empty() && id.chars().count() >= PREFIX_CHARS_MIN;
+    if is_prefix { longer } else { exact }
 }
 
 /// Returns the instances of the service with this name. Instances that are gone are returned only if there are no
 /// others.
-pub fn by_name<'a>(word: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
-    let all: Vec<_> = instances.iter().filter(|it| it.name == word).collect();
-    let here: Vec<_> = all.iter().filter(|it| !it.is_gone()).copied().collect();
-    if here.is_empty() { all } else { here }
+pub fn by_name<'a>(name: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+    let named = instances.iter().filter(|instance| instance.name == name);
+    let (gone, existing): (Vec<_>, _) = named.partition(|instance| instance.is_gone());
+    if existing.is_empty() { gone } else { existing }
 }
 
 /// Returns known names similar to an unknown one: up to a third of the letters may differ. Case and the order of the
 /// parts do not matter.
-pub fn similar<'a>(word: &str, known: &[&'a str]) -> Vec<&'a str> {
+pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
     let wanted = word.to_lowercase();
-    let mut close: Vec<(usize, &str)> = known
+    let mut close: Vec<(usize, &str)> = names
         .iter()
         .filter_map(|name| {
             let candidate = name.to_lowercase();
@@ -44,8 +40,10 @@ pub fn similar<'a>(word: &str, known: &[&'a str]) -> Vec<&'a str> {
             };
             let contains = lengths[0] >= PREFIX_CHARS_MIN - 1
                 && (candidate.contains(&wanted) || wanted.contains(&candidate));
-            (distance * 3 <= length || contains || words(&wanted) == words(&candidate))
-                .then_some((distance, *name))
+            (distance * 3 <= length
+                || contains
+                || sorted_parts(&wanted) == sorted_parts(&candidate))
+            .then_some((distance, *name))
         })
         .collect();
     close.sort_unstable();
@@ -55,10 +53,10 @@ pub fn similar<'a>(word: &str, known: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Returns the parts of a name such as `orders-db` in alphabetical order.
-fn words(name: &str) -> Vec<&str> {
-    let mut words: Vec<&str> = name.split(['-', '_', '.', '/']).collect();
-    words.sort_unstable();
-    words
+fn sorted_parts(name: &str) -> Vec<&str> {
+    let mut parts: Vec<&str> = name.split(['-', '_', '.', '/']).collect();
+    parts.sort_unstable();
+    parts
 }
 
 #[cfg(test)]
@@ -74,42 +72,34 @@ mod tests {
         }
     }
 
+    fn ids(selected: Vec<&Instance>) -> Vec<&str> {
+        selected.iter().map(|instance| &*instance.id).collect()
+    }
+
     #[test]
-    fn an_id_prefix_needs_a_minimum_length() {
-        let known = [
-            instance("abcd1", "web", "Alive"),
-            instance("abcd12", "web", "Alive"),
-            instance("ffff", "web", "Alive"),
-        ];
-        let ids = |word| {
-            let found = by_id(word, &known).into_iter();
-            found.map(|it| it.id.as_str()).collect::<Vec<_>>()
-        };
-        assert_eq!(ids("abcd1"), ["abcd1"]);
-        assert_eq!(ids("abcd"), ["abcd1", "abcd12"]);
-        assert_eq!(ids("abc"), [""; 0]);
-        assert_eq!(ids("ffff"), ["ffff"]);
-        assert_eq!(ids("fffff"), [""; 0]);
+    fn id_prefix_needs_a_minimum_length() {
+        let instances = ["abcd1", "abcd12", "ffff"].map(|id| instance(id, "web", "Alive"));
+        assert_eq!(ids(by_id("abcd1", &instances)), ["abcd1"]);
+        assert_eq!(ids(by_id("abcd", &instances)), ["abcd1", "abcd12"]);
+        assert_eq!(ids(by_id("abc", &instances)), [""; 0]);
+        assert_eq!(ids(by_id("ffff", &instances)), ["ffff"]);
+        assert_eq!(ids(by_id("fffff", &instances)), [""; 0]);
     }
 
     #[test]
     fn removed_instances_match_only_without_others() {
-        let known = [
+        let instances = [
             instance("a", "web", "Tombstone"),
             instance("b", "web", "Unhealthy"),
             instance("c", "db", "Tombstone"),
         ];
-        let ids = |word| {
-            let found = by_name(word, &known).into_iter();
-            found.map(|it| it.id.as_str()).collect::<Vec<_>>()
-        };
-        assert_eq!(ids("web"), ["b"]);
-        assert_eq!(ids("db"), ["c"]);
+        assert_eq!(ids(by_name("web", &instances)), ["b"]);
+        assert_eq!(ids(by_name("db", &instances)), ["c"]);
     }
 
     #[test]
     fn similar_names_are_found() {
-        let known = ["orders-db", "orders", "web", "payments", "Cart"];
+        let services = ["orders-db", "orders", "web", "payments", "Cart"];
         for (word, names) in [
             ("order-db", &["orders-db"][..]),
             ("db-orders", &["orders-db"]),
@@ -120,12 +110,12 @@ mod tests {
             ("nothing", &[]),
             ("x", &[]),
         ] {
-            let found = similar(word, &known);
+            let suggested = similar(word, &services);
+            let has_all = names.iter().all(|name| suggested.contains(name));
             assert!(
-                names.iter().all(|it| found.contains(it)),
-                "{word}: {found:?}"
+                has_all && suggested.is_empty() == names.is_empty(),
+                "{word}: {suggested:?}"
             );
-            assert_eq!(found.is_empty(), names.is_empty(), "{word}: {found:?}");
         }
     }
 }

@@ -29,11 +29,8 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         steps.extend(ports(instance, world));
     }
     if !has_failed(&steps) {
-        steps.extend(
-            instance
-                .claims()
-                .flat_map(|claim| route(instance, claim, world)),
-        );
+        let claims = instance.claims();
+        steps.extend(claims.flat_map(|claim| route(instance, claim, world)));
     }
     part(title(instance), steps)
 }
@@ -46,19 +43,14 @@ fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
             .flat_map(|(name, source)| world.source(name, source))
             .collect();
     }
-    if let Some(container) = world
-        .containers
-        .iter()
-        .find(|container| container.id == instance.id)
-    {
+    let mut containers = world.containers.iter();
+    if let Some(container) = containers.find(|container| container.id == instance.id) {
         return vec![unknown::container(container, &instance.name)];
     }
-    let unlisted = Problem::failed(
-        "source",
-        "no discovery source of this host lists it any more",
-    )
-    .because("its container stopped, or its entry was removed from the static file")
-    .run(kubectl_get("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()));
+    let what = "no discovery source of this host lists it any more";
+    let unlisted = Problem::failed("source", what)
+        .because("its container stopped, or its entry was removed from the static file")
+        .run(kubectl_get("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()));
     vec![unlisted.into()]
 }
 
@@ -76,32 +68,23 @@ fn check(instance: &Instance, world: &World) -> Vec<Finding> {
         {
             return Vec::new();
         }
-        let elsewhere = Problem::warning(
-            "check",
-            format!("its health check runs on {}", instance.hostname),
-        );
+        let what = format!("its health check runs on {}", instance.hostname);
+        let elsewhere = Problem::warning("check", what);
         return vec![Finding::from(world.explain_there(instance, elsewhere)).passed()];
     };
     let result = last_result(instance, check);
-    let mut steps = world.problems(
-        ("check", &instance.id),
-        "check",
-        result.state.max(Mark::Warning),
-    );
+    let state = result.state.max(Mark::Warning);
+    let mut steps = world.problems(("check", &instance.id), "check", state);
     let texts = steps
         .iter()
         .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
     let reported: String = texts.flatten().map(String::as_str).collect();
-    let last = check.last.as_ref();
-    if !last
-        .is_some_and(|last| !last.healthy && !steps.is_empty() && reported.contains(&last.summary))
-    {
+    let failure = check.last.as_ref().filter(|last| !last.healthy);
+    if steps.is_empty() || !failure.is_some_and(|failure| reported.contains(&failure.summary)) {
         steps.insert(0, result);
     }
-    let notices = check
-        .notices
-        .iter()
-        .filter(|notice| !reported.contains(*notice));
+    let notices = check.notices.iter();
+    let notices = notices.filter(|notice| !reported.contains(*notice));
     steps.extend(notices.map(|notice| Problem::warning("check", notice).into()));
     steps
 }
@@ -146,22 +129,14 @@ fn in_a_row(times: u64) -> String {
 
 /// Reports the record that the instance's host announces.
 fn record(instance: &Instance, world: &World) -> Finding {
-    let Instance {
-        id,
-        hostname,
-        status,
-        ..
-    } = instance;
+    let (id, hostname, status) = (&instance.id, &instance.hostname, &instance.status);
     let updated = age(&instance.updated, &world.overview.now);
-    let record = Problem::failed(
-        "record",
-        format!("its status is {status}, updated {updated} ago"),
-    );
+    let what = format!("its status is {status}, updated {updated} ago");
+    let record = Problem::failed("record", what);
     let is_own = world.is_own(instance);
-    let place = if is_own {
-        String::new()
-    } else {
-        format!("on {hostname}")
+    let place = match is_own {
+        true => String::new(),
+        false => format!("on {hostname}"),
     };
     let outcome = match &**status {
         "Alive" => return Finding::from(record).passed(),
@@ -178,13 +153,11 @@ fn record(instance: &Instance, world: &World) -> Finding {
         },
         _ => "has no final result yet".to_owned(),
     };
-    Finding::from(match is_own {
-        true => record.because(format!("its check {outcome}")),
-        false => world.explain_there(
-            instance,
-            record.because(format!("its check at {hostname} {outcome}")),
-        ),
-    })
+    if is_own {
+        return record.because(format!("its check {outcome}")).into();
+    }
+    let record = record.because(format!("its check at {hostname} {outcome}"));
+    world.explain_there(instance, record).into()
 }
 
 /// Adds the reason for a tombstone.
@@ -225,10 +198,8 @@ fn host(instance: &Instance, world: &World) -> Finding {
     let address = host.address.as_deref().unwrap_or("an unknown address");
     let mut what = format!("{name} at {address} is {}", host.state);
     if let Some(time) = host.last_updated.as_ref().filter(|_| !host.own) {
-        what.push_str(&format!(
-            ", last heard {} ago",
-            age(time, &world.overview.now)
-        ));
+        let ago = age(time, &world.overview.now);
+        what.push_str(&format!(", last heard {ago} ago"));
     }
     Finding::from(examine(match &*host.state {
         "alive" => return Finding::ok("host", what),
@@ -249,11 +220,7 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
         steps.push(local.run("sidecar join-token").into());
     }
     if steps.is_empty() {
-        let real: Vec<String> = instance
-            .ports
-            .iter()
-            .map(|real| real.port.to_string())
-            .collect();
+        let real = Vec::from_iter(instance.ports.iter().map(|real| real.port.to_string()));
         let unported =
             Problem::failed("ports", "it has no service port").because(match real.as_slice() {
                 [] => "it has no port".to_owned(),
@@ -267,11 +234,8 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
             ),
         }));
     }
-    let reports = world
-        .local
-        .cluster
-        .iter()
-        .flat_map(|cluster| &cluster.unreachable_instances);
+    let clusters = world.local.cluster.iter();
+    let reports = clusters.flat_map(|cluster| &cluster.unreachable_instances);
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
         let plain = Problem::warning("ports", what).because(&report.reason);
@@ -281,14 +245,9 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
 }
 
 fn claim(claim: &Port) -> Finding {
-    let Port {
-        kind,
-        port,
-        service_port,
-        ip,
-        private,
-    } = claim;
-    let private = private.as_ref().map_or("", |_| ", a private port");
+    let (kind, service_port) = (&claim.kind, claim.service_port);
+    let (ip, port) = (&claim.ip, claim.port);
+    let private = claim.private.as_ref().map_or("", |_| ", a private port");
     let what = format!("service port {service_port} leads to {ip}:{port}{private}");
     match &**kind {
         "tcp" | "" => Finding::ok("ports", what),
@@ -327,19 +286,11 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
     }
     let unrouted = Problem::failed("route", format!("{port} does not lead to it"))
         .run(format!("sidecar explain {port}"));
-    let mut excluded = world
-        .routes
-        .excluded
-        .iter()
-        .filter(|exclusion| exclusion.service_port == port);
-    if let Some(exclusion) =
-        excluded.find(|exclusion| is_instance(&exclusion.hostname, &exclusion.id))
-    {
-        return world.fault(
-            "route",
-            &instance.id,
-            unrouted.because(&exclusion.explanation),
-        );
+    if let Some(exclusion) = world.routes.excluded.iter().find(|exclusion| {
+        exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
+    }) {
+        let plain = unrouted.because(&exclusion.explanation);
+        return world.fault("route", &instance.id, plain);
     }
     vec![Finding::from(match world.starting() {
         Some(cause) => unrouted.because(cause).run(DOCTOR),

@@ -23,25 +23,15 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             vec![absent.run("SIDECAR_PROXY=builtin").into()]
         }
         (Some(listener), _) if listener.listening => {
-            vec![Finding::ok(
-                "proxy",
-                format!("the built-in proxy listens at {at}"),
-            )]
+            let what = format!("the built-in proxy listens at {at}");
+            vec![Finding::ok("proxy", what)]
         }
         (Some(listener), _) => {
-            let cause = listener
-                .trouble
-                .as_deref()
-                .unwrap_or("it is opening the port");
-            let plain = Problem::failed(
-                "proxy",
-                format!("the built-in proxy does not listen at {at}"),
-            );
-            world.fault(
-                "services",
-                &port.to_string(),
-                plain.because(cause).run(DOCTOR),
-            )
+            let cause = listener.trouble.as_deref();
+            let what = format!("the built-in proxy does not listen at {at}");
+            let plain =
+                Problem::failed("proxy", what).because(cause.unwrap_or("it is opening the port"));
+            world.fault("services", &port.to_string(), plain.run(DOCTOR))
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{name} serves {at}"))],
         (None, Some(Some(trouble))) => {
@@ -89,12 +79,8 @@ fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
 
 /// Reports a fault of the kernel data plane. The port works nevertheless.
 fn kernel_fault(world: &World) -> Vec<Finding> {
-    let Some(trouble) = world
-        .local
-        .kernel
-        .as_ref()
-        .and_then(|kernel| kernel.trouble.as_ref())
-    else {
+    let kernel = world.local.kernel.as_ref();
+    let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
         return world.problems(("kernel", ""), "kernel", Mark::Warning);
     };
     let plain = Problem::warning("kernel", "the built-in proxy serves in place of the kernel");
@@ -106,22 +92,17 @@ fn kernel_fault(world: &World) -> Vec<Finding> {
 pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();
-    let in_kernel = world
-        .local
-        .kernel
-        .as_ref()
-        .and_then(|kernel| match &*route.mode {
-            "udp" => kernel.udp_ports.get(&port),
-            _ => kernel.ports.get(&port),
-        });
+    let kernel = world.local.kernel.as_ref();
+    let in_kernel = kernel.and_then(|kernel| match &*route.mode {
+        "udp" => kernel.udp_ports.get(&port),
+        _ => kernel.ports.get(&port),
+    });
     if let Some(served) = in_kernel.filter(|served| !served.endpoints.is_empty()) {
         let endpoints = served.endpoints.iter();
         let counts =
             endpoints.map(|endpoint| format!("{} to {}", endpoint.connections, endpoint.address));
-        let mut what = format!(
-            "connections by the kernel: {}",
-            counts.collect::<Vec<_>>().join(", ")
-        );
+        let counts = Vec::from_iter(counts).join(", ");
+        let mut what = format!("connections by the kernel: {counts}");
         if served.host_only {
             what.push_str("; the built-in proxy serves containers");
         }
@@ -131,35 +112,25 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
     if let (Some(Some(trouble)), Some(_)) = (other_trouble("haproxy", world), relayed) {
         let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
         let conflict = Problem::warning("haproxy", what).because(trouble);
-        steps.push(
-            conflict
-                .fix(format!("if your template has {port}, remove it there"))
-                .into(),
-        );
+        let remedy = format!("if your template has {port}, remove it there");
+        steps.push(conflict.fix(remedy).into());
     }
     steps
 }
 
 /// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to it failed.
 pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option<Finding> {
-    let mut endpoints = listener(route, world)
-        .filter(|_| route.mode != "udp")?
-        .endpoints
-        .iter();
+    let listener = listener(route, world).filter(|_| route.mode != "udp")?;
     let Endpoint { address, via, .. } = routed;
-    let endpoint = endpoints.find(|endpoint| {
+    let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided
     })?;
     let (host, port) = via.as_ref().unwrap_or(address).rsplit_once(':')?;
     let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_word);
-    let avoided = Problem::warning(
-        "proxy",
-        format!("{} is used only as a last resort", way(routed)),
-    )
-    .because(format!(
-        "{} connections to it failed",
-        endpoint.connect_failures
-    ))
-    .fix("to test, on this host");
+    let what = format!("{} is used only as a last resort", way(routed));
+    let cause = format!("{} connections to it failed", endpoint.connect_failures);
+    let avoided = Problem::warning("proxy", what)
+        .because(cause)
+        .fix("to test, on this host");
     Some(avoided.run(format!("nc -vz {host} {port}")).into())
 }

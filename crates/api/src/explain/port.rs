@@ -3,7 +3,7 @@
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{LISTED_MAX, World, part, plane};
-use crate::schema::{Endpoint, Exclusion, Instance, Part, Route};
+use crate::schema::{Endpoint, Instance, Part, Route};
 
 /// Maximum number of endpoints to name.
 const ENDPOINTS_MAX: usize = 8;
@@ -19,16 +19,10 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     let excluded: Vec<_> = excluded
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
-    for Exclusion {
-        service,
-        id,
-        hostname,
-        explanation,
-        ..
-    } in excluded.iter().take(LISTED_MAX)
-    {
+    for exclusion in excluded.iter().take(LISTED_MAX) {
+        let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
         let what = format!("{service} {id} at {hostname} is excluded");
-        let plain = Problem::warning("excluded", what).because(explanation);
+        let plain = Problem::warning("excluded", what).because(&exclusion.explanation);
         steps.extend(world.fault("route", id, plain.run(details(id))));
     }
     let claims = world.instances.iter().filter(|instance| {
@@ -39,11 +33,8 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
     for instance in &claims {
         let what = format!("{} is {}", title(instance), instance.status);
-        steps.push(
-            Problem::warning("claim", what)
-                .run(details(&instance.id))
-                .into(),
-        );
+        let claim = Problem::warning("claim", what).run(details(&instance.id));
+        steps.push(claim.into());
     }
     if let Some(route) = route {
         steps.extend(plane::serving(route, world));
@@ -93,33 +84,21 @@ pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.
 fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
-    let Route {
-        service_port,
-        service,
-        mode,
-        endpoints,
-        reserve,
-        ..
-    } = route;
+    let (port, service, mode) = (route.service_port, &route.service, &route.mode);
+    let (endpoints, reserve) = (&route.endpoints, &route.reserve);
     let name = |endpoint: &Endpoint| {
         let Endpoint { id, hostname, .. } = endpoint;
         format!("{} ({id} at {hostname})", way(endpoint))
     };
     let named: Vec<String> = endpoints.iter().take(ENDPOINTS_MAX).map(name).collect();
-    let mut what = format!(
-        "{service_port} leads to {service} in mode {mode}: {}",
-        named.join(", ")
-    );
+    let list = named.join(", ");
+    let mut what = format!("{port} leads to {service} in mode {mode}: {list}");
     if let more @ 1.. = endpoints.len() - named.len() {
         what.push_str(&format!(" and {more} more"));
     }
     let mut steps = vec![Finding::ok("route", what)];
-    let has_endpoint = |peer: &str| {
-        endpoints
-            .iter()
-            .chain(reserve)
-            .any(|endpoint| endpoint.hostname == peer)
-    };
+    let all = || endpoints.iter().chain(reserve);
+    let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);
     steps.extend(world.broken_paths(Mark::Warning, has_endpoint));
     if steps.len() == 1 && !reserve.is_empty() {
         let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
@@ -133,21 +112,14 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
 
 /// Reports an instance that listens at this port, which users mistake for its service port.
 fn real_port(port: u16, world: &World) -> Option<Finding> {
-    let mut instances = world
-        .instances
-        .iter()
-        .filter(|instance| !instance.is_gone());
-    let instance =
-        instances.find(|instance| instance.ports.iter().any(|real| real.port == port))?;
-    let ports: Vec<String> = instance
-        .service_ports()
-        .iter()
-        .map(u16::to_string)
-        .collect();
-    let known_as = match ports.as_slice() {
+    let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
+    let mut listening = world.instances.iter().filter(listens);
+    let instance = listening.find(|instance| !instance.is_gone())?;
+    let ports = Vec::from_iter(instance.service_ports().iter().map(u16::to_string));
+    let cause = match ports.as_slice() {
         [] => "it has no service port".to_owned(),
         ports => format!("its service port is {}", ports.join(", ")),
     };
     let what = format!("{port} is the real port of {}", title(instance));
-    Some(Problem::warning("port", what).because(known_as).into())
+    Some(Problem::warning("port", what).because(cause).into())
 }

@@ -1,18 +1,18 @@
 //! Tests of explanations, with a made-up cluster of three hosts: the agent's own, a healthy one and a dead one.
 
-use expect_test::{Expect, expect};
+use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::schema::Failures;
+use crate::schema::Instance;
 use discovery::docker::ContainerDiagnosis;
 
-fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u16) -> Value {
-    json!({
+fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u16) -> Instance {
+    read(json!({
         "id": id, "name": name, "hostname": hostname, "status": status,
         "created": "2026-02-03T11:00:00Z", "updated": "2026-02-03T11:59:00Z", "mode": "http",
         "ports": [{ "type": "tcp", "port": 8300, "service_port": service_port, "ip": "10.0.0.1" }],
-    })
+    }))
 }
 
 fn check(kind: &str, args: &str, healthy: bool, summary: &str) -> Value {
@@ -28,27 +28,19 @@ fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
 }
 
 fn world() -> World {
-    let mut unported = instance("eeee1111", "cron", "web-01", "Alive", 0);
-    unported["ports"][0]["service_port"] = json!(0);
     World {
         overview: read(json!({
             "hostname": "web-01", "now": "2026-02-03T12:00:00Z", "ready": true,
             "proxy": { "plane": "builtin", "bind_ip": "192.168.168.168" },
         })),
         instances: vec![
-            read(instance("aaaa1111", "web", "web-01", "Alive", 10080)),
-            read(instance("bbbb1111", "web", "web-01", "Unhealthy", 10080)),
-            read(instance("cccc1111", "shop", "web-01", "Alive", 10080)),
-            read(instance(
-                "dddd1111",
-                "orders-db",
-                "db-01",
-                "Unhealthy",
-                10432,
-            )),
-            read(unported),
-            read(instance("ffff1111", "mail", "dead-01", "Tombstone", 10025)),
-            read(instance("ffff2222", "queue", "db-01", "Draining", 10030)),
+            instance("aaaa1111", "web", "web-01", "Alive", 10080),
+            instance("bbbb1111", "web", "web-01", "Unhealthy", 10080),
+            instance("cccc1111", "shop", "web-01", "Alive", 10080),
+            instance("dddd1111", "orders-db", "db-01", "Unhealthy", 10432),
+            instance("eeee1111", "cron", "web-01", "Alive", 0),
+            instance("ffff1111", "mail", "dead-01", "Tombstone", 10025),
+            instance("ffff2222", "queue", "db-01", "Draining", 10030),
         ],
         hosts: read(json!([
             { "name": "web-01", "address": "10.0.0.1", "own": true, "state": "alive" },
@@ -87,10 +79,8 @@ fn world() -> World {
                 "endpoints": [{ "address": "10.0.0.1:8300", "avoided": false }],
             }],
         })),
-        failures: Failures::new(),
-        containers: Vec::new(),
         api_port: 7777,
-        is_tls: false,
+        ..World::default()
     }
 }
 
@@ -106,49 +96,24 @@ fn line(step: &Finding) -> String {
     format!("{sign} {:<8} {}{details}", step.step, step.what)
 }
 
-fn lines(explanation: &Explanation) -> Vec<String> {
-    let mut lines = Vec::new();
+/// Returns the explanation as the command prints it. It is routed if one of its parts is.
+fn explained(subject: &str, world: &World) -> String {
+    let (explanation, mut lines) = (explain(subject, world), Vec::new());
     for part in &explanation.parts {
         let verdict = if part.routed { "routed" } else { "not routed" };
         lines.push(format!("{}: {verdict} on {}", part.title, explanation.host));
         lines.extend(part.steps.iter().map(|step| format!("  {}", line(step))));
     }
-    lines
-}
-
-fn shown(subject: &str, world: &World, routed: bool, expect: Expect) {
-    let explanation = explain(subject, world);
-    expect.assert_eq(&lines(&explanation).join("\n"));
-    assert_eq!(explanation.routed, routed);
-}
-
-#[test]
-fn a_routed_instance_is_explained() {
-    shown(
-        "aaaa1111",
-        &world(),
-        true,
-        expect![[r#"
-            web aaaa1111 at web-01: routed on web-01
-              ✓ source   docker is following
-              ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
-              ✓ record   its status is Alive, updated 60 s ago
-              ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 leads to 10.0.0.1:8300
-              ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
-              ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
-    );
+    let is_routed = explanation.parts.iter().any(|part| part.routed);
+    assert_eq!(explanation.routed, is_routed);
+    lines.join("\n")
 }
 
 #[test]
 fn private_port_without_a_key_names_the_command() {
     let mut world = world();
     world.instances[0].ports[0].private = Some("local".into());
-    shown(
-        "aaaa1111",
-        &world,
-        true,
-        expect![[r#"
+    expect![[r#"
         web aaaa1111 at web-01: routed on web-01
           ✓ source   docker is following
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
@@ -157,12 +122,12 @@ fn private_port_without_a_key_names_the_command() {
           ✓ ports    service port 10080 leads to 10.0.0.1:8300, a private port
           ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the line of this command, or publish the port with -p: sidecar join-token
           ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
-    );
+          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]]
+.assert_eq(&explained("aaaa1111", &world));
 }
 
 #[test]
-fn tunneled_endpoint_is_served_by_the_builtin_proxy_beside_haproxy() {
+fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
     let mut world = world();
     world.overview.proxy.plane = "haproxy".into();
     world.local.haproxy = Some(proxy::haproxy::HaproxyStatus {
@@ -173,19 +138,15 @@ fn tunneled_endpoint_is_served_by_the_builtin_proxy_beside_haproxy() {
     let route = &mut world.routes.routes[0];
     route.private = true;
     route.endpoints[0].via = Some("10.0.0.2:7946".into());
-    shown(
-        "10080",
-        &world,
-        true,
-        expect![[r#"
+    expect![[r#"
         service port 10080 of web: routed on web-01
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 through a tunnel to 10.0.0.2:7946 (aaaa1111 at web-01)
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
-    );
+          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]]
+.assert_eq(&explained("10080", &world));
 
     // Another host has an instance at the same address.
-    let has = |world: &World, text| lines(&explain("aaaa1111", world)).concat().contains(text);
+    let has = |world: &World, text| explained("aaaa1111", world).contains(text);
     world.proxy.ports[0].endpoints[0].avoided = true;
     assert!(!has(&world, "last resort"));
     world.proxy.ports[0].endpoints[0].via = Some("10.0.0.2:7946".into());
@@ -195,12 +156,8 @@ fn tunneled_endpoint_is_served_by_the_builtin_proxy_beside_haproxy() {
 }
 
 #[test]
-fn a_service_is_explained_with_its_failing_check() {
-    shown(
-        "web",
-        &world(),
-        true,
-        expect![[r#"
+fn explains_routed_and_failing_instances_of_a_service() {
+    expect![[r#"
             web aaaa1111 at web-01: routed on web-01
               ✓ source   docker is following
               ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
@@ -214,186 +171,128 @@ fn a_service_is_explained_with_its_failing_check() {
               ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
-    );
+              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("web", &world()));
 }
 
 #[test]
-fn a_port_owned_by_another_service_is_explained() {
-    shown(
-        "shop",
-        &world(),
-        false,
-        expect![[r#"
+fn port_owned_by_another_service_is_explained() {
+    expect![[r#"
             shop cccc1111 at web-01: not routed on web-01
               ✓ source   docker is following
               ✓ check    AlwaysSuccessful passed 7 times in a row, 2 min ago in 3 ms: always
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✓ ports    service port 10080 leads to 10.0.0.1:8300
-              ✗ route    10080 does not lead to it: the ServicePort belongs to web, which announced it first → sidecar explain 10080"#]],
-    );
-    shown(
-        "10080",
-        &world(),
-        true,
-        expect![[r#"
+              ✗ route    10080 does not lead to it: the ServicePort belongs to web, which announced it first → sidecar explain 10080"#]]
+.assert_eq(&explained("shop", &world()));
+    expect![[r#"
         service port 10080 of web: routed on web-01
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]],
-    );
+          ✓ proxy    the built-in proxy listens at 192.168.168.168:10080"#]]
+.assert_eq(&explained("10080", &world()));
 }
 
 #[test]
 fn instances_on_other_hosts_are_explained() {
-    shown(
-        "orders-db",
-        &world(),
-        false,
-        expect![[r#"
+    expect![[r#"
         orders-db dddd1111 at db-01: not routed on web-01
           ✓ check    its health check runs on db-01 → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✗ record   its status is Unhealthy, updated 60 s ago: its check at db-01 fails → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✓ host     db-01 at 10.0.0.2 is alive, last heard 2 s ago
-          ✓ ports    service port 10432 leads to 10.0.0.1:8300"#]],
-    );
-    shown(
-        "queue",
-        &world(),
-        false,
-        expect![[r#"
+          ✓ ports    service port 10432 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("orders-db", &world()));
+    expect![[r#"
         queue ffff2222 at db-01: not routed on web-01
           ✓ check    its health check runs on db-01 → sidecar explain ffff2222 --addr 10.0.0.2:7777
           ✗ record   its status is Draining, updated 60 s ago: it was drained by a command → on db-01: sidecar undrain ffff2222
           ✓ host     db-01 at 10.0.0.2 is alive, last heard 2 s ago
-          ✓ ports    service port 10030 leads to 10.0.0.1:8300"#]],
-    );
-    shown(
-        "mail",
-        &world(),
-        false,
-        expect![[r#"
+          ✓ ports    service port 10030 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("queue", &world()));
+    expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
           ✗ record   its status is Tombstone, updated 60 s ago: its host is dead
-          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: it left the cluster, or did not answer within the suspicion timeout → check that the machine is running; on dead-01: sidecar doctor"#]],
-    );
+          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: it left the cluster, or did not answer within the suspicion timeout → check that the machine is running; on dead-01: sidecar doctor"#]]
+.assert_eq(&explained("mail", &world()));
 }
 
 #[test]
-fn an_instance_without_a_service_port_is_explained() {
-    shown(
-        "eeee",
-        &world(),
-        false,
-        expect![[r#"
+fn instance_without_a_service_port_is_explained() {
+    expect![[r#"
             cron eeee1111 at web-01: not routed on web-01
               ✓ source   docker is following
               ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it has port 8300 without a service port → start the container with the port that it listens on, such as 80: docker run --label ServicePort_80=10080 …"#]],
-    );
+              ✗ ports    it has no service port: it has port 8300 without a service port → start the container with the port that it listens on, such as 80: docker run --label ServicePort_80=10080 …"#]]
+.assert_eq(&explained("eeee", &world()));
 }
 
 #[test]
 fn unknown_names_and_ports_are_explained() {
-    shown(
-        "order-db",
-        &world(),
-        false,
-        expect![[r#"
+    expect![[r#"
         "order-db": not routed on web-01
-          ✗ record   no host in the cluster announces it: similar names: orders-db → sidecar explain orders-db"#]],
-    );
-    shown(
-        "cart",
-        &world(),
-        false,
-        expect![[r#"
+          ✗ record   no host in the cluster announces it: similar names: orders-db → sidecar explain orders-db"#]]
+.assert_eq(&explained("order-db", &world()));
+    expect![[r#"
             "cart": not routed on web-01
               ! remark   cart (99aa): it has no port
-              ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
-    );
-    shown(
-        "8300",
-        &world(),
-        false,
-        expect![[r#"
+              ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
+    .assert_eq(&explained("cart", &world()));
+    expect![[r#"
         service port 8300: not routed on web-01
           ! port     8300 is the real port of web aaaa1111 at web-01: its service port is 10080
-          ✗ route    8300 has no route: no instance in the cluster has this service port → start a container with the label ServicePort_<its port>=8300; to list all services: sidecar services"#]],
-    );
-    shown(
-        "10432",
-        &world(),
-        false,
-        expect![[r#"
+          ✗ route    8300 has no route: no instance in the cluster has this service port → start a container with the label ServicePort_<its port>=8300; to list all services: sidecar services"#]]
+.assert_eq(&explained("8300", &world()));
+    expect![[r#"
         service port 10432: not routed on web-01
           ! claim    orders-db dddd1111 at db-01 is Unhealthy → sidecar explain dddd1111
-          ✗ route    10432 has no route: no instance with this service port is Alive"#]],
-    );
+          ✗ route    10432 has no route: no instance with this service port is Alive"#]]
+    .assert_eq(&explained("10432", &world()));
 }
 
 #[test]
 fn unannounced_containers_are_explained() {
     let mut world = world();
-    let sighting = |id: &str, name: &str, cause: Option<&str>| ContainerDiagnosis {
+    let diagnosis = |id: &str, name: &str, cause: Option<&str>| ContainerDiagnosis {
         name: name.to_owned(),
         id: id.to_owned(),
         service: "cron-jobs".to_owned(),
         absence: cause.map(|cause| {
-            Problem::failed(
-                "docker",
-                format!("container {name} ({id}) is not announced"),
-            )
-            .because(cause)
-            .run(format!("docker start {name}"))
+            let what = format!("container {name} ({id}) is not announced");
+            let absence = Problem::failed("docker", what).because(cause);
+            absence.run(format!("docker start {name}"))
         }),
     };
+    let exited = "it is not running: Exited (1) 3 minutes ago";
     world.containers = vec![
-        sighting(
-            "1111",
-            "jobs-1",
-            Some("it is not running: Exited (1) 3 minutes ago"),
-        ),
-        sighting("2222", "jobs-2", None),
-        sighting("3333", "other", Some("it is paused")),
+        diagnosis("1111", "jobs-1", Some(exited)),
+        diagnosis("2222", "jobs-2", None),
+        diagnosis("3333", "other", Some("it is paused")),
     ];
     world.containers[2].service = "other".to_owned();
-    shown(
-        "cron-jobs",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
             "cron-jobs": not routed on web-01
               ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
               ! source   container jobs-2 (2222) runs as cron-jobs: the agent ignores it, or has not discovered it yet → sidecar doctor
-              ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
-    );
-    shown(
-        "jobs-1",
-        &world,
-        false,
-        expect![[r#"
+              ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
+.assert_eq(&explained("cron-jobs", &world));
+    expect![[r#"
         "jobs-1": not routed on web-01
           ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
-          ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
-    );
+          ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
+.assert_eq(&explained("jobs-1", &world));
     // An instance with a tombstone.
     world.instances[0].status = "Tombstone".to_owned();
     world.containers[0].id = "aaaa1111".to_owned();
-    shown(
-        "aaaa1111",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
             web aaaa1111 at web-01: not routed on web-01
               ✗ source   container jobs-1 (1111) is not announced: it is not running: Exited (1) 3 minutes ago → docker start jobs-1
               ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → docker start aaaa1111
-              ✓ host     web-01 at 10.0.0.1 is alive"#]],
-    );
+              ✓ host     web-01 at 10.0.0.1 is alive"#]]
+.assert_eq(&explained("aaaa1111", &world));
 }
 
 #[test]
@@ -401,17 +300,13 @@ fn problems_of_the_data_plane_are_explained() {
     let mut busy = world();
     busy.proxy.ports[0].listening = false;
     busy.proxy.ports[0].trouble = Some("Address in use (os error 98)".to_owned());
-    shown(
-        "10080",
-        &busy,
-        false,
-        expect![[r#"
+    expect![[r#"
             service port 10080 of web: not routed on web-01
               ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
               ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
               ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
-              ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]],
-    );
+              ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: Address in use (os error 98) → sidecar doctor"#]]
+.assert_eq(&explained("10080", &busy));
     let mut far = world();
     far.proxy.ports[0].endpoints[0].avoided = true;
     far.proxy.ports[0].endpoints[0].connect_failures = 3;
@@ -424,31 +319,27 @@ fn problems_of_the_data_plane_are_explained() {
     young.overview.status.awaited = vec!["join".to_owned()];
     young.routes.routes.clear();
     let explanation = explain("aaaa1111", &young);
-    let cause = explanation.parts[0].steps.last().unwrap().cause.clone();
+    let cause = explanation.parts[0].steps.last().unwrap().cause.as_deref();
     assert_eq!(
-        cause.unwrap(),
-        "the agent has just started and waits for: join"
+        cause,
+        Some("the agent has just started and waits for: join")
     );
 }
 
 #[test]
-fn a_haproxy_that_fails_beside_a_port_of_a_container_is_explained() {
+fn haproxy_conflict_with_a_container_port_is_explained() {
     let mut world = world();
     world.overview.proxy.plane = "haproxy".into();
     let trouble = "cannot bind socket for [192.168.168.168:10080]";
     world.local.haproxy = read(json!({ "state": "failed", "trouble": trouble }));
-    shown(
-        "10080",
-        &world,
-        true,
-        expect![[r#"
+    expect![[r#"
         service port 10080 of web: routed on web-01
           ✓ route    10080 leads to web in mode http: 10.0.0.1:8300 (aaaa1111 at web-01)
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
           ! claim    web bbbb1111 at web-01 is Unhealthy → sidecar explain bbbb1111
           ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
-          ! haproxy  HAProxy fails, and must leave 10080 to the containers of this host: cannot bind socket for [192.168.168.168:10080] → if your template has 10080, remove it there"#]],
-    );
+          ! haproxy  HAProxy fails, and must leave 10080 to the containers of this host: cannot bind socket for [192.168.168.168:10080] → if your template has 10080, remove it there"#]]
+.assert_eq(&explained("10080", &world));
 }
 
 #[test]
@@ -465,11 +356,7 @@ fn problems_of_the_register_replace_plain_causes() {
             "peer": "db-01", "reason": "refused" }],
     }));
     world.proxy.ports[0].listening = false;
-    shown(
-        "web",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
         web aaaa1111 at web-01: not routed on web-01
           ! source   docker is following: denied → sidecar doctor
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
@@ -486,8 +373,8 @@ fn problems_of_the_register_replace_plain_causes() {
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
-    );
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("web", &world));
     world.local.problems = vec![
         problem("docker", "", "the engine is closed"),
         problem("docker", "web-1 (aaaa1111)", "a label is wrong"),
@@ -503,11 +390,7 @@ fn problems_of_the_register_replace_plain_causes() {
         problem("route", "cccc1111", "the port has an owner"),
         problem("seeds", "web", "the seed does not answer"),
     ];
-    shown(
-        "web",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
         web aaaa1111 at web-01: not routed on web-01
           ! source   the engine is closed: status 503 → repair it: true
           ! remark   a label is wrong: status 503 → repair it: true
@@ -525,8 +408,8 @@ fn problems_of_the_register_replace_plain_causes() {
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
           ! network  db-01 is cut off: status 503 → repair it: true
-          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
-    );
+          ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("web", &world));
     let excluded = explain("shop", &world).parts.remove(0).steps.pop().unwrap();
     assert_eq!(excluded, world.local.problems[7].clone().into());
     // Listeners decide, whatever the register has.
@@ -535,26 +418,22 @@ fn problems_of_the_register_replace_plain_causes() {
 }
 
 #[test]
-fn a_misspelt_name_label_comes_first() {
+fn misspelt_name_label_comes_first() {
     let mut world = world();
     let typo = Problem::warning("docker", "container shop-1 has the label ServiceNam=basket");
     let typo = typo
         .about("shop-1 (7777)")
         .run("docker run -l ServiceName=basket shop");
     world.local.problems = vec![typo];
-    shown(
-        "basket",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
         "basket": not routed on web-01
           ! remark   container shop-1 has the label ServiceNam=basket → docker run -l ServiceName=basket shop
-          ✗ record   no host in the cluster announces it: no service has exactly this name"#]],
-    );
+          ✗ record   no host in the cluster announces it: no service has exactly this name"#]]
+.assert_eq(&explained("basket", &world));
 }
 
 #[test]
-fn a_port_is_routed_by_a_connected_envoy() {
+fn connected_envoy_routes_the_port() {
     let mut world = world();
     world.overview.proxy.plane = "envoy".to_owned();
     world.proxy.ports.clear();
@@ -565,7 +444,7 @@ fn a_port_is_routed_by_a_connected_envoy() {
 }
 
 #[test]
-fn a_host_without_a_data_plane_is_explained() {
+fn host_without_a_data_plane_is_explained() {
     let mut world = world();
     world.overview.proxy = read(json!({ "plane": "none", "bind_ip": null }));
     let explanation = explain("aaaa1111", &world);
@@ -579,24 +458,27 @@ fn json_contains_every_step() {
     let explanation = serde_json::to_value(explain("bbbb1111", &world())).unwrap();
     assert_eq!(explanation["routed"], false);
     let steps = explanation["parts"][0]["steps"].as_array().unwrap();
-    let failed: Vec<_> = steps.iter().filter(|it| it["state"] == "failed").collect();
+    let failed: Vec<_> = steps
+        .iter()
+        .filter(|step| step["state"] == "failed")
+        .collect();
     assert_eq!(failed[0]["step"], "check");
     assert_eq!(failed[0]["cause"], "status 503");
 }
 
 #[test]
-fn pods_are_explained_in_the_words_of_kubernetes() {
+fn pods_are_explained_in_kubernetes_terms() {
     let id = |number: u8| format!("83b312a9-0dc7-4255-acdc-{number:012}");
     let mut world = world();
     let kubernetes = json!({ "state": "following", "trouble": null, "instances": 2 });
     world.local.sources = read(json!({ "kubernetes_api": kubernetes }));
     let mut closed = instance(&id(2), "mail", "web-01", "Alive", 0);
-    closed["ports"] = json!([]);
+    closed.ports.clear();
     world.instances = vec![
-        read(instance(&id(1), "shop", "web-01", "Unhealthy", 10080)),
-        read(closed),
-        read(instance(&id(3), "old", "web-01", "Tombstone", 10080)),
-        read(instance(&id(4), "far", "node-x", "Alive", 10081)),
+        instance(&id(1), "shop", "web-01", "Unhealthy", 10080),
+        closed,
+        instance(&id(3), "old", "web-01", "Tombstone", 10080),
+        instance(&id(4), "far", "node-x", "Alive", 10081),
     ];
     world.local.remarks = read(
         json!([{ "source": "kubernetes_api", "subject": "default/shop-0",
@@ -605,67 +487,43 @@ fn pods_are_explained_in_the_words_of_kubernetes() {
     let reason = "Kubernetes reports that the pod is not ready";
     let check = read(check("Kubernetes", "", false, reason));
     world.local.checks.insert(id(1), check);
-    shown(
-        "shop",
-        &world,
-        false,
-        expect![[r#"
+    expect![[r#"
             shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
               ✓ source   kubernetes_api is following
               ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not lead to it
               ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]],
-    );
-    shown(
-        "mail",
-        &world,
-        false,
-        expect![[r#"
+              ✓ ports    service port 10080 leads to 10.0.0.1:8300"#]]
+.assert_eq(&explained("shop", &world));
+    expect![[r#"
             mail 83b312a9-0dc7-4255-acdc-000000000002 at web-01: not routed on web-01
               ✓ source   kubernetes_api is following
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
-              ✗ ports    it has no service port: it has no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]],
-    );
-    shown(
-        "old",
-        &world,
-        false,
-        expect![[r#"
+              ✗ ports    it has no service port: it has no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]]
+.assert_eq(&explained("mail", &world));
+    expect![[r#"
             old 83b312a9-0dc7-4255-acdc-000000000003 at web-01: not routed on web-01
               ✗ source   no discovery source of this host lists it any more: its container stopped, or its entry was removed from the static file → kubectl get pods --all-namespaces --selector ServiceName=old
               ✗ record   its status is Tombstone, updated 60 s ago: it was stopped or removed; its tombstone is kept for 3 h → kubectl get pods --all-namespaces --selector ServiceName=old
-              ✓ host     web-01 at 10.0.0.1 is alive"#]],
-    );
-    shown(
-        "far",
-        &world,
-        false,
-        expect![[r#"
+              ✓ host     web-01 at 10.0.0.1 is alive"#]]
+.assert_eq(&explained("old", &world));
+    expect![[r#"
             far 83b312a9-0dc7-4255-acdc-000000000004 at node-x: not routed on web-01
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     node-x is not a member of the cluster; another host announces its pods
               ✓ ports    service port 10081 leads to 10.0.0.1:8300
-              ✗ route    10081 does not lead to it: the instance has just changed, and the agent has not routed it yet → sidecar explain 10081"#]],
-    );
-    shown(
-        "cart",
-        &world,
-        false,
-        expect![[r#"
+              ✗ route    10081 does not lead to it: the instance has just changed, and the agent has not routed it yet → sidecar explain 10081"#]]
+.assert_eq(&explained("far", &world));
+    expect![[r#"
             "cart": not routed on web-01
-              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and has the labels of a service: kubectl get pods --all-namespaces --label-columns ServiceName"#]],
-    );
-    shown(
-        "10099",
-        &world,
-        false,
-        expect![[r#"
+              ✗ record   no host in the cluster announces it: no service has a similar name → check that the container runs and has the labels of a service: kubectl get pods --all-namespaces --label-columns ServiceName"#]]
+.assert_eq(&explained("cart", &world));
+    expect![[r#"
             service port 10099: not routed on web-01
-              ✗ route    10099 has no route: no instance in the cluster has this service port → create a Service of type NodePort with the label ServiceName and port 10099; to list all services: sidecar services"#]],
-    );
+              ✗ route    10099 has no route: no instance in the cluster has this service port → create a Service of type NodePort with the label ServiceName and port 10099; to list all services: sidecar services"#]]
+.assert_eq(&explained("10099", &world));
     let document = serde_json::to_string(&explain("shop", &world)).unwrap();
     assert!(!document.contains("docker"), "{document}");
 }

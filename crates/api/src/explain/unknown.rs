@@ -9,9 +9,7 @@ use crate::{schema::Part, selection::similar};
 
 pub(super) fn explain(subject: &str, world: &World) -> Part {
     let is_meant = |candidate: &&ContainerDiagnosis| {
-        [&candidate.name, &candidate.service, &candidate.id]
-            .into_iter()
-            .any(|name| name == subject)
+        [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
     let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
     let mut steps = world.remarks(&[subject]);
@@ -23,17 +21,10 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
     steps.splice(0..0, absent);
     steps.extend(present);
     let is_explained = !steps.is_empty();
-    let sources = world
-        .local
-        .sources
-        .iter()
-        .filter(|(_, source)| source.trouble.is_some());
+    let sources = world.local.sources.iter();
+    let sources = sources.filter(|(_, source)| source.trouble.is_some());
     steps.extend(sources.flat_map(|(name, source)| world.source(name, source)));
-    let mut names: Vec<&str> = world
-        .instances
-        .iter()
-        .map(|instance| &*instance.name)
-        .collect();
+    let mut names = Vec::from_iter(world.instances.iter().map(|instance| &*instance.name));
     names.sort_unstable();
     names.dedup();
     let record = Problem::failed("record", "no host in the cluster announces it");
@@ -61,19 +52,12 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
 
 /// Explains why a container of this host is not announced under the expected name.
 pub(super) fn container(container: &ContainerDiagnosis, expected: &str) -> Finding {
-    let ContainerDiagnosis {
-        name,
-        id,
-        service,
-        absence,
-    } = container;
-    if let Some(absence) = absence {
+    let (name, id, service) = (&container.name, &container.id, &container.service);
+    if let Some(absence) = &container.absence {
         return as_step("source", Mark::Failed, absence);
     }
-    let running = Problem::warning(
-        "source",
-        format!("container {name} ({id}) runs as {service}"),
-    );
+    let what = format!("container {name} ({id}) runs as {service}");
+    let running = Problem::warning("source", what);
     Finding::from(match service == expected {
         true => running
             .because("the agent ignores it, or has not discovered it yet")

@@ -8,10 +8,7 @@ use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
 use crate::{
-    schema::{
-        CheckStatus, Failures, Host, Instance, Local, Overview, Proxy, Remarked, Routes,
-        SourceStatus,
-    },
+    schema::{CheckStatus, Failures, Host, Instance, Local, Overview, Proxy, Routes, SourceStatus},
     selection::{by_id, by_name},
 };
 
@@ -74,11 +71,7 @@ impl World {
 
     /// Returns whether the subject is a name or an ID that no existing instance has.
     pub fn is_missing(&self, subject: &str) -> bool {
-        port_of(subject).is_none()
-            && self
-                .select(subject)
-                .iter()
-                .all(|instance| instance.is_gone())
+        port_of(subject).is_none() && self.select(subject).into_iter().all(Instance::is_gone)
     }
 
     /// Returns whether the agent itself announces the instance. A static file may name hosts that have no agent.
@@ -113,16 +106,13 @@ impl World {
     pub(super) fn explain_there(&self, instance: &Instance, problem: Problem) -> Problem {
         let command = format!("sidecar explain {}", shell_word(&instance.id));
         let Some(ip) = self.host(&instance.hostname).and_then(Host::ip) else {
-            return problem
-                .fix(format!("on {}", instance.hostname))
-                .run(command);
+            let place = format!("on {}", instance.hostname);
+            return problem.fix(place).run(command);
         };
         let address = SocketAddr::new(ip, self.api_port);
         let scheme = if self.is_tls { "https://" } else { "" };
-        problem.run(format!(
-            "{command} --addr {}",
-            shell_word(&format!("{scheme}{address}"))
-        ))
+        let address = shell_word(&format!("{scheme}{address}"));
+        problem.run(format!("{command} --addr {address}"))
     }
 
     /// Returns the problems of the register about a subject of a part, as steps.
@@ -145,10 +135,9 @@ impl World {
     pub(super) fn fault(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
         let plain = Finding::from(plain);
         let problems = self.problems((part, subject), &plain.step, plain.state);
-        if problems.is_empty() {
-            vec![plain]
-        } else {
-            problems
+        match problems.is_empty() {
+            true => vec![plain],
+            false => problems,
         }
     }
 
@@ -159,13 +148,8 @@ impl World {
             return vec![Finding::ok("source", what)];
         };
         let part = name.replace("kubernetes_api", "pods");
-        self.fault(
-            &part,
-            "",
-            Problem::warning("source", what)
-                .because(trouble)
-                .run(DOCTOR),
-        )
+        let plain = Problem::warning("source", what).because(trouble);
+        self.fault(&part, "", plain.run(DOCTOR))
     }
 
     /// Reports the hosts among these to which the agent's host cannot connect.
@@ -174,24 +158,15 @@ impl World {
         state: Mark,
         is_concerned: impl Fn(&str) -> bool,
     ) -> Vec<Finding> {
-        let paths = self
-            .local
-            .cluster
-            .iter()
-            .flat_map(|cluster| &cluster.unreachable_peers);
-        let steps = paths
-            .filter(|path| is_concerned(&path.peer))
-            .flat_map(|path| {
-                let (own, peer) = (&self.overview.hostname, &path.peer);
-                let what = format!("{own} cannot connect to {peer} at {}", path.address);
-                self.fault(
-                    "network",
-                    peer,
-                    Problem::failed("network", what)
-                        .because(&path.reason)
-                        .run(DOCTOR),
-                )
-            });
+        let clusters = self.local.cluster.iter();
+        let paths = clusters.flat_map(|cluster| &cluster.unreachable_peers);
+        let paths = paths.filter(|path| is_concerned(&path.peer));
+        let steps = paths.flat_map(|path| {
+            let (own, peer) = (&self.overview.hostname, &path.peer);
+            let what = format!("{own} cannot connect to {peer} at {}", path.address);
+            let plain = Problem::failed("network", what).because(&path.reason);
+            self.fault("network", peer, plain.run(DOCTOR))
+        });
         steps.map(|step| Finding { state, ..step }).collect()
     }
 
@@ -207,23 +182,14 @@ impl World {
         let mut steps: Vec<Finding> = problems
             .map(|problem| as_step("remark", Mark::Warning, problem))
             .collect();
-        let is_registered = |subject: &str| {
-            self.local
-                .problems
-                .iter()
-                .any(|problem| problem.subject == subject)
-        };
-        for Remarked {
-            subject, remarks, ..
-        } in &self.local.remarks
-        {
-            let remarks = remarks
-                .iter()
-                .filter(|remark| is_named(subject) || is_named(remark));
-            let remarks = remarks.filter(|_| !is_registered(subject));
-            steps.extend(
-                remarks.map(|remark| Problem::warning("remark", subject).because(remark).into()),
-            );
+        for remarked in &self.local.remarks {
+            let (subject, mut problems) = (&remarked.subject, self.local.problems.iter());
+            let is_registered = problems.any(|problem| problem.subject == *subject);
+            for remark in &remarked.remarks {
+                if !is_registered && (is_named(subject) || is_named(remark)) {
+                    steps.push(Problem::warning("remark", subject).because(remark).into());
+                }
+            }
         }
         steps.truncate(LISTED_MAX);
         steps
