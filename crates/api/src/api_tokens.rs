@@ -75,7 +75,7 @@ impl Tokens {
     pub fn accept(&self, given: &[u8]) -> bool {
         let same = |token: &Zeroizing<String>| token.as_bytes().ct_eq(given);
         let all = self.0.iter().map(same);
-        all.fold(Choice::from(0), |any, it| any | it).into()
+        all.fold(Choice::from(0), |any, equal| any | equal).into()
     }
 }
 
@@ -89,11 +89,7 @@ fn is_token(text: &str) -> bool {
 #[derive(Debug, thiserror::Error)]
 enum TokenFileError {
     #[error("cannot read API token file {path:?}: {error}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        error: io::Error,
-    },
+    Read { path: PathBuf, error: io::Error },
     #[error("API token file {path:?}, line {line}: not a token, expected {EXPECTED}")]
     Line { path: PathBuf, line: usize },
     #[error(
@@ -104,23 +100,17 @@ enum TokenFileError {
 
 /// Parses a token file: one token per line. Blank lines and lines that begin with `#` are ignored.
 fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
-    let mut tokens = Vec::new();
-    for (number, line) in secret_file::lines(text) {
-        if !is_token(line) {
-            return Err(TokenFileError::Line {
-                path: path.to_owned(),
-                line: number,
-            });
+    let (path, mut tokens) = (path.to_owned(), Vec::new());
+    for (line, token) in secret_file::lines(text) {
+        if !is_token(token) {
+            return Err(TokenFileError::Line { path, line });
         }
-        tokens.push(Zeroizing::new(line.to_owned()));
+        tokens.push(Zeroizing::new(token.to_owned()));
     }
-    if !(1..=TOKENS_MAX).contains(&tokens.len()) {
-        return Err(TokenFileError::Number {
-            path: path.to_owned(),
-            number: tokens.len(),
-        });
+    match tokens.len() {
+        1..=TOKENS_MAX => Ok(Tokens(tokens)),
+        number => Err(TokenFileError::Number { path, number }),
     }
-    Ok(Tokens(tokens))
 }
 
 fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Tokens, TokenFileError> {
@@ -204,8 +194,8 @@ mod tests {
                 "{error}"
             );
         }
-        let shown = format!("{:?}", TokenSource::Given(Tokens::one(ONE).unwrap()));
-        assert!(!shown.contains("0123"), "{shown}");
+        let debug = format!("{:?}", TokenSource::Given(Tokens::one(ONE).unwrap()));
+        assert!(!debug.contains("0123"), "{debug}");
     }
 
     #[tokio::test]

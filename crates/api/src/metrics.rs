@@ -122,9 +122,8 @@ fn problems(current: Vec<Problem>, text: &mut MetricsText) {
     let mut counts = BTreeMap::<String, u64>::new();
     for Problem { part, severity, .. } in current {
         let severity = format!("{severity:?}").to_lowercase();
-        *counts
-            .entry(format!("part=\"{part}\",severity=\"{severity}\""))
-            .or_default() += 1;
+        let labels = format!("part=\"{part}\",severity=\"{severity}\"");
+        *counts.entry(labels).or_default() += 1;
     }
     text.help("Current problems that `sidecar doctor` lists, by part and severity.")
         .gauge("sidecar_problems")
@@ -139,7 +138,7 @@ impl Metrics {
         self.catalog(&mut text);
         self.registry(&mut text);
         self.steps(&mut text);
-        self.membership(&mut text);
+        self.gossip(&mut text);
         plane::render(&self.status.proxy(), &mut text);
         self.haproxy(&mut text);
         self.kernel(&mut text);
@@ -158,17 +157,11 @@ impl Metrics {
         for service in snapshot.services() {
             *by_status.entry(service.status).or_default() += 1;
         }
-        let statuses = [
-            Status::Alive,
-            Status::Tombstone,
-            Status::Unhealthy,
-            Status::Unknown,
-            Status::Draining,
-        ];
-        let statuses = statuses.map(|it| (format!("status=\"{it}\""), it));
+        let statuses = [0, 1, 2, 3, 4].map(Status::from_wire);
+        let statuses = statuses.map(|status| (format!("status=\"{status}\""), status));
         text.help("Known instances, by status.")
             .gauge("sidecar_catalog_instances")
-            .each(&statuses, |it| by_status.get(it).unwrap_or(&0));
+            .each(&statuses, |status| by_status.get(status).unwrap_or(&0));
         text.help("Members of the cluster that are not dead, including this host.")
             .gauge("sidecar_members")
             .value(snapshot.members.size());
@@ -198,22 +191,19 @@ impl Metrics {
 
     fn sources(&self, text: &mut MetricsText) {
         let sources = self.status.sources_rx.borrow().clone();
-        let statuses = sources.sources.iter();
-        let statuses: Vec<_> = statuses
-            .map(|(source, status)| {
-                let labels = format!("source=\"{}\"", source.as_str());
-                (labels, (status, sources.remarked(*source)))
-            })
-            .collect();
+        let rows = Vec::from_iter(sources.sources.iter().map(|(source, status)| {
+            let labels = format!("source=\"{}\"", source.as_str());
+            (labels, (status, sources.remarked(*source)))
+        }));
         text.help("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
-            .each(&statuses, |(it, _)| u8::from(it.state == "following"));
+            .each(&rows, |(source, _)| u8::from(source.state == "following"));
         text.help("Instances that a source lists, or listed last.")
             .gauge("sidecar_source_instances")
-            .each(&statuses, |(it, _)| it.instances);
+            .each(&rows, |(source, _)| source.instances);
         text.help("Containers or files of a source with remarks.")
             .gauge("sidecar_source_remarks")
-            .each(&statuses, |(_, remarks)| *remarks);
+            .each(&rows, |(_, remarks)| *remarks);
     }
 
     fn listeners(&self, text: &mut MetricsText) {
@@ -244,16 +234,19 @@ impl Metrics {
         let mut results = text
             .help("Results of health checks, by kind.")
             .counter("sidecar_check_results_total");
-        for (kind, it) in &checks.results {
-            for (result, count) in [("passed", it.passed), ("failed", it.failed)] {
+        for (kind, total) in &checks.results {
+            for (result, count) in [("passed", total.passed), ("failed", total.failed)] {
                 results.add(format_args!("kind=\"{kind}\",result=\"{result}\""), count);
             }
         }
         let mut durations = text
             .help("Total duration of health checks, by kind.")
             .counter("sidecar_check_duration_seconds_total");
-        for (kind, it) in &checks.results {
-            durations.add(format_args!("kind=\"{kind}\""), it.duration.as_secs_f64());
+        for (kind, total) in &checks.results {
+            durations.add(
+                format_args!("kind=\"{kind}\""),
+                total.duration.as_secs_f64(),
+            );
         }
     }
 

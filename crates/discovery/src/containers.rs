@@ -22,7 +22,7 @@ pub struct Containers {
 
 /// Property of a connection that identifies a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Origin {
+pub enum Origin {
     Address(IpAddr),
     ControlGroup(u64),
 }

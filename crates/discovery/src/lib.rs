@@ -14,7 +14,7 @@ mod supervise;
 #[expect(dead_code, reason = "the tests here use the server side alone")]
 mod test_tls;
 
-pub use containers::Containers;
+pub use containers::{Containers, Origin};
 pub use remark::{Edit, Guidance, Remark};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
 pub use supervise::{present, run};

@@ -218,7 +218,8 @@ impl Agent {
             .start_history(directory, &gossip, changes_rx, members_rx, &views_rx)
             .await;
         self.start_webhooks(changes_tx.clone(), &views_rx, listeners_rx);
-        let journal = self.start_event_log(&handle, changes_tx.subscribe(), &views_rx);
+        // Subscribe before the writer makes the first change.
+        let changes_rx = changes_tx.subscribe();
         let outputs = (views_tx, changes_tx, members_tx);
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
         let (planes, plane) = self.start_proxy(&views_rx);
@@ -240,7 +241,7 @@ impl Agent {
             reports: planes.reports,
             dns,
             ready_rx,
-            journal,
+            changes_rx,
             history,
             traffic,
             keys: keys.clone(),

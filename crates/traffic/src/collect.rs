@@ -8,9 +8,9 @@ use cluster::{
     query::{self, Topic, UNSUPPORTED},
 };
 use memberlist::{Handle, JoinError, Member};
+use net::task::blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tokio::task::{JoinError as TaskError, spawn_blocking};
 
 use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
 
@@ -23,7 +23,7 @@ const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Packets of a question, apart from the answer.
 const QUESTION_BYTES: usize = 1000;
 
-/// The key tells it from the questions of the history.
+/// The key distinguishes it from the questions of the history.
 #[derive(Debug, Serialize, Deserialize)]
 struct PeerQuestion {
     traffic: Question,
@@ -49,20 +49,14 @@ impl HostTraffic {
 
 impl ClusterTraffic {
     /// Asks all agents on behalf of this `host`.
-    ///
-    /// # Errors
-    /// If the runtime stops.
-    pub async fn summary(
-        &self,
-        host: &str,
-        question: Question,
-    ) -> Result<TrafficSummary, TaskError> {
+    pub async fn summary(&self, host: &str, question: Question) -> TrafficSummary {
         let (hour, peers) = tokio::join!(self.own.hour(), self.ask(host, &question));
         let host = host.to_owned();
-        spawn_blocking(move || {
+        blocking(move || {
             let own = hour.report(&question);
             let answered = peers.iter().flat_map(|(_, answer)| answer);
             let bytes = answered.map(|answer| answer.get().len() + QUESTION_BYTES);
+            // The own report is part of the summary, which is sent to the page at the same rate.
             let own_bytes = serde_json::to_vec(&own).map_or(0, |json| json.len());
             let refresh = refresh(peers.len(), own_bytes + bytes.sum::<usize>());
             let peers = peers.into_iter();

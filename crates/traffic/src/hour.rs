@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
-pub const HOUR_BYTES_MAX: usize = 16 << 20;
+const HOUR_BYTES_MAX: usize = 16 << 20;
 const LIFESPAN: Duration = Duration::from_secs(3600);
 /// Length of slices from an age on: about 70 slices in all.
 const RESOLUTIONS: [(Duration, Duration); 3] = [
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_rate_is_exact_in_all_windows_after_a_day_of_irregular_readings() {
+    fn steady_rate_is_exact_after_a_day_of_irregular_readings() {
         let (mut hour, web) = (Hour::new(Instant::now()), ["web".to_owned()]);
         for tenths in [100_u32, 101, 20, 1, 21, 100, 3].repeat(2500) {
             let (seconds, total) = (f64::from(tenths) / 10.0, u64::from(tenths) * 10);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn single_call_leaves_the_curve_after_ten_minutes_and_the_callers_after_an_hour() {
+    fn call_expires_from_the_curve_then_from_the_callers() {
         let mut hour = Hour::new(Instant::now());
         record(&mut hour, 10.0, &["db".to_owned()], "backup", 1);
         let mut after_minutes = |minutes: usize, window| {

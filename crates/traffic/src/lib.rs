@@ -17,7 +17,6 @@ mod table;
 
 pub use self::{
     collect::ClusterTraffic,
-    hour::HOUR_BYTES_MAX,
     recorder::{HostTraffic, Recorder},
     report::{Question, WINDOWS},
     summary::{CallerTraffic, ServiceTraffic, TrafficHost, TrafficSummary},

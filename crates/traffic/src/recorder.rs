@@ -1,8 +1,8 @@
 //! The task that reads the calls of this host's data planes, names their callers, and keeps the last hour.
 
-use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use discovery::{Containers, Sources};
+use discovery::{Containers, Origin, Sources};
 use proxy::{
     calls::{Calls, Reading, Source},
     plane::Reports,
@@ -49,13 +49,6 @@ pub struct Recorder {
     pub planes: Reports,
 }
 
-/// A source that may be a container.
-#[derive(Debug, PartialEq, Eq, Hash)]
-enum Candidate {
-    Address(IpAddr),
-    ControlGroup(u64),
-}
-
 impl Default for HostTraffic {
     fn default() -> Self {
         Self {
@@ -68,9 +61,13 @@ impl Default for HostTraffic {
 impl HostTraffic {
     /// Returns the last hour until now or, if the data planes are slow, until the last reading.
     pub(crate) async fn hour(&self) -> Hour {
-        let (asked, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());
+        let (requested, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());
         self.wanted.notify_one();
-        let _ = timeout(READING_TIMEOUT, hour_rx.wait_for(|hour| hour.end >= asked)).await;
+        let _ = timeout(
+            READING_TIMEOUT,
+            hour_rx.wait_for(|hour| hour.end >= requested),
+        )
+        .await;
         hour_rx.borrow().clone()
     }
 }
@@ -78,7 +75,7 @@ impl HostTraffic {
 impl Recorder {
     /// Records without end.
     pub async fn run(mut self, traffic: HostTraffic) {
-        let mut unnamed = HashSet::new();
+        let mut unnamed = BTreeSet::new();
         loop {
             let (began, view) = (Instant::now(), self.views_rx.borrow().clone());
             let has_host_network = self.sources_rx.borrow().containers.has_host_network();
@@ -128,15 +125,15 @@ fn name_of(source: Source, containers: &Containers) -> Option<&str> {
     }
 }
 
-fn unnamed_sources(calls: &[Calls], containers: &Containers) -> HashSet<Candidate> {
+fn unnamed_sources(calls: &[Calls], containers: &Containers) -> BTreeSet<Origin> {
     let sources = calls.iter().map(|calls| calls.source);
     let unnamed = sources.filter(|source| name_of(*source, containers).is_none());
-    let candidates = unnamed.filter_map(|source| match source {
-        Source::Address { ip, .. } => Some(Candidate::Address(ip)),
-        Source::ControlGroup(id) => Some(Candidate::ControlGroup(id)),
+    let origins = unnamed.filter_map(|source| match source {
+        Source::Address { ip, .. } => Some(Origin::Address(ip)),
+        Source::ControlGroup(id) => Some(Origin::ControlGroup(id)),
         Source::Unknown | Source::Host => None,
     });
-    candidates.collect()
+    origins.collect()
 }
 
 fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
@@ -228,12 +225,15 @@ mod tests {
         let (traffic, readings) = start(Duration::ZERO);
         sleep(Duration::from_secs(95)).await;
         assert_eq!(readings.load(Relaxed), 10);
-        let asked = Instant::now();
+        let requested = Instant::now();
         let report = traffic.hour().await.report(&Question {
             window_seconds: 3600,
             service: None,
         });
-        assert_eq!((asked.elapsed(), report.seconds), (Duration::ZERO, 95.0));
+        assert_eq!(
+            (requested.elapsed(), report.seconds),
+            (Duration::ZERO, 95.0)
+        );
         let expected = CallerRow {
             kind: CallerKind::Host,
             name: "here".to_owned(),
@@ -245,15 +245,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_data_plane_is_read_seldom_even_under_constant_questions() {
+    async fn slow_data_plane_is_read_seldom_despite_questions() {
         let (traffic, readings) = start(Duration::from_secs(2));
         sleep(Duration::from_secs(3599)).await;
         assert_eq!(readings.swap(0, Relaxed), 60);
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(600) {
-            let asked = Instant::now();
+            let requested = Instant::now();
             traffic.hour().await;
-            assert!(asked.elapsed() <= READING_TIMEOUT);
+            assert!(requested.elapsed() <= READING_TIMEOUT);
         }
         assert_eq!(readings.load(Relaxed), 60);
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn adds_rates_and_histograms_of_hosts_and_names_the_gaps() {
+    fn adds_rates_and_histograms_and_reports_gaps() {
         let busy = r#"{"seconds":60,"services":[{"name":"web","unit":"requests","latency":[[79,5940]],"curve":[99],
             "callers":[{"kind":"service","name":"shop","total":5940,"open":2}]}]}"#;
         let restarted = r#"{"seconds":6,"services":[{"name":"web","unit":"requests","latency":[[159,66]],"curve":[0.5],
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_answer_of_a_later_version_yields_a_valid_document() {
+    fn extreme_values_and_unknown_keys_yield_a_valid_document() {
         let absurd = r#"{"seconds":-1,"later":1,"services":[{"name":"web","latency":[[9,18446744073709551615]],
             "curve":[3e38],"callers":[{"kind":"pod","name":"x","total":18446744073709551615}]}]}"#;
         let summary = summary(&[("a", Ok(absurd)), ("b", Ok(absurd))]);

@@ -10,7 +10,6 @@
 //! the host, as no page can have a token.
 
 use std::{
-    fmt,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -50,21 +49,12 @@ impl ClientAddresses {
 }
 
 /// The access rules.
+#[derive(Debug)]
 pub struct Access {
-    tokens_rx: watch::Receiver<Arc<Tokens>>,
-    has_tokens: bool,
+    tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
     token_reads: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
-}
-
-impl fmt::Debug for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access")
-            .field("token_reads", &self.token_reads)
-            .field("names", &self.names)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Permission that a request needs.
@@ -119,8 +109,7 @@ impl Access {
         names: Vec<String>,
     ) -> Self {
         Self {
-            has_tokens: tokens_rx.is_some(),
-            tokens_rx: tokens_rx.unwrap_or_else(|| watch::channel(Arc::default()).1),
+            tokens_rx,
             token_reads,
             names,
             warnings: Mutex::new(LogLimiter::new(WARN_INTERVAL)),
@@ -156,16 +145,16 @@ impl Access {
             return Err(AccessError::Origin);
         }
         let token = bearer(&head.headers);
-        let has_good_token = token.is_some_and(|token| self.tokens_rx.borrow().accept(token));
+        let has_good_token = matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accept(token));
         // No page can have a token, so a valid one makes the check of `Host` unnecessary.
         if permission != Permission::Read && !has_good_token {
             self.check_host_header(&head.headers)?;
         }
-        let is_asked = permission == Permission::Change || self.token_reads;
+        let needs_token = permission == Permission::Change || self.token_reads;
         let is_local = client.is_some_and(ClientAddresses::is_local);
         match token {
-            _ if !is_asked || is_local || has_good_token => Ok(()),
-            _ if !self.has_tokens => Err(AccessError::NotLocal),
+            _ if !needs_token || is_local || has_good_token => Ok(()),
+            _ if self.tokens_rx.is_none() => Err(AccessError::NotLocal),
             None => Err(AccessError::NoToken),
             Some(_) => Err(AccessError::WrongToken),
         }
@@ -179,7 +168,7 @@ impl Access {
         };
         let text = host.to_str().unwrap_or_default();
         let is_own_name =
-            hosts.next().is_none() && parse_host(text).is_some_and(|it| self.is_own_name(it));
+            hosts.next().is_none() && parse_host(text).is_some_and(|host| self.is_own_name(host));
         if is_own_name {
             return Ok(());
         }
@@ -273,15 +262,10 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else {
         return false;
     };
-    let host = headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let authority = origin
-        .to_str()
-        .ok()
-        .and_then(|origin| origin.split_once("://"));
+    let host = headers.get(header::HOST).map(|host| host.as_bytes());
+    let authority = origin.to_str().unwrap_or_default().split_once("://");
     match (authority, host) {
-        (Some((_, authority)), Some(host)) => !authority.eq_ignore_ascii_case(host),
+        (Some((_, authority)), Some(host)) => !authority.as_bytes().eq_ignore_ascii_case(host),
         _ => true,
     }
 }

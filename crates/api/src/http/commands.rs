@@ -9,13 +9,13 @@ use axum::{
     http::{StatusCode, request::Parts},
     response::Response,
 };
-use catalog::{Snapshot, json};
+use catalog::Snapshot;
 use tokio::sync::oneshot;
 
 use super::{
     Api,
     query::{Query, invalid},
-    response::{JSON, Outcome, body, reject},
+    response::{JSON, Outcome, body, go_string, reject},
 };
 use crate::schema;
 use cluster::{
@@ -48,25 +48,27 @@ pub(super) enum ApiVersion {
     V2,
 }
 
+/// A command for an instance of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DrainCommand {
+    pub(super) id: String,
+    pub(super) undrain: bool,
+    pub(super) api_version: ApiVersion,
+}
+
 /// Executes a permitted command and returns the answer.
-pub(super) async fn handle_drain(
-    api: &Api,
-    id: String,
-    undrain: bool,
-    api_version: ApiVersion,
-    head: &Parts,
-) -> Outcome {
+pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts) -> Outcome {
+    let (id, api_version) = (command.id, command.api_version);
     let (timeout, wait) = match api_version {
         ApiVersion::Legacy => (None, None),
-        ApiVersion::V2 => timeout_and_wait(head, undrain)?,
+        ApiVersion::V2 => timeout_and_wait(head, command.undrain)?,
     };
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = DrainRequest {
         id: id.clone(),
-        order: if undrain {
-            DrainOrder::Undrain
-        } else {
-            DrainOrder::Drain { timeout }
+        order: match command.undrain {
+            true => DrainOrder::Undrain,
+            false => DrainOrder::Drain { timeout },
         },
         wait,
         reply_tx,
@@ -76,8 +78,8 @@ pub(super) async fn handle_drain(
         reply_rx.await.ok()
     };
     let Ok(outcome) = tokio::time::timeout(COMMAND_TIMEOUT, exchange).await else {
-        let text = format!("the agent did not answer within {COMMAND_TIMEOUT:?}");
-        return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+        let message = format!("the agent did not answer within {COMMAND_TIMEOUT:?}");
+        return reject(StatusCode::SERVICE_UNAVAILABLE, message);
     };
     let Some(outcome) = outcome else {
         return reject(StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping");
@@ -88,11 +90,11 @@ pub(super) async fn handle_drain(
         applied_rx,
     } = outcome
     else {
-        let text = match api_version {
+        let message = match api_version {
             ApiVersion::Legacy => format!("Not Found - Service ID \"{id}\" not found"),
             ApiVersion::V2 => explain_not_found(&api.views_rx.borrow().catalog, &id),
         };
-        return reject(StatusCode::NOT_FOUND, text);
+        return reject(StatusCode::NOT_FOUND, message);
     };
     let mut written_rx = api.drains_written_rx.clone();
     // Fails if the agent stops or the disk is slow; the drain is in force in any case.
@@ -105,19 +107,14 @@ pub(super) async fn handle_drain(
         applied_rx?.await.ok()
     });
     let applied = applied.await.ok().flatten();
-    Ok(body(
-        StatusCode::ACCEPTED,
-        JSON,
-        document(id, &done, applied),
-    ))
+    let document = document(id, &done, applied);
+    Ok(body(StatusCode::ACCEPTED, JSON, document))
 }
 
 fn legacy_response(id: &str, done: &Commanded) -> Response {
     let (name, status) = (&done.name, done.status.to_string().to_uppercase());
-    let text = format!("Service \"{name}\" instance \"{id}\" set to {status}");
-    let mut document = String::from("{\n  \"Message\": ");
-    json::write_text(&mut document, &text);
-    document.push_str("\n}");
+    let message = format!("Service \"{name}\" instance \"{id}\" set to {status}");
+    let document = format!("{{\n  \"Message\": {}\n}}", go_string(&message));
     body(StatusCode::ACCEPTED, JSON, document)
 }
 
@@ -138,20 +135,23 @@ fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
 
 /// Explains that the instance is not on this host, and names the hosts that have it.
 fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
-    let us = &*snapshot.hostname;
+    let own = &*snapshot.hostname;
     let elsewhere: Vec<&str> = snapshot
         .hosts
         .values()
-        .filter(|host| host.service(id).is_some_and(|it| !it.is_tombstone()))
+        .filter(|host| {
+            host.service(id)
+                .is_some_and(|record| !record.is_tombstone())
+        })
         .map(|host| &*host.name)
         .take(HOSTS_NAMED_MAX)
         .collect();
     if elsewhere.is_empty() {
-        return format!("no instance \"{id}\" on this host, {us}, nor on any other");
+        return format!("no instance \"{id}\" on this host, {own}, nor on any other");
     }
     let hosts = elsewhere.join(", ");
     format!(
-        "no instance \"{id}\" on this host, {us}: it is on {hosts}; send the command to the agent \
+        "no instance \"{id}\" on this host, {own}: it is on {hosts}; send the command to the agent \
          there"
     )
 }
@@ -159,28 +159,21 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
 /// Returns the parameters of a command. Unknown, empty and repeated ones are rejected: with a mistyped `timeout`, a drain
 /// would never end.
 fn timeout_and_wait(head: &Parts, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
-    let query = Query::of(
-        head,
-        if undrain {
-            &["wait"]
-        } else {
-            &["timeout", "wait"]
-        },
-    )?;
+    let names = match undrain {
+        true => &["wait"][..],
+        false => &["timeout", "wait"],
+    };
+    let query = Query::of(head, names)?;
     let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
         [] => Ok(None),
-        [text] => {
-            let duration = parse_duration(text).filter(|duration| range.contains(duration));
-            duration
-                .map(Some)
-                .ok_or_else(|| invalid(name, text, expected))
-        }
+        [text] => match parse_duration(text) {
+            Some(duration) if range.contains(&duration) => Ok(Some(duration)),
+            _ => Err(invalid(name, text, expected)),
+        },
         [_, second, ..] => Err(invalid(name, second, "one value, not two")),
     };
-    let (long, short) = (
-        "a duration such as 10m or 1h30m, from 1s to 8760h",
-        "a duration such as 30s, up to 5m",
-    );
+    let long = "a duration such as 10m or 1h30m, from 1s to 8760h";
+    let short = "a duration such as 30s, up to 5m";
     let timeout = duration("timeout", DRAIN_TIMEOUT_MIN..=DRAIN_TIMEOUT_MAX, long)?;
     Ok((timeout, duration("wait", Duration::ZERO..=WAIT_MAX, short)?))
 }
@@ -197,10 +190,8 @@ mod tests {
     #[test]
     fn drain_parameters_are_parsed_or_rejected_by_name() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        assert_eq!(
-            parsed("timeout=1h30m&wait=30s", false).unwrap(),
-            (seconds(5400), seconds(30))
-        );
+        let both = parsed("timeout=1h30m&wait=30s", false);
+        assert_eq!(both.unwrap(), (seconds(5400), seconds(30)));
         assert_eq!(parsed("", true).unwrap(), (None, None));
         assert_eq!(parsed("wait=0", true).unwrap(), (None, seconds(0)));
         for (query, undrain, expected) in [

@@ -23,17 +23,17 @@ use super::{access::ClientAddresses, handlers::RequestHandler, response::Streami
 
 /// Timeout for a request head, and for an idle connection between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest request head, and most bytes of an answer that are buffered for one client beyond the current document.
+/// Longest request head, and most bytes of a response that are buffered for one client beyond the current document.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Most header lines of a request.
 const HEADERS_MAX: usize = 64;
 /// Largest request body that is accepted. No request needs one.
 const BODY_BYTES_MAX: u64 = 64 * 1024;
-/// Timeout for a client that does not read its answer.
+/// Timeout for a client that does not read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the requests of one connection until either side closes it. `permit` is its connection permit. An endless
-/// answer releases it, as that answer holds a watcher permit instead.
+/// response releases it, as that response holds a watcher permit instead.
 pub(super) async fn serve<S>(
     stream: S,
     client: Option<ClientAddresses>,
@@ -52,17 +52,19 @@ pub(super) async fn serve<S>(
                 head.extensions.insert(client);
             }
             let announced = body.size_hint().lower();
-            let answer = if announced > BODY_BYTES_MAX {
+            let response = if announced > BODY_BYTES_MAX {
                 RequestHandler::too_large(announced, BODY_BYTES_MAX)
             } else {
                 handler.handle(&head).await
             };
-            if answer.extensions().get::<StreamingResponse>().is_some() {
+            if response.extensions().get::<StreamingResponse>().is_some() {
                 net::lock(permit).take();
             }
-            Ok::<_, Infallible>(answer)
+            Ok::<_, Infallible>(response)
         }
     });
+    let stalled = None;
+    let stream = WriteTimeoutStream { stream, stalled };
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
@@ -70,10 +72,7 @@ pub(super) async fn serve<S>(
         .max_headers(HEADERS_MAX)
         // Go Sidecar's header case, for clients that compare exact bytes.
         .title_case_headers(true)
-        .serve_connection(
-            TokioIo::new(WriteTimeoutStream::new(stream, WRITE_TIMEOUT)),
-            service,
-        );
+        .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -91,19 +90,10 @@ pub(super) async fn serve<S>(
 #[derive(Debug)]
 struct WriteTimeoutStream<S> {
     stream: S,
-    write_timeout: Duration,
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> WriteTimeoutStream<S> {
-    fn new(stream: S, write_timeout: Duration) -> Self {
-        Self {
-            stream,
-            write_timeout,
-            stalled: None,
-        }
-    }
-
     /// Starts the timeout when a write is pending and stops it on progress.
     fn check_timeout<T>(
         &mut self,
@@ -114,12 +104,10 @@ impl<S> WriteTimeoutStream<S> {
             self.stalled = None;
             return progress;
         }
-        let write_timeout = self.write_timeout;
-        let stalled = self
-            .stalled
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(write_timeout)));
+        let timeout = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
+        let stalled = self.stalled.get_or_insert_with(timeout);
         stalled.as_mut().poll(cx).map(|()| {
-            let why = format!("the reader took nothing for {write_timeout:?}");
+            let why = format!("the client read nothing for {WRITE_TIMEOUT:?}");
             Err(io::Error::new(io::ErrorKind::TimedOut, why))
         })
     }

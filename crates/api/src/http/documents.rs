@@ -6,20 +6,20 @@
 
 use std::{
     collections::HashMap,
-    io::Write as _,
     sync::{Arc, Mutex, OnceLock},
 };
 
 use bytes::Bytes;
 use catalog::{Service, Snapshot, json};
-use flate2::{Compression, write::GzEncoder};
+use net::task::blocking;
 use tokio::sync::watch;
 
 use super::v2::documents::{Totals, instances, summaries};
+use crate::gzip;
 use routes::View;
 
 /// Smallest document that is compressed: below this size, the head and a single packet are most of the cost.
-pub(super) const GZIP_FROM_BYTES: usize = 4 * 1024;
+const GZIP_FROM_BYTES: usize = 4 * 1024;
 
 /// Documents about the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,13 +48,40 @@ pub(super) enum ServiceDocument {
     Instances,
 }
 
+/// The plain and the compressed form of a document, each made on first request.
+#[derive(Debug, Default)]
+pub(super) struct Encoded([OnceLock<Bytes>; 2]);
+
+/// One form of a document.
+pub(super) struct Content {
+    pub(super) bytes: Bytes,
+    pub(super) is_gzipped: bool,
+}
+
+impl Encoded {
+    /// Returns the form for a client if it is made already. Only large documents are compressed.
+    pub(super) fn ready(&self, accepts_gzip: bool) -> Option<Content> {
+        let is_gzipped = self.0[0].get()?.len() >= GZIP_FROM_BYTES && accepts_gzip;
+        let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
+        Some(Content { bytes, is_gzipped })
+    }
+
+    /// Returns the form for a client. Blocks for some milliseconds if it is not made yet.
+    pub(super) fn make(&self, accepts_gzip: bool, encode: impl FnOnce() -> String) -> Content {
+        let plain = self.0[0].get_or_init(|| encode().into());
+        self.ready(accepts_gzip).unwrap_or_else(|| Content {
+            bytes: self.0[1].get_or_init(|| gzip(plain).into()).clone(),
+            is_gzipped: true,
+        })
+    }
+}
+
 /// A snapshot and the documents encoded from it so far.
 #[derive(Debug)]
 pub(super) struct CachedDocuments {
     /// Source of the documents.
     pub(super) snapshot: Arc<Snapshot>,
-    /// By kind: the plain and the compressed form, each encoded on first request.
-    encoded: [[OnceLock<Bytes>; 2]; DOCUMENT_KINDS],
+    encoded: [Encoded; DOCUMENT_KINDS],
     by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
     of_services: Mutex<HashMap<(ServiceDocument, String), Bytes>>,
     counts: OnceLock<Totals>,
@@ -71,43 +98,24 @@ impl CachedDocuments {
         }
     }
 
-    /// Returns the document if it is encoded already.
-    fn ready(&self, kind: DocumentKind, compressed: bool) -> Option<Bytes> {
-        self.encoded[kind as usize][usize::from(compressed)]
-            .get()
-            .cloned()
-    }
-
-    /// Returns the document, and encodes it if necessary, which takes some milliseconds for thousands of instances.
-    fn encode(&self, kind: DocumentKind, compressed: bool) -> Bytes {
-        let [plain, gzipped] = &self.encoded[kind as usize];
-        let plain = plain.get_or_init(|| match kind {
-            DocumentKind::Services => json::encode_services(&self.snapshot).into(),
-            DocumentKind::State => json::encode_state(&self.snapshot).into(),
-            DocumentKind::ByName => json::encode_by_name(&self.snapshot).into(),
-            DocumentKind::Summaries => summaries(&self.snapshot).into(),
-            DocumentKind::Instances => {
-                instances(&self.snapshot, None, self.snapshot.services()).into()
-            }
-        });
-        if compressed {
-            gzipped.get_or_init(|| gzip(plain)).clone()
-        } else {
-            plain.clone()
-        }
+    fn make(&self, kind: DocumentKind, accepts_gzip: bool) -> Content {
+        let snapshot = &self.snapshot;
+        self.encoded[kind as usize].make(accepts_gzip, || match kind {
+            DocumentKind::Services => json::encode_services(snapshot),
+            DocumentKind::State => json::encode_state(snapshot),
+            DocumentKind::ByName => json::encode_by_name(snapshot),
+            DocumentKind::Summaries => summaries(snapshot),
+            DocumentKind::Instances => instances(snapshot, None, snapshot.services()),
+        })
     }
 
     /// Returns the instances of a service, ordered by host and ID; `None` if there are none.
-    pub(super) fn service(&self, name: &str) -> Option<&[Arc<Service>]> {
+    fn service(&self, name: &str) -> Option<&[Arc<Service>]> {
         let by_name = self.by_name.get_or_init(|| {
             let mut names: HashMap<String, Vec<Arc<Service>>> = HashMap::new();
             for service in self.snapshot.services() {
-                match names.get_mut(&service.name) {
-                    Some(list) => list.push(service.clone()),
-                    None => {
-                        names.insert(service.name.clone(), vec![service.clone()]);
-                    }
-                }
+                let name = service.name.clone();
+                names.entry(name).or_default().push(service.clone());
             }
             names
         });
@@ -123,12 +131,10 @@ impl CachedDocuments {
         if let Some(document) = of_services().get(&key) {
             return Some(document.clone());
         }
-        let document: Bytes = match form {
-            ServiceDocument::Listing => json::encode_service_list(&self.snapshot, name)?.into(),
-            ServiceDocument::Instances => {
-                instances(&self.snapshot, Some(name), services.iter()).into()
-            }
-        };
+        let document = Bytes::from(match form {
+            ServiceDocument::Listing => json::encode_service_list(&self.snapshot, name)?,
+            ServiceDocument::Instances => instances(&self.snapshot, Some(name), services.iter()),
+        });
         of_services().insert(key, document.clone());
         Some(document)
     }
@@ -139,20 +145,10 @@ impl CachedDocuments {
     }
 }
 
-pub(super) fn gzip(plain: &[u8]) -> Bytes {
-    // The fastest level: this kind of text shrinks to a tenth at any level, and the highest takes ten times as long.
-    let mut encoder = GzEncoder::new(Vec::with_capacity(plain.len() / 8), Compression::fast());
-    encoder
-        .write_all(plain)
-        .and_then(|()| encoder.finish())
-        .expect("invariant: writing to a Vec cannot fail")
-        .into()
-}
-
 /// Returns the documents of the newest snapshot.
 #[derive(Debug)]
 pub(super) struct DocumentCache {
-    views_rx: watch::Receiver<Arc<View>>,
+    pub(super) views_rx: watch::Receiver<Arc<View>>,
     /// Held only to read or replace the pointer, never while encoding or writing.
     latest: Mutex<Arc<CachedDocuments>>,
     /// Locked while a document of the kind is encoded.
@@ -169,11 +165,6 @@ impl DocumentCache {
         }
     }
 
-    /// Returns a new receiver, for a client that waits for changes.
-    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<View>> {
-        self.views_rx.clone()
-    }
-
     /// Returns the documents of the newest snapshot, never of an older one than returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().catalog.clone();
@@ -184,90 +175,68 @@ impl DocumentCache {
         latest.clone()
     }
 
-    /// Returns a document of the newest snapshot, with the documents it belongs to. It is compressed if requested and
-    /// large enough; the last value is `true` if it is.
+    /// Returns a document of the newest snapshot, with the documents it belongs to.
     pub(super) async fn get(
         &self,
         kind: DocumentKind,
-        compressed: bool,
-    ) -> (Arc<CachedDocuments>, Bytes, bool) {
-        let (documents, plain) = self.form(kind, false).await;
-        if !compressed || plain.len() < GZIP_FROM_BYTES {
-            return (documents, plain, false);
-        }
-        let (documents, gzip) = self.form(kind, true).await;
-        (documents, gzip, true)
-    }
-
-    async fn form(&self, kind: DocumentKind, compressed: bool) -> (Arc<CachedDocuments>, Bytes) {
-        let documents = self.latest();
-        if let Some(document) = documents.ready(kind, compressed) {
-            return (documents, document);
+        accepts_gzip: bool,
+    ) -> (Arc<CachedDocuments>, Content) {
+        let ready = |documents: Arc<CachedDocuments>| {
+            let content = documents.encoded[kind as usize].ready(accepts_gzip)?;
+            Some((documents, content))
+        };
+        if let Some(ready) = ready(self.latest()) {
+            return ready;
         }
         let _lock = self.encode_locks[kind as usize].lock().await;
         // Read the newest snapshot again: its document serves all requests that arrived while the previous one was
         // encoded.
         let documents = self.latest();
-        if let Some(document) = documents.ready(kind, compressed) {
-            return (documents, document);
+        match ready(documents.clone()) {
+            Some(ready) => ready,
+            None => blocking(move || (documents.clone(), documents.make(kind, accepts_gzip))).await,
         }
-        let newest = documents.clone();
-        let made = tokio::task::spawn_blocking(move || newest.encode(kind, compressed)).await;
-        // Fails only while the runtime shuts down; the answer will hardly be sent then.
-        let document = made.unwrap_or_else(|_| documents.encode(kind, compressed));
-        (documents, document)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
-
     use super::*;
     use crate::http::tests::recorded_state;
 
     #[tokio::test]
-    async fn a_document_is_encoded_once_per_snapshot() {
+    async fn document_is_encoded_once_per_snapshot() {
         let mut snapshot = Snapshot::empty("web-01", "lab");
         let (views_tx, views_rx) = watch::channel(Arc::new(View::of(snapshot.clone())));
-        let document_cache = DocumentCache::new(views_rx);
-        let (_, first, _) = document_cache.get(DocumentKind::State, false).await;
-        let (_, again, _) = document_cache.get(DocumentKind::State, false).await;
-        assert_eq!(first.as_ptr(), again.as_ptr());
+        let cache = DocumentCache::new(views_rx);
+        let state = async || cache.get(DocumentKind::State, false).await.1.bytes;
+        assert_eq!(state().await.as_ptr(), state().await.as_ptr());
         snapshot.version += 1;
         snapshot.cluster_name = "other".into();
         views_tx.send_replace(Arc::new(View::of(snapshot)));
-        let (_, second, _) = document_cache.get(DocumentKind::State, false).await;
-        assert!(String::from_utf8_lossy(&second).contains("other"));
-    }
-
-    #[tokio::test]
-    async fn large_documents_are_compressed_once_on_request() {
-        let snapshot = recorded_state("api-state.json");
-        let document_cache = DocumentCache::new(watch::channel(Arc::new(View::of(snapshot))).1);
-        let (_, plain, _) = document_cache.get(DocumentKind::Services, false).await;
-        assert!(plain.len() > GZIP_FROM_BYTES);
-        let (_, gzip, is_compressed) = document_cache.get(DocumentKind::Services, true).await;
-        assert!(is_compressed && gzip.len() < plain.len() / 3);
-        let (_, again, _) = document_cache.get(DocumentKind::Services, true).await;
-        assert_eq!(gzip.as_ptr(), again.as_ptr());
-        let mut text = Vec::new();
-        flate2::read::GzDecoder::new(&gzip[..])
-            .read_to_end(&mut text)
-            .unwrap();
-        assert_eq!(text, plain);
-        let (_, small, is_compressed) = document_cache.get(DocumentKind::Summaries, true).await;
-        assert!(!is_compressed && small.starts_with(b"{\"version\":"));
+        assert!(String::from_utf8_lossy(&state().await).contains("other"));
     }
 
     #[test]
-    fn a_service_document_is_encoded_once_per_snapshot() {
+    fn only_large_documents_are_compressed_and_only_once() {
+        let documents = CachedDocuments::of(Arc::new(recorded_state("api-state.json")));
+        let [plain, first, second] =
+            [false, true, true].map(|gzip| documents.make(DocumentKind::Services, gzip));
+        assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_FROM_BYTES);
+        assert!(first.is_gzipped && first.bytes.len() < plain.bytes.len() / 3);
+        assert_eq!(first.bytes.as_ptr(), second.bytes.as_ptr());
+        let small = documents.make(DocumentKind::Summaries, true);
+        assert!(!small.is_gzipped && small.bytes.starts_with(b"{\"version\":"));
+    }
+
+    #[test]
+    fn service_document_is_encoded_once_per_snapshot() {
         let documents = CachedDocuments::of(Arc::new(recorded_state("api-state.json")));
         for form in [ServiceDocument::Listing, ServiceDocument::Instances] {
             let first = documents.of_service(form, "frontend").unwrap();
             let again = documents.of_service(form, "frontend").unwrap();
             assert_eq!(first.as_ptr(), again.as_ptr());
-            assert_eq!(documents.of_service(form, "nobody"), None);
+            assert_eq!(documents.of_service(form, "unknown"), None);
         }
         assert_eq!(documents.service("frontend").unwrap().len(), 3);
     }

@@ -27,8 +27,14 @@ pub(super) fn registration(
 ) -> Option<String> {
     let (name, port) = service.rsplit_once(':')?;
     let port: u16 = port.parse().ok()?;
-    let route = routes.by_port.get(&port).filter(|it| it.service == name);
-    let mut endpoints: Vec<_> = route.into_iter().flat_map(|it| &it.endpoints).collect();
+    let route = routes
+        .by_port
+        .get(&port)
+        .filter(|route| route.service == name);
+    let mut endpoints: Vec<_> = route
+        .into_iter()
+        .flat_map(|route| &route.endpoints)
+        .collect();
     if route.is_some_and(|route| route.is_private) {
         endpoints.retain(|endpoint| endpoint.is_public((Protocol::Tcp, port), snapshot));
     }
@@ -43,11 +49,11 @@ pub(super) fn registration(
         };
         json!({
             "ip_address": address,
-            "last_check_in": record.map_or_else(String::new, |it| go_time(it.updated)),
+            "last_check_in": record.map_or_else(String::new, |record| go_time(record.updated)),
             "port": endpoint.address.port(),
-            "revision": record.map_or("", |it| it.version()),
+            "revision": record.map_or("", |record| record.version()),
             "service": service,
-            "service_repo_name": record.map_or("", |it| it.image.as_str()),
+            "service_repo_name": record.map_or("", |record| record.image.as_str()),
             "tags": {},
         })
     });
@@ -121,7 +127,7 @@ mod tests {
     use super::*;
     use crate::http::tests::{recorded_state, vector};
 
-    const HOW: EnvoyV1 = EnvoyV1 {
+    const SETTINGS: EnvoyV1 = EnvoyV1 {
         bind: IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 168, 168)),
         use_hostnames: false,
     };
@@ -157,24 +163,24 @@ mod tests {
             let expected = as_set(&recorded(file), "clusters");
             assert_eq!(as_set(&parsed(clusters(&routes)), "clusters"), expected);
         }
-        let found = parsed(listeners(&routes, HOW));
+        let document = parsed(listeners(&routes, SETTINGS));
         let expected = as_set(&recorded("v1-listeners.json"), "listeners");
-        assert_eq!(as_set(&found, "listeners"), expected);
+        assert_eq!(as_set(&document, "listeners"), expected);
         for (service, file) in [
             ("frontend:8080", "v1-registration-frontend.json"),
             ("sick:8091", "v1-registration-sick.json"),
             ("nope:1", "err-registration-unknown.json"),
         ] {
-            let found = parsed(registration(&routes, &snapshot, service, HOW).unwrap());
+            let document = parsed(registration(&routes, &snapshot, service, SETTINGS).unwrap());
             let expected = recorded(file);
-            assert_eq!(as_set(&found, "hosts"), as_set(&expected, "hosts"));
+            assert_eq!(as_set(&document, "hosts"), as_set(&expected, "hosts"));
             for field in ["env", "service"] {
-                assert_eq!(found[field], expected[field]);
+                assert_eq!(document[field], expected[field]);
             }
         }
         for service in ["frontend", "frontend:", "frontend:http"] {
-            let found = registration(&routes, &snapshot, service, HOW);
-            assert!(found.is_none(), "{service}");
+            let document = registration(&routes, &snapshot, service, SETTINGS);
+            assert!(document.is_none(), "{service}");
         }
     }
 
@@ -187,20 +193,20 @@ mod tests {
         route.endpoints[0].tunnel = Some(routes::Tunneled { address, tag: 1 });
         route.is_private = true;
         routes.by_port.insert(8080, Arc::new(route));
-        let found = parsed(registration(&routes, &snapshot, "frontend:8080", HOW).unwrap());
-        assert_eq!(found["hosts"].as_array().unwrap().len(), count - 1);
+        let document = parsed(registration(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
+        assert_eq!(document["hosts"].as_array().unwrap().len(), count - 1);
     }
 
     #[test]
-    fn instances_may_use_hostnames_and_times_have_gos_format() {
+    fn registrations_may_use_hostnames_and_have_go_times() {
         let snapshot = recorded_state("api-state.json");
         let routes = Routes::of(&snapshot);
         let settings = EnvoyV1 {
             use_hostnames: true,
-            ..HOW
+            ..SETTINGS
         };
-        let found = parsed(registration(&routes, &snapshot, "chat:8090", settings).unwrap());
-        assert_eq!(found["hosts"][0]["ip_address"], "web-02");
+        let document = parsed(registration(&routes, &snapshot, "chat:8090", settings).unwrap());
+        assert_eq!(document["hosts"][0]["ip_address"], "web-02");
         let time: Timestamp = "2026-02-03T09:16:02.41823Z".parse().unwrap();
         assert_eq!(go_time(time), "2026-02-03 09:16:02.41823 +0000 UTC");
         let empty = parsed(clusters(&Routes::default()));

@@ -6,11 +6,9 @@ use axum::{
     http::{StatusCode, header, request::Parts},
     response::Response,
 };
-use catalog::{Snapshot, Timestamp};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use catalog::Timestamp;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-
-use routes::Routes;
 
 use super::{
     Api, commands,
@@ -21,7 +19,10 @@ use super::{
         error, json, redirect, reject, with_header,
     },
     router::{ApiEndpoint, RouteError, resolve},
-    servers_page, ui, watch,
+    servers_page,
+    streaming::{self, Reader},
+    ui,
+    watch::Watcher,
 };
 use crate::schema::{Ready, encode};
 
@@ -40,7 +41,7 @@ pub(super) struct RequestHandler {
     watchers_max: usize,
     pub(super) explanations: Arc<Semaphore>,
     pub(super) summaries: super::v2::Summaries,
-    pub(super) shutdown: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl RequestHandler {
@@ -70,16 +71,16 @@ impl RequestHandler {
                 }
             },
             Err(RouteError::NotFound) if path.starts_with(V2) => {
-                let text = format!("there is no {path}; {V2}openapi.json lists all paths");
-                error(StatusCode::NOT_FOUND, &text)
+                let message = format!("there is no {path}; {V2}openapi.json lists all paths");
+                error(StatusCode::NOT_FOUND, &message)
             }
             Err(RouteError::MethodNotAllowed) if path.starts_with(V2) => {
-                let text = format!("{path} does not support {}", head.method);
-                error(StatusCode::METHOD_NOT_ALLOWED, &text)
+                let message = format!("{path} does not support {}", head.method);
+                error(StatusCode::METHOD_NOT_ALLOWED, &message)
             }
             Err(RouteError::NotFound) => {
-                let answer = body(StatusCode::NOT_FOUND, PLAIN, "404 page not found\n");
-                with_header(answer, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+                let response = body(StatusCode::NOT_FOUND, PLAIN, "404 page not found\n");
+                with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
             }
             Err(RouteError::MethodNotAllowed) => empty(StatusCode::METHOD_NOT_ALLOWED),
             Err(RouteError::Moved(path)) => redirect(&match head.uri.query() {
@@ -90,6 +91,7 @@ impl RequestHandler {
     }
 
     async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> Outcome {
+        let (view, envoy) = (|| self.api.views_rx.borrow().clone(), self.api.envoy_v1);
         Ok(match target {
             ApiEndpoint::Home => home(),
             ApiEndpoint::Ui(file) => page(&self.api.page, file, head),
@@ -101,39 +103,31 @@ impl RequestHandler {
             }
             ApiEndpoint::Services => self.catalog_document(DocumentKind::Services, head).await,
             ApiEndpoint::State => self.catalog_document(DocumentKind::State, head).await,
-            ApiEndpoint::OneService { name } => allow_any_origin(self.one_service(&name)),
-            ApiEndpoint::Watch => self.watch(head.uri.query().unwrap_or_default())?,
-            ApiEndpoint::Drain {
-                id,
-                undrain,
-                api_version,
-            } => commands::handle_drain(&self.api, id, undrain, api_version, head).await?,
-            ApiEndpoint::ChangeKeys(change) => {
-                key_commands::handle(&self.api, change, head).await?
+            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service(&name)),
+            ApiEndpoint::Watch => {
+                let query = head.uri.query().unwrap_or_default();
+                self.stream(JSON, || Watcher::new(query, &self.document_cache))?
             }
+            ApiEndpoint::Drain(command) => commands::handle_drain(&self.api, command, head).await?,
+            ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
-                let text = "Not Found - Invalid content type extension";
-                let answer = error(StatusCode::NOT_FOUND, text);
-                if cross_origin {
-                    allow_any_origin(answer)
-                } else {
-                    answer
+                let message = "Not Found - Invalid content type extension";
+                let response = error(StatusCode::NOT_FOUND, message);
+                match cross_origin {
+                    true => allow_any_origin(response),
+                    false => response,
                 }
             }
             ApiEndpoint::V2(v2_endpoint) => self.handle_v2(v2_endpoint, head).await?,
-            ApiEndpoint::EnvoyRegistration { service } => {
-                let (routes, snapshot) = self.newest_routes();
-                let document =
-                    envoy_v1::registration(&routes, &snapshot, &service, self.api.envoy_v1);
-                let text = "Not Found - Unable to split service name and port!";
-                document.map_or_else(|| error(StatusCode::NOT_FOUND, text), json)
+            ApiEndpoint::EnvoyRegistration(service) => {
+                let view = view();
+                let document = envoy_v1::registration(&view.routes, &view.catalog, &service, envoy);
+                let message = "Not Found - Unable to split service name and port!";
+                document.map_or_else(|| error(StatusCode::NOT_FOUND, message), json)
             }
-            ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters(&self.newest_routes().0)),
-            ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners(
-                &self.newest_routes().0,
-                self.api.envoy_v1,
-            )),
+            ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters(&view().routes)),
+            ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners(&view().routes, envoy)),
             ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await?,
             ApiEndpoint::Metrics => body(StatusCode::OK, PROMETHEUS, (self.api.metrics)()),
             ApiEndpoint::Health => json("{\"status\":\"ok\"}"),
@@ -141,23 +135,12 @@ impl RequestHandler {
         })
     }
 
-    /// Returns the newest routes, and the snapshot with their instances.
-    fn newest_routes(&self) -> (Arc<Routes>, Arc<Snapshot>) {
-        let routes = self.api.views_rx.borrow().routes.clone();
-        (routes, self.document_cache.latest().snapshot.clone())
-    }
-
     /// Returns a document about the whole catalog. It is compressed only on request: other clients get the recorded
     /// headers.
     async fn catalog_document(&self, kind: DocumentKind, head: &Parts) -> Response {
-        let compressed = response::accepts_gzip(head);
-        let (_, content, is_compressed) = self.document_cache.get(kind, compressed).await;
-        let answer = allow_any_origin(json(content));
-        if is_compressed {
-            response::mark_gzipped(answer)
-        } else {
-            answer
-        }
+        let accepts_gzip = response::accepts_gzip(head);
+        let (_, content) = self.document_cache.get(kind, accepts_gzip).await;
+        allow_any_origin(response::encoded(content, None))
     }
 
     fn one_service(&self, name: &str) -> Response {
@@ -172,25 +155,21 @@ impl RequestHandler {
         document.map_or_else(missing, json)
     }
 
-    fn watch(&self, query: &str) -> Outcome {
-        self.stream(|permit| {
-            let (document_cache, shutdown) = (self.document_cache.clone(), self.shutdown.clone());
-            json(watch::stream(query, document_cache, shutdown, permit))
-        })
-    }
-
-    /// Returns an endless answer, which holds a watcher permit, or an error if there are too many watchers.
-    pub(super) fn stream(&self, answer: impl FnOnce(OwnedSemaphorePermit) -> Response) -> Outcome {
+    /// Returns an endless response of this media type, or an error if there are too many watchers.
+    pub(super) fn stream<R: Reader>(
+        &self,
+        kind: &'static str,
+        reader: impl FnOnce() -> R,
+    ) -> Outcome {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            let text = format!(
-                "{} clients are watching already; try again later",
-                self.watchers_max
-            );
-            return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+            let watchers = self.watchers_max;
+            let message = format!("{watchers} clients are watching already; try again later");
+            return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
-        let mut answer = answer(permit);
-        answer.extensions_mut().insert(StreamingResponse);
-        Ok(answer)
+        let parts = streaming::body(reader(), self.shutdown.clone(), permit);
+        let mut response = body(StatusCode::OK, kind, parts);
+        response.extensions_mut().insert(StreamingResponse);
+        Ok(response)
     }
 
     fn ready(&self) -> Response {
@@ -207,29 +186,22 @@ impl RequestHandler {
 
     /// Rejects a request that announces a body above the limit.
     pub(super) fn too_large(announced: u64, max: u64) -> Response {
-        let text = format!("the request has a body of {announced} bytes, more than {max}");
-        with_header(
-            error(StatusCode::PAYLOAD_TOO_LARGE, &text),
-            header::CONNECTION,
-            "close",
-        )
+        let message = format!("the request has a body of {announced} bytes, more than {max}");
+        let response = error(StatusCode::PAYLOAD_TOO_LARGE, &message);
+        with_header(response, header::CONNECTION, "close")
     }
 }
 
 fn home() -> Response {
-    let text = "<a href=\"/ui/\">Moved Permanently</a>.\n\n";
-    let answer = body(
-        StatusCode::MOVED_PERMANENTLY,
-        "text/html; charset=utf-8",
-        text,
-    );
-    with_header(answer, header::LOCATION, "/ui/")
+    let link = "<a href=\"/ui/\">Moved Permanently</a>.\n\n";
+    let response = body(StatusCode::MOVED_PERMANENTLY, ui::HTML, link);
+    with_header(response, header::LOCATION, "/ui/")
 }
 
 fn page(page: &ui::Page, file: &ui::File, head: &Parts) -> Response {
-    response::unless_known(head, &page.tag(file), || {
-        let answer = body(StatusCode::OK, file.kind, page.text(file));
-        let answer = with_header(answer, header::CONTENT_SECURITY_POLICY, ui::POLICY);
-        with_header(answer, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+    response::conditional(head, &page.tag(file), || {
+        let response = body(StatusCode::OK, file.kind, page.text(file));
+        let response = with_header(response, header::CONTENT_SECURITY_POLICY, ui::POLICY);
+        with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
     })
 }

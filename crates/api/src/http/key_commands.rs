@@ -13,21 +13,11 @@ use super::{
 };
 use crate::schema::{ChangeReport, HostProblem, encode};
 
-/// Returns the change with this name in the path.
-pub(super) fn parse_change(name: &str) -> Option<KeyChange> {
-    match name {
-        "rotate" => Some(KeyChange::Rotate),
-        "finish" => Some(KeyChange::Finish),
-        "open" => Some(KeyChange::Open),
-        _ => None,
-    }
-}
-
 /// Carries out a change of the keys, and returns the hosts that do not follow it.
 pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcome {
     let Some(keys) = &api.keys else {
-        let text = "this agent was not started with SIDECAR_JOIN, so it cannot change the keys of the cluster";
-        return reject(StatusCode::NOT_FOUND, text);
+        let message = "this agent was not started with SIDECAR_JOIN, so it cannot change the keys of the cluster";
+        return reject(StatusCode::NOT_FOUND, message);
     };
     let query = Query::of(head, &["proof", "without"])?;
     let proof = query.get("proof").unwrap_or_default().to_owned();
@@ -36,10 +26,9 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
     let without = without.split(',').filter(|name| !name.is_empty());
     let without: BTreeSet<String> = without.map(str::to_owned).collect();
     let store = keys.clone();
-    let checking = tokio::task::spawn_blocking(move || store.accepts(&proof));
-    if !checking.await.unwrap_or_default() {
-        let text = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
-        return reject(StatusCode::FORBIDDEN, text);
+    if !net::task::blocking(move || store.accepts(&proof)).await {
+        let message = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
+        return reject(StatusCode::FORBIDDEN, message);
     }
     let report = change(keys, wanted, &without).await;
     let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;

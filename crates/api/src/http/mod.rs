@@ -39,7 +39,7 @@ mod v2;
 mod watch;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{
     fmt, io,
@@ -54,6 +54,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc, watch as channel},
     task::JoinSet,
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -114,7 +115,7 @@ pub struct Api {
     /// Names of the parts that are not ready yet; empty means ready.
     pub ready_rx: channel::Receiver<Vec<&'static str>>,
     /// Log of the latest changes.
-    pub journal: Arc<EventLog>,
+    pub event_log: Arc<EventLog>,
     /// Members and other known hosts.
     pub hosts: Arc<Hosts>,
     /// The data plane.
@@ -218,10 +219,7 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
     }
     drop(listener);
     let finish = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish)
-        .await
-        .is_err()
-    {
+    if timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
         tracing::debug!(left = connections.len(), "API connections cut at shutdown");
     }
 }

@@ -21,43 +21,43 @@ pub type Profiler = Arc<Mutex<()>>;
 /// Records a profile and returns it, which takes as long as the profile.
 pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Outcome {
     let Some(profiler) = &api.profiler else {
-        let text = "the profiler is off; enable it with SIDECAR_PROFILER=true";
-        return reject(StatusCode::NOT_FOUND, text);
+        let message = "the profiler is off; enable it with SIDECAR_PROFILER=true";
+        return reject(StatusCode::NOT_FOUND, message);
     };
     let Some(seconds) = seconds(head.uri.query().unwrap_or_default()) else {
-        let text = format!(
+        let message = format!(
             "seconds must be a number from 1 to {SECONDS_MAX}; the default is {SECONDS_DEFAULT}"
         );
-        return reject(StatusCode::BAD_REQUEST, text);
+        return reject(StatusCode::BAD_REQUEST, message);
     };
     let Ok(lock) = profiler.clone().try_lock_owned() else {
-        let text = "another profile is in progress; try again later";
-        return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+        let message = "another profile is in progress; try again later";
+        return reject(StatusCode::SERVICE_UNAVAILABLE, message);
     };
     let proxy = api.local.proxy().process;
-    let recorded = tokio::task::spawn_blocking(move || {
+    let recorded = net::task::blocking(move || {
         let recorded = record(proxy, seconds);
         drop(lock);
         recorded
     });
     match recorded.await {
-        Ok(Ok(profile)) => Ok(body(StatusCode::OK, "application/octet-stream", profile)),
-        Ok(Err(text)) => reject(StatusCode::NOT_IMPLEMENTED, text),
-        Err(failed) => reject(StatusCode::INTERNAL_SERVER_ERROR, failed),
+        Ok(profile) => Ok(body(StatusCode::OK, "application/octet-stream", profile)),
+        Err(message) => reject(StatusCode::NOT_IMPLEMENTED, message),
     }
 }
 
 /// Reads the requested length from a query; other parameters are ignored.
 fn seconds(query: &str) -> Option<u64> {
-    let asked = query.split('&').find_map(|it| it.strip_prefix("seconds="));
-    let seconds = asked.map_or(Ok(SECONDS_DEFAULT), str::parse).ok()?;
+    let mut pairs = query.split('&');
+    let requested = pairs.find_map(|pair| pair.strip_prefix("seconds="));
+    let seconds = requested.map_or(Ok(SECONDS_DEFAULT), str::parse).ok()?;
     (1..=SECONDS_MAX).contains(&seconds).then_some(seconds)
 }
 
 #[cfg(target_os = "linux")]
 fn record(proxy: Option<u32>, seconds: u64) -> Result<Vec<u8>, String> {
     let agent = std::process::id();
-    let proxy = proxy.filter(|it| *it != agent);
+    let proxy = proxy.filter(|proxy| *proxy != agent);
     let processes: Vec<_> = [Some(agent), proxy].into_iter().flatten().collect();
     crate::profiler::record(&processes, std::time::Duration::from_secs(seconds))
         .map_err(|error| error.to_string())
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_profile_duration_is_bounded() {
+    fn profile_duration_is_bounded() {
         for (query, expected) in [
             ("", Some(30)),
             ("seconds=5", Some(5)),

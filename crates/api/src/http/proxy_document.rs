@@ -11,17 +11,15 @@ use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 /// Returns the document.
 pub(super) fn document(plane: &PlaneStatus) -> Proxy {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
+    let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.as_str()));
+    let udp = udp.map(|(number, status)| port(*number, status, "udp"));
     Proxy {
         connections_open: plane.connections_open,
         connections_max: plane.connections_max,
         accept_failures: plane.accept_failures,
         access_lines_dropped: plane.access_lines_dropped,
-        ports: tcp
-            .map(|(number, status)| port(*number, status, status.mode.as_str()))
-            .collect(),
-        udp_ports: udp
-            .map(|(number, status)| port(*number, status, "udp"))
-            .collect(),
+        ports: tcp.collect(),
+        udp_ports: udp.collect(),
         tunnels: plane.tunnels.as_ref().map(tunnels),
     }
 }

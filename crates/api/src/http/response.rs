@@ -8,10 +8,12 @@ use axum::{
 use bytes::Bytes;
 use catalog::json;
 
+use super::documents::Content;
+
 pub(super) const JSON: &str = "application/json";
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// Marks an endless answer: its connection counts as a watcher from now on.
+/// Marks an endless response: its connection counts as a watcher from now on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamingResponse;
 
@@ -27,12 +29,12 @@ pub(super) fn reject<T>(status: StatusCode, message: impl ToString) -> Outcome<T
     Err(Rejection(status, message.to_string()))
 }
 
-/// An answer without a body.
+/// A response without a body.
 pub(super) fn empty(status: StatusCode) -> Response {
     status.into_response()
 }
 
-/// An answer with a body.
+/// A response with a body.
 pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Body>) -> Response {
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(kind))];
     (status, kind, content.into()).into_response()
@@ -40,49 +42,54 @@ pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Bo
 
 /// An error in the format of Go Sidecar.
 pub(super) fn error(status: StatusCode, message: &str) -> Response {
-    let mut document = String::from("{\"message\":");
-    json::write_text(&mut document, message);
-    document.push_str(",\"status\":\"error\"}");
+    let document = format!(r#"{{"message":{},"status":"error"}}"#, go_string(message));
     body(status, JSON, document)
 }
 
-/// An answer with JSON.
+/// Returns a JSON string, escaped as in the documents of Go Sidecar.
+pub(super) fn go_string(text: &str) -> String {
+    let mut string = String::new();
+    json::write_text(&mut string, text);
+    string
+}
+
+/// A response with JSON.
 pub(super) fn json(content: impl Into<Body>) -> Response {
     body(StatusCode::OK, JSON, content)
 }
 
 /// Adds a header. An invalid value, which may come from a request, is omitted.
-pub(super) fn with_header(mut answer: Response, name: HeaderName, value: &str) -> Response {
+pub(super) fn with_header(mut response: Response, name: HeaderName, value: &str) -> Response {
     if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::copy_from_slice(value.as_bytes())) {
-        answer.headers_mut().insert(name, value);
+        response.headers_mut().insert(name, value);
     }
-    answer
+    response
 }
 
-/// Permits pages of other origins to read an answer.
-pub(super) fn allow_any_origin(answer: Response) -> Response {
-    let answer = with_header(answer, header::ACCESS_CONTROL_ALLOW_METHODS, "GET");
-    with_header(answer, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")
+/// Permits pages of other origins to read a response.
+pub(super) fn allow_any_origin(response: Response) -> Response {
+    let response = with_header(response, header::ACCESS_CONTROL_ALLOW_METHODS, "GET");
+    with_header(response, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")
 }
 
 /// A permanent redirect.
 pub(super) fn redirect(location: &str) -> Response {
-    with_header(
-        empty(StatusCode::MOVED_PERMANENTLY),
-        header::LOCATION,
-        location,
-    )
+    let response = empty(StatusCode::MOVED_PERMANENTLY);
+    with_header(response, header::LOCATION, location)
 }
 
 /// Returns `true` if the client has the document with this entity tag (in quotes), compressed or
 /// not.
 pub(super) fn has_matching_etag(head: &Parts, tag: &str) -> bool {
-    let known = head.headers.get_all(header::IF_NONE_MATCH).iter();
-    known
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|list| list.split(','))
-        .map(|known| known.trim().trim_start_matches("W/"))
-        .any(|known| known == "*" || known == tag || known == compressed_tag(tag))
+    let mut cached = list(head, header::IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
+    cached.any(|cached| cached == "*" || cached == tag || cached == compressed_tag(tag))
+}
+
+/// Returns the elements of a header that is a list.
+fn list(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = head.headers.get_all(name).iter();
+    let values = values.filter_map(|value| value.to_str().ok());
+    values.flat_map(|list| list.split(',')).map(str::trim)
 }
 
 /// The entity tag of the compressed form: a strong tag identifies exact bytes.
@@ -90,49 +97,56 @@ fn compressed_tag(tag: &str) -> String {
     format!("{}-gzip\"", tag.trim_end_matches('"'))
 }
 
-/// The answer `304 Not Modified`.
+/// The response `304 Not Modified`.
 pub(super) fn not_modified(tag: &str) -> Response {
     with_etag(empty(StatusCode::NOT_MODIFIED), tag)
 }
 
-/// Returns the answer with its entity tag, or `304 Not Modified` if the client has it already.
-pub(super) fn unless_known(head: &Parts, tag: &str, answer: impl FnOnce() -> Response) -> Response {
+/// Returns the response with its entity tag, or `304 Not Modified` if the client has it already.
+pub(super) fn conditional(
+    head: &Parts,
+    tag: &str,
+    response: impl FnOnce() -> Response,
+) -> Response {
     if has_matching_etag(head, tag) {
         return not_modified(tag);
     }
-    with_etag(answer(), tag)
+    with_etag(response(), tag)
 }
 
 /// Adds the entity tag, and requires clients to revalidate each time.
-pub(super) fn with_etag(answer: Response, tag: &str) -> Response {
-    let answer = with_header(answer, header::CACHE_CONTROL, "no-cache");
-    with_header(answer, header::ETAG, tag)
+fn with_etag(response: Response, tag: &str) -> Response {
+    with_header(no_cache(response), header::ETAG, tag)
 }
 
 /// Returns `true` if the client accepts gzip.
 pub(super) fn accepts_gzip(head: &Parts) -> bool {
-    let accepted = head.headers.get_all(header::ACCEPT_ENCODING).iter();
-    accepted
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|list| list.split(','))
-        .any(|coding| {
-            let mut parts = coding.split(';').map(str::trim);
-            let is_gzip = parts
-                .next()
-                .is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
-            let weight = parts.find_map(|part| part.strip_prefix("q="));
-            is_gzip && weight.is_none_or(|weight| weight.parse::<f32>().is_ok_and(|it| it > 0.0))
-        })
+    list(head, header::ACCEPT_ENCODING).any(|coding| {
+        let mut parts = coding.split(';').map(str::trim);
+        let name = parts.next().unwrap_or_default();
+        let weight = parts.find_map(|part| part.strip_prefix("q="));
+        name.eq_ignore_ascii_case("gzip") && weight.unwrap_or("1").parse().unwrap_or(0.0) > 0.0
+    })
 }
 
-/// Marks the body as gzip, and changes its entity tag, if any.
-pub(super) fn mark_gzipped(mut answer: Response) -> Response {
-    let headers = answer.headers_mut();
-    headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-    let tag = headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
-    match tag.map(compressed_tag) {
-        Some(tag) => with_header(answer, header::ETAG, &tag),
-        None => answer,
+/// A response with one form of a JSON document, and with the entity tag of that form if the document has one.
+pub(super) fn encoded(content: Content, tag: Option<&str>) -> Response {
+    let mut response = json(content.bytes);
+    // Go Sidecar's plain documents have no such header.
+    if content.is_gzipped || tag.is_some() {
+        response = with_header(response, header::VARY, "Accept-Encoding");
     }
+    if content.is_gzipped {
+        response = with_header(response, header::CONTENT_ENCODING, "gzip");
+    }
+    match tag {
+        Some(tag) if content.is_gzipped => with_etag(response, &compressed_tag(tag)),
+        Some(tag) => with_etag(response, tag),
+        None => response,
+    }
+}
+
+/// Requires clients to revalidate each time.
+pub(super) fn no_cache(response: Response) -> Response {
+    with_header(response, header::CACHE_CONTROL, "no-cache")
 }

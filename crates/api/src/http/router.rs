@@ -8,8 +8,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use keys::change::KeyChange;
 
 use super::{
-    commands::ApiVersion,
-    key_commands::parse_change,
+    commands::{ApiVersion, DrainCommand},
     ui,
     v2::{self, V2Endpoint},
 };
@@ -27,24 +26,14 @@ pub(super) enum ApiEndpoint {
     Servers,
     /// Services by name, with members.
     Services,
-    /// One service.
-    OneService {
-        /// Its name.
-        name: String,
-    },
+    /// One service, by name.
+    OneService(String),
     /// The whole state.
     State,
     /// A stream of documents: one now, and one after each change.
     Watch,
     /// Drains or undrains an instance of this host.
-    Drain {
-        /// Its ID.
-        id: String,
-        /// `true` to undrain.
-        undrain: bool,
-        /// API version of the command.
-        api_version: ApiVersion,
-    },
+    Drain(DrainCommand),
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
     /// A CORS preflight request.
@@ -56,11 +45,8 @@ pub(super) enum ApiEndpoint {
     },
     /// A request below `/api/v2`.
     V2(V2Endpoint),
-    /// Envoy's v1 API: the instances of a service at a ServicePort.
-    EnvoyRegistration {
-        /// Expected as `NAME:PORT`; not validated.
-        service: String,
-    },
+    /// Envoy's v1 API: the instances of a service at a ServicePort, expected as `NAME:PORT`.
+    EnvoyRegistration(String),
     /// Envoy's v1 API: all services at their ServicePorts.
     EnvoyClusters,
     /// Envoy's v1 API: the listeners.
@@ -98,7 +84,17 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     let get = |target| check_method(&[Method::GET], method, target);
     // Paths that Go Sidecar does not have, and those of its file server, answer HEAD too.
     let read = |target| check_method(&[Method::GET, Method::HEAD], method, target);
-    match segments.as_slice() {
+    let post = |target| check_method(&[Method::POST], method, target);
+    let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
+    let drain = |id, order, api_version| {
+        let (id, undrain) = (decode(id)?, order == "undrain");
+        post(ApiEndpoint::Drain(DrainCommand {
+            id,
+            undrain,
+            api_version,
+        }))
+    };
+    match *segments {
         [""] => get(ApiEndpoint::Home),
         ["ui"] | ["ui", ""] => read(ApiEndpoint::Ui(ui::page())),
         ["ui", "index.html"] => read(ApiEndpoint::UiByName),
@@ -108,26 +104,23 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["metrics"] => read(ApiEndpoint::Metrics),
         ["health"] => read(ApiEndpoint::Health),
         ["ready"] => read(ApiEndpoint::Ready),
-        ["v1", "registration", service] => get(ApiEndpoint::EnvoyRegistration {
-            service: percent_decode(service).ok_or(RouteError::NotFound)?,
-        }),
+        ["v1", "registration", service] => get(ApiEndpoint::EnvoyRegistration(decode(service)?)),
         ["v1", file] if !file.is_empty() && method == Method::OPTIONS => Ok(ApiEndpoint::Preflight),
         // Cluster and node in the path are ignored.
         ["v1", "clusters"] | ["v1", "clusters", _, _] => get(ApiEndpoint::EnvoyClusters),
         ["v1", "listeners"] | ["v1", "listeners", _, _] => get(ApiEndpoint::EnvoyListeners),
         ["api", "services", id, order @ ("drain" | "undrain")] => {
-            command(method, id, order, ApiVersion::Legacy)
+            drain(id, order, ApiVersion::Legacy)
         }
         ["api", "v2", "instances", id, order @ ("drain" | "undrain")]
             if *method == Method::POST =>
         {
-            command(method, id, order, ApiVersion::V2)
+            drain(id, order, ApiVersion::V2)
         }
-        ["api", "v2", "gossip-keys", change] => {
-            let change = parse_change(change).ok_or(RouteError::NotFound)?;
-            check_method(&[Method::POST], method, ApiEndpoint::ChangeKeys(change))
-        }
-        ["api", "v2", rest @ ..] if !rest.is_empty() => {
+        ["api", "v2", "gossip-keys", "rotate"] => post(ApiEndpoint::ChangeKeys(KeyChange::Rotate)),
+        ["api", "v2", "gossip-keys", "finish"] => post(ApiEndpoint::ChangeKeys(KeyChange::Finish)),
+        ["api", "v2", "gossip-keys", "open"] => post(ApiEndpoint::ChangeKeys(KeyChange::Open)),
+        ["api", "v2", ref rest @ ..] if !rest.is_empty() => {
             let v2_endpoint = v2::resolve(rest, percent_decode).ok_or(RouteError::NotFound)?;
             read(ApiEndpoint::V2(v2_endpoint))
         }
@@ -142,30 +135,15 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     }
 }
 
-fn command(
-    method: &Method,
-    id: &str,
-    order: &str,
-    api_version: ApiVersion,
-) -> Result<ApiEndpoint, RouteError> {
-    let target = ApiEndpoint::Drain {
-        id: percent_decode(id).ok_or(RouteError::NotFound)?,
-        undrain: order == "undrain",
-        api_version,
-    };
-    check_method(&[Method::POST], method, target)
-}
-
 fn check_method(
     methods: &[Method],
     method: &Method,
     target: ApiEndpoint,
 ) -> Result<ApiEndpoint, RouteError> {
-    if methods.contains(method) {
-        Ok(target)
-    } else {
-        Err(RouteError::MethodNotAllowed)
-    }
+    let is_allowed = methods.contains(method);
+    is_allowed
+        .then_some(target)
+        .ok_or(RouteError::MethodNotAllowed)
 }
 
 /// Documents that exist both below `/api` and, for old clients, at the root.
@@ -176,9 +154,8 @@ fn document(file: &str) -> Option<ApiEndpoint> {
     match file.split_once('.')? {
         ("services", "json") => Some(ApiEndpoint::Services),
         ("state", "json") => Some(ApiEndpoint::State),
-        ("services", _) => Some(ApiEndpoint::UnknownExtension { cross_origin: true }),
-        ("state", _) => Some(ApiEndpoint::UnknownExtension {
-            cross_origin: false,
+        (name @ ("services" | "state"), _) => Some(ApiEndpoint::UnknownExtension {
+            cross_origin: name == "services",
         }),
         _ => None,
     }
@@ -192,9 +169,7 @@ fn one_service(file: &str) -> Option<ApiEndpoint> {
         return None;
     }
     Some(match extension {
-        "json" => ApiEndpoint::OneService {
-            name: name.to_owned(),
-        },
+        "json" => ApiEndpoint::OneService(name.to_owned()),
         _ => ApiEndpoint::UnknownExtension { cross_origin: true },
     })
 }
@@ -222,20 +197,14 @@ fn percent_decode(segment: &str) -> Option<String> {
 fn canonical_path(segments: &[&str]) -> Option<String> {
     let (last, inner) = segments.split_last()?;
     let unclean = |segment: &str| matches!(segment, "." | "..");
-    if !inner
-        .iter()
-        .any(|segment| segment.is_empty() || unclean(segment))
-        && !unclean(last)
-    {
+    if !inner.contains(&"") && !segments.iter().any(|segment| unclean(segment)) {
         return None;
     }
     let mut kept: Vec<&str> = Vec::new();
     for segment in segments {
         match *segment {
             "" | "." => {}
-            ".." => {
-                kept.pop();
-            }
+            ".." => kept.truncate(kept.len().saturating_sub(1)),
             segment => kept.push(segment),
         }
     }
@@ -254,77 +223,49 @@ mod tests {
         resolve(&Method::GET, path)
     }
 
-    fn one(name: &str) -> Result<ApiEndpoint, RouteError> {
-        Ok(ApiEndpoint::OneService { name: name.into() })
-    }
-
     #[test]
-    fn service_names_may_contain_dots_and_encoded_slashes() {
-        assert_eq!(get("/api/services/web.json"), one("web"));
-        assert_eq!(get("/api/services/web.v2.json"), one("web.v2"));
-        assert_eq!(get("/api/services/acme%2Fweb%3a1.json"), one("acme/web:1"));
-        assert_eq!(get("/api/services/gr%C3%BCn.json"), one("grün"));
-        for broken in ["%", "%4", "%zz", "%ff"] {
-            assert_eq!(
-                get(&format!("/api/services/{broken}.json")),
-                Err(RouteError::NotFound),
-                "{broken}"
-            );
+    fn path_segments_are_decoded() {
+        let one = |name: &str| ApiEndpoint::OneService(name.into());
+        let service = V2Endpoint::Service("acme/web:1".into());
+        let instance = V2Endpoint::Instance("web 01".into(), "0f".into());
+        for (path, endpoint) in [
+            ("/api/services/web.json", one("web")),
+            ("/api/services/web.v2.json", one("web.v2")),
+            ("/api/services/acme%2Fweb%3a1.json", one("acme/web:1")),
+            ("/api/services/gr%C3%BCn.json", one("grün")),
+            ("/api/v2/services/acme%2Fweb%3a1", ApiEndpoint::V2(service)),
+            ("/api/v2/instances/web%2001/0f", ApiEndpoint::V2(instance)),
+        ] {
+            assert_eq!(get(path), Ok(endpoint), "{path}");
         }
-        assert_eq!(get("/api/services/web"), Err(RouteError::NotFound));
-        assert_eq!(get("/api/services/.json"), Err(RouteError::NotFound));
-    }
-
-    #[test]
-    fn v2_path_segments_are_decoded() {
-        let service = V2Endpoint::Service {
-            name: "acme/web:1".into(),
-        };
-        let path = "/api/v2/services/acme%2Fweb%3a1";
-        assert_eq!(get(path), Ok(ApiEndpoint::V2(service)));
-        let instance = V2Endpoint::Instance {
-            hostname: "web 01".into(),
-            id: "0f".into(),
-        };
-        assert_eq!(
-            resolve(&Method::HEAD, "/api/v2/instances/web%2001/0f"),
-            Ok(ApiEndpoint::V2(instance))
-        );
+        for file in ["%.json", "%4.json", "%zz.json", "%ff.json", "web", ".json"] {
+            let path = format!("/api/services/{file}");
+            assert_eq!(get(&path), Err(RouteError::NotFound), "{path}");
+        }
     }
 
     #[test]
     fn envoy_v1_paths_are_resolved() {
-        let registration = |service: &str| {
-            Ok(ApiEndpoint::EnvoyRegistration {
-                service: service.into(),
-            })
-        };
-        assert_eq!(get("/v1/registration/web:80"), registration("web:80"));
-        assert_eq!(get("/v1/registration/a%3Ab:80"), registration("a:b:80"));
-        for path in ["/v1/clusters", "/v1/clusters/lab/node"] {
-            assert_eq!(get(path), Ok(ApiEndpoint::EnvoyClusters));
+        let registration = |service: &str| ApiEndpoint::EnvoyRegistration(service.into());
+        for (path, endpoint) in [
+            ("/v1/registration/web:80", registration("web:80")),
+            ("/v1/registration/a%3Ab:80", registration("a:b:80")),
+            ("/v1/clusters", ApiEndpoint::EnvoyClusters),
+            ("/v1/clusters/lab/node", ApiEndpoint::EnvoyClusters),
+            ("/v1/listeners", ApiEndpoint::EnvoyListeners),
+            ("/v1/listeners/lab/node", ApiEndpoint::EnvoyListeners),
+        ] {
+            assert_eq!(get(path), Ok(endpoint), "{path}");
         }
-        for path in ["/v1/listeners", "/v1/listeners/lab/node"] {
-            assert_eq!(get(path), Ok(ApiEndpoint::EnvoyListeners));
-        }
-        assert_eq!(
-            resolve(&Method::OPTIONS, "/v1/clusters"),
-            Ok(ApiEndpoint::Preflight)
-        );
-        assert_eq!(get("/v1/clusters/lab"), Err(RouteError::NotFound));
-        let refusal = resolve(&Method::POST, "/v1/clusters");
-        assert_eq!(refusal, Err(RouteError::MethodNotAllowed));
     }
 
     #[test]
     fn legacy_paths_resolve_to_the_same_endpoints() {
-        for path in [
-            "/services.json",
-            "/state.json",
-            "/watch",
-            "/services.xml",
-            "/state.tar.gz",
-        ] {
+        let documents = ["/services.json", "/state.json", "/watch"];
+        for path in documents
+            .into_iter()
+            .chain(["/services.xml", "/state.tar.gz"])
+        {
             assert_eq!(get(path), get(&format!("/api{path}")), "{path}");
             assert!(get(path).is_ok(), "{path}");
         }
@@ -344,6 +285,9 @@ mod tests {
             (Method::GET, "/api/anything", MethodNotAllowed),
             (Method::POST, "/api/v2/services", MethodNotAllowed),
             (Method::GET, "/api/v2", MethodNotAllowed),
+            (Method::POST, "/v1/clusters", MethodNotAllowed),
+            (Method::GET, "/v1/clusters/lab", NotFound),
+            (Method::POST, "/api/v2/gossip-keys/other", NotFound),
             (Method::GET, "/api/v2/", NotFound),
             (Method::GET, "/api/v2/services/", NotFound),
             (Method::GET, "/api/v2/services/a/b", NotFound),
@@ -356,10 +300,9 @@ mod tests {
         ] {
             assert_eq!(resolve(&method, path), Err(refusal), "{method} {path}");
         }
-        assert_eq!(
-            resolve(&Method::OPTIONS, "/api/other"),
-            Ok(ApiEndpoint::Preflight)
-        );
+        for path in ["/api/other", "/v1/clusters"] {
+            assert_eq!(resolve(&Method::OPTIONS, path), Ok(ApiEndpoint::Preflight));
+        }
         assert_eq!(resolve(&Method::HEAD, "/health"), Ok(ApiEndpoint::Health));
         for (path, undrain, api_version) in [
             ("/api/services/0f/drain", false, ApiVersion::Legacy),
@@ -367,12 +310,12 @@ mod tests {
             ("/api/v2/instances/0f/drain", false, ApiVersion::V2),
             ("/api/v2/instances/0%66/undrain", true, ApiVersion::V2),
         ] {
-            let drain = ApiEndpoint::Drain {
+            let drain = DrainCommand {
                 id: "0f".into(),
                 undrain,
                 api_version,
             };
-            assert_eq!(resolve(&Method::POST, path), Ok(drain), "{path}");
+            assert_eq!(resolve(&Method::POST, path), Ok(ApiEndpoint::Drain(drain)));
         }
     }
 

@@ -7,15 +7,10 @@ use crate::schema;
 
 /// Returns the document.
 pub fn document(routes: &Routes) -> schema::Routes {
-    let udp = routes.udp.iter();
+    let (tcp, udp) = (routes.served(), routes.udp.iter());
     schema::Routes {
-        routes: routes
-            .served()
-            .map(|(port, served)| route(port, served, served.mode.as_str()))
-            .collect(),
-        udp_routes: udp
-            .map(|(port, served)| route(*port, served, "udp"))
-            .collect(),
+        routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.as_str()))),
+        udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, "udp"))),
         excluded: routes.excluded.iter().map(exclusion).collect(),
     }
 }

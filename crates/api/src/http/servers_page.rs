@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_matches_the_recording() {
+    fn page_matches_the_recording() {
         let snapshot = recorded_state("api-state.json");
         assert_eq!(
             page(&snapshot, at("2026-11-22T07:34:04.9Z")),

@@ -5,15 +5,30 @@ use std::convert::Infallible;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
 
 /// Source of the parts of a body.
-pub(super) trait Reader: Sized + Send + 'static {
+pub(super) trait Reader: Send + 'static {
     /// Waits for the next part. `None` ends the body.
-    fn next(self) -> impl Future<Output = Option<(Bytes, Self)>> + Send;
+    fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
-/// A body of all parts of a reader. Each part is requested after the previous one was taken.
-pub(super) fn body<R: Reader>(reader: R) -> Body {
-    let parts = stream::unfold(reader, R::next);
-    Body::from_stream(parts.map(Ok::<_, Infallible>).fuse())
+/// A body of all parts of a reader, which holds a watcher permit. Each part is requested after the previous one was
+/// taken. After `shutdown`, the body ends when no part is ready.
+pub(super) fn body(
+    reader: impl Reader,
+    shutdown: CancellationToken,
+    permit: OwnedSemaphorePermit,
+) -> Body {
+    let state = (reader, shutdown, permit);
+    let parts = stream::unfold(state, |(mut reader, shutdown, permit)| async {
+        let part = tokio::select! {
+            biased;
+            part = reader.next() => part?,
+            () = shutdown.cancelled() => return None,
+        };
+        Some((Ok::<_, Infallible>(part), (reader, shutdown, permit)))
+    });
+    Body::from_stream(parts.fuse())
 }

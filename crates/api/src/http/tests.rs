@@ -1,23 +1,27 @@
 //! Tests of the API from the client's side: a real server on a loopback port against recorded
 //! answers, and single connections with virtual time for timeouts.
 
-mod commanding;
-mod described;
+mod commands;
+mod description;
 mod events;
 mod openapi;
 mod recorded;
+mod streams;
 mod v2;
-mod waiting;
-mod watching;
+mod wait;
 
 use std::{fs, path::PathBuf, sync::Arc};
 
-use axum::http::{Request, request::Parts};
+use axum::{
+    body::{BodyDataStream, to_bytes},
+    http::{HeaderMap, Request, request::Parts},
+};
 use catalog::{
     Author, Change, Now, Port, Service, Snapshot, State, Status, Timestamp, Upkeep, json,
 };
+use futures_util::{FutureExt as _, StreamExt as _};
 use memberlist::Member;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -28,11 +32,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{handlers::RequestHandler, *};
 use cluster::registry::{DrainOrder, DrainOutcome, DrainRequest, RoutingRequest};
-use health::Checks;
+use health::{CheckEvidence, CheckStatus, Checks};
 use proxy::{
     builtin::PlaneStatus,
-    haproxy::HaproxyStatus,
-    plane::{Report, Reports, Served},
+    plane::{Report, Reports},
 };
 use routes::Routes;
 
@@ -45,7 +48,8 @@ pub(super) fn vector(file: &str) -> String {
 }
 
 fn merged(records: Vec<Service>) -> Snapshot {
-    let wall = records.iter().map(|record| record.updated).max().unwrap();
+    let wall = records.iter().map(|record| record.updated).max();
+    let wall = wall.unwrap_or(Timestamp::EPOCH);
     let now = Now {
         wall,
         monotonic: Instant::now(),
@@ -85,10 +89,8 @@ fn recorded_services(file: &str) -> Snapshot {
         records.map(|record| json::decode_service(record.to_string().as_bytes()).unwrap());
     let mut snapshot = merged(records.collect());
     if let Some(members) = document["ClusterMembers"].as_object() {
-        snapshot.members = members
-            .keys()
-            .map(|name| (Arc::from(name.as_str()), Upkeep::Refresh))
-            .collect();
+        let member = |name: &String| (Arc::from(name.as_str()), Upkeep::Refresh);
+        snapshot.members = members.keys().map(member).collect();
     }
     snapshot
 }
@@ -104,9 +106,8 @@ struct Agent {
     routing_rx: mpsc::Receiver<RoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     reports: Reports,
-    checks_tx: watch::Sender<Checks>,
     changes_tx: broadcast::Sender<Change>,
-    journal: Arc<EventLog>,
+    epoch: String,
 }
 
 impl Agent {
@@ -136,22 +137,60 @@ impl Agent {
         });
     }
 
-    /// Publishes a change of an instance as the writer does: first the snapshot, then the change.
-    fn tell(&self, service: Service, previous: Status) {
+    /// Publishes a new instance as the writer does: first the snapshot, then the change.
+    fn announce(&self, status: Status) {
         self.publish(|snapshot| snapshot.changes += 1);
+        let service = Arc::new(instance("web-01", "0f", status, 1));
         let change = Change {
             time: service.updated,
-            service: Arc::new(service),
-            previous,
+            service,
+            previous: Status::Unknown,
             derived: false,
         };
-        // Fails if the journal has ended, which the test will detect.
-        let _ = self.changes_tx.send(change);
+        self.changes_tx.send(change).unwrap();
+    }
+
+    /// Waits until the event log has taken all changes.
+    async fn recorded(&self) {
+        while !self.changes_tx.is_empty() {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the ID of a change.
+    fn id(&self, number: usize) -> String {
+        format!("{}-{number}", self.epoch)
     }
 }
 
+/// The passed check of an instance of `web`, by the ID of the instance.
+pub(crate) fn passed_check(id: &str) -> std::collections::BTreeMap<String, CheckStatus> {
+    let check = CheckStatus {
+        service: "web".to_owned(),
+        kind: "HttpGet".into(),
+        args: "http://:1/".to_owned(),
+        notices: Vec::new(),
+        interval_ms: 3000,
+        timeout_ms: 2999,
+        rise: 1,
+        fall: 1,
+        status: Status::Alive,
+        in_a_row: 1,
+        last: Some(CheckEvidence {
+            healthy: true,
+            at: "2026-02-03T09:16:02Z".to_owned(),
+            ended: tokio::time::Instant::now(),
+            took: Duration::from_millis(20),
+            summary: "status 200".to_owned(),
+            output: String::new(),
+        }),
+        damped: None,
+    };
+    [(id.to_owned(), check)].into()
+}
+
 /// An instance with its timestamp at second `updated` of 2026-02-03 09:15.
-fn instance(hostname: &str, id: &str, status: Status, updated: u8) -> Service {
+pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) -> Service {
     let time = format!("2026-02-03T09:15:{updated:02}Z").parse().unwrap();
     Service {
         id: id.into(),
@@ -185,16 +224,19 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let (drain_tx, drain_rx) = mpsc::channel(4);
     let (routing_tx, routing_rx) = mpsc::channel(4);
     let hosts = Arc::new(Hosts::new(views_rx.clone(), members_rx));
-    let journal = Arc::new(EventLog::starting_now());
+    let event_log = Arc::new(EventLog::starting_now());
     let (changes_tx, changes_rx) = broadcast::channel(8);
-    tokio::spawn(journal.clone().run(changes_rx, hosts.clone()));
-    let (checks_tx, checks_rx) = watch::channel(Checks::default());
+    tokio::spawn(event_log.clone().run(changes_rx));
+    let mut local = LocalStatus::idle();
+    let (by_instance, results) = (passed_check("0f"), Default::default());
+    local.checks_rx = watch::channel(Checks {
+        by_instance,
+        results,
+    })
+    .1;
     let api = Api {
         views_rx,
-        local: LocalStatus {
-            checks_rx,
-            ..LocalStatus::idle()
-        },
+        local,
         envoy_v1: EnvoyV1 {
             bind: "192.168.168.168".parse().unwrap(),
             use_hostnames: false,
@@ -208,7 +250,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         tls: None,
         metrics: Arc::new(|| "sidecar_up 1\n".to_owned()),
         ready_rx,
-        journal: journal.clone(),
+        event_log,
         hosts,
         proxy: Plane {
             plane: "builtin".to_owned(),
@@ -221,22 +263,22 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         encrypted: Arc::new(|| true),
         keys: None,
     };
-    let reports = api.local.planes.clone();
     tokio::spawn(poll_status(api.clone()));
-    (
-        api,
-        Agent {
-            views_tx,
-            ready_tx,
-            drain_rx,
-            routing_rx,
-            members_tx,
-            reports,
-            checks_tx,
-            changes_tx,
-            journal,
-        },
-    )
+    let agent = Agent {
+        views_tx,
+        ready_tx,
+        drain_rx,
+        routing_rx,
+        members_tx,
+        reports: api.local.planes.clone(),
+        changes_tx,
+        epoch: api.event_log.epoch.clone(),
+    };
+    (api, agent)
+}
+
+fn empty() -> Snapshot {
+    Snapshot::empty("web-01", "lab")
 }
 
 fn handler(snapshot: Snapshot) -> (Arc<RequestHandler>, Agent) {
@@ -245,18 +287,109 @@ fn handler(snapshot: Snapshot) -> (Arc<RequestHandler>, Agent) {
     (Arc::new(handler), agent)
 }
 
-fn head(method: &str, path: &str, headers: &[(&str, &str)]) -> Parts {
+/// A request from this host.
+pub(super) fn head(method: &str, path: &str, headers: &[(&str, &str)]) -> Parts {
     let mut request = Request::builder().method(method).uri(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
     let mut head = request.body(()).unwrap().into_parts().0;
-    let here = (std::net::Ipv4Addr::LOCALHOST, 7777).into();
-    head.extensions.insert(ClientAddresses {
-        peer: here,
-        local: here,
-    });
+    let here = ([127, 0, 0, 1], 7777).into();
+    let (peer, local) = (here, here);
+    head.extensions.insert(ClientAddresses { peer, local });
     head
+}
+
+/// A complete response.
+struct Reply {
+    status: u16,
+    headers: HeaderMap,
+    bytes: bytes::Bytes,
+}
+
+impl Reply {
+    fn text(&self) -> &str {
+        str::from_utf8(&self.bytes).unwrap()
+    }
+
+    fn json(&self) -> Value {
+        serde_json::from_slice(&self.bytes).unwrap()
+    }
+
+    /// Empty if the header is missing.
+    fn header(&self, name: &str) -> &str {
+        self.headers
+            .get(name)
+            .map_or("", |value| value.to_str().unwrap())
+    }
+
+    #[track_caller]
+    fn assert_error(&self, status: u16, fragment: &str) {
+        let error = self.json();
+        assert_eq!((self.status, &error["status"]), (status, &json!("error")));
+        let message = error["message"].as_str().unwrap();
+        assert!(message.contains(fragment), "{message}");
+    }
+}
+
+impl RequestHandler {
+    async fn send(&self, request: Parts) -> Reply {
+        let (head, body) = self.handle(&request).await.into_parts();
+        let (status, headers) = (head.status.as_u16(), head.headers);
+        let bytes = to_bytes(body, 1 << 20).await.unwrap();
+        Reply {
+            status,
+            headers,
+            bytes,
+        }
+    }
+
+    async fn get(&self, path: &str) -> Reply {
+        self.send(head("GET", path, &[])).await
+    }
+
+    async fn get_with(&self, path: &str, name: &str, value: &str) -> Reply {
+        self.send(head("GET", path, &[(name, value)])).await
+    }
+
+    async fn document(&self, path: &str) -> Value {
+        let reply = self.get(path).await;
+        assert_eq!(reply.status, 200, "{path}");
+        reply.json()
+    }
+
+    async fn open(&self, path: &str, headers: &[(&str, &str)]) -> Stream {
+        let response = self.handle(&head("GET", path, headers)).await;
+        assert_eq!(response.status(), 200, "{path}");
+        Stream(response.into_body().into_data_stream())
+    }
+}
+
+/// An endless body.
+struct Stream(BodyDataStream);
+
+impl Stream {
+    async fn part(&mut self) -> String {
+        let part = timeout(Duration::from_secs(60), self.0.next()).await;
+        String::from_utf8(part.unwrap().unwrap().unwrap().into()).unwrap()
+    }
+
+    fn is_silent(&mut self) -> bool {
+        tokio::task::unconstrained(self.0.next())
+            .now_or_never()
+            .is_none()
+    }
+}
+
+/// Returns the values at these paths of a document, such as `ports/0/ip`.
+fn pick<const N: usize>(document: &Value, paths: [&str; N]) -> Value {
+    let value = |path| document.pointer(&format!("/{path}")).expect(path).clone();
+    Value::from_iter(paths.map(value))
+}
+
+/// Returns one field of each element of a list.
+fn column(list: &Value, key: &str) -> Value {
+    Value::from_iter(list.as_array().unwrap().iter().map(|row| row[key].clone()))
 }
 
 /// A running server.
@@ -270,9 +403,7 @@ struct Server {
 impl Server {
     async fn start(snapshot: Snapshot) -> Self {
         let (api, agent) = api(snapshot);
-        let listener = TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, 0))
-            .await
-            .unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let task = tokio::spawn(serve(listener, api, stop.clone()));
@@ -291,26 +422,13 @@ impl Server {
     }
 
     /// Sends one request and returns the header lines and the body.
-    async fn ask(&self, request_line: &str, headers: &str) -> (Vec<String>, String) {
-        let request = format!(
-            "{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n{headers}\r\n",
-            self.address
-        );
-        let mut stream = self.connect(&request).await;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        (
-            head.split("\r\n").map(str::to_owned).collect(),
-            body.to_owned(),
-        )
+    async fn request(&self, line: &str, headers: &str) -> (Vec<String>, String) {
+        let host = self.address;
+        let request =
+            format!("{line} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{headers}\r\n");
+        let (mut stream, mut response) = (self.connect(&request).await, String::new());
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.lines().map(str::to_owned).collect(), body.to_owned())
     }
-}
-
-async fn body_text(answer: axum::response::Response) -> String {
-    let bytes = axum::body::to_bytes(answer.into_body(), 1 << 20)
-        .await
-        .unwrap();
-    String::from_utf8(bytes.to_vec()).unwrap()
 }

@@ -73,13 +73,10 @@ impl Tls {
                 let _ = stream.shutdown().await;
                 return None;
             }
-            match TlsAcceptor::from(config).accept(stream).await {
-                Ok(stream) => Some(stream),
-                Err(error) => {
-                    debug!(%error, "TLS with an API client failed");
-                    None
-                }
-            }
+            let accepted = TlsAcceptor::from(config).accept(stream).await;
+            accepted
+                .inspect_err(|error| debug!(%error, "TLS with an API client failed"))
+                .ok()
         };
         tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
@@ -102,10 +99,7 @@ impl Follower {
         loop {
             watcher.changed().await;
             let wanted = files.clone();
-            let Ok(loaded) = tokio::task::spawn_blocking(move || load(&wanted)).await else {
-                continue;
-            };
-            match loaded {
+            match net::task::blocking(move || load(&wanted)).await {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));
@@ -168,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_other_programs_are_loaded_with_names_in_any_encoding() {
+    fn loads_pem_files_with_non_utf8_attributes() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, label: &str, der: &[u8]| {
             let path = directory.path().join(name);

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use net::fnv1a;
 
-const HTML: &str = "text/html; charset=utf-8";
+pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
@@ -58,9 +58,8 @@ impl Page {
 
     /// Hash of all files.
     fn version(&self) -> u64 {
-        *self
-            .version
-            .get_or_init(|| fnv1a(FILES.iter().flat_map(|file| self.text(file))))
+        let hash = || fnv1a(FILES.iter().flat_map(|file| self.text(file)));
+        *self.version.get_or_init(hash)
     }
 
     /// Returns the content of a file.
@@ -77,13 +76,13 @@ impl Page {
 }
 
 fn replacements(directory: &Path) -> BTreeMap<&'static str, Bytes> {
-    let mut found = BTreeMap::new();
+    let mut replacements = BTreeMap::new();
     for file in FILES {
         let path = directory.join(file.name);
         match read(&path) {
             Ok(bytes) => {
                 info!(path = %path.display(), "this file replaces the built-in file of the page");
-                found.insert(file.name, bytes);
+                replacements.insert(file.name, bytes);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -93,7 +92,7 @@ fn replacements(directory: &Path) -> BTreeMap<&'static str, Bytes> {
             }
         }
     }
-    found
+    replacements
 }
 
 fn read(path: &Path) -> io::Result<Bytes> {
@@ -166,20 +165,20 @@ mod tests {
     const BYTES_MAX: usize = 260 * 1024;
 
     #[test]
-    fn the_page_is_small_and_all_files_are_embedded() {
+    fn page_is_small_and_all_files_are_embedded() {
         let bytes: usize = FILES.iter().map(|file| file.text.len()).sum();
         assert!(bytes <= BYTES_MAX, "{bytes} bytes");
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
-        let there: BTreeSet<_> = fs::read_dir(dir)
+        let present: BTreeSet<_> = fs::read_dir(dir)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         let embedded = FILES.iter().map(|file| file.name.to_owned()).collect();
-        assert_eq!(there, embedded);
+        assert_eq!(present, embedded);
     }
 
     #[test]
-    fn the_page_has_no_external_requests_and_no_markup_from_text() {
+    fn page_has_no_external_requests_or_markup_injection() {
         for file in FILES {
             for foreign in [
                 "http-equiv",

@@ -7,66 +7,47 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio_util::sync::CancellationToken;
+use routes::View;
+use tokio::sync::watch;
 
 use super::{
     documents::{DocumentCache, DocumentKind},
-    streaming::{self, Reader},
+    streaming::Reader,
 };
-use routes::View;
 
-/// Returns the body of the answer, which ends when the agent stops. `by_service=false` selects the whole state.
-pub(super) fn stream(
-    query: &str,
-    document_cache: Arc<DocumentCache>,
-    shutdown: CancellationToken,
-    permit: OwnedSemaphorePermit,
-) -> Body {
-    let views_rx = document_cache.subscribe();
-    let kind = match query.split('&').any(|pair| pair == "by_service=false") {
-        true => DocumentKind::State,
-        false => DocumentKind::ByName,
-    };
-    streaming::body(Watcher {
-        kind,
-        document_cache,
-        views_rx,
-        seen: None,
-        shutdown,
-        _permit: permit,
-    })
-}
-
-struct Watcher {
+pub(super) struct Watcher {
     kind: DocumentKind,
     document_cache: Arc<DocumentCache>,
     views_rx: watch::Receiver<Arc<View>>,
     /// Change count of the last document sent.
-    seen: Option<u64>,
-    shutdown: CancellationToken,
-    /// Watcher permit of this client.
-    _permit: OwnedSemaphorePermit,
+    sent: Option<u64>,
+}
+
+impl Watcher {
+    /// `by_service=false` in the query selects the whole state.
+    pub(super) fn new(query: &str, document_cache: &Arc<DocumentCache>) -> Self {
+        Self {
+            kind: match query.split('&').any(|pair| pair == "by_service=false") {
+                true => DocumentKind::State,
+                false => DocumentKind::ByName,
+            },
+            document_cache: document_cache.clone(),
+            views_rx: document_cache.views_rx.clone(),
+            sent: None,
+        }
+    }
 }
 
 impl Reader for Watcher {
-    /// Waits for a change that the client has not received. `None` when the agent stops.
-    async fn next(mut self) -> Option<(Bytes, Self)> {
-        loop {
-            // Marked as seen before reading, so that a later publication wakes this task again.
-            self.views_rx.mark_unchanged();
-            if self.seen != Some(self.document_cache.latest().snapshot.changes) {
-                // The document may be of a newer snapshot than the one checked above.
-                let (documents, document, _) = self.document_cache.get(self.kind, false).await;
-                self.seen = Some(documents.snapshot.changes);
-                return Some((document, self));
-            }
-            tokio::select! {
-                () = self.shutdown.cancelled() => return None,
-                changed = self.views_rx.changed() => changed.ok()?,
-            }
+    /// Waits for a change that the client has not received.
+    async fn next(&mut self) -> Option<Bytes> {
+        while self.sent == Some(self.document_cache.latest().snapshot.changes) {
+            self.views_rx.changed().await.ok()?;
         }
+        // The document may be of a newer snapshot than the one checked above.
+        let (documents, content) = self.document_cache.get(self.kind, false).await;
+        self.sent = Some(documents.snapshot.changes);
+        Some(content.bytes)
     }
 }

@@ -14,7 +14,11 @@ impl Metrics {
         text.help("Connected Envoys.")
             .gauge("sidecar_envoy_streams")
             .value(envoy.streams.len());
-        let unsettled = envoy.streams.iter().filter(|it| !it.settled).count();
+        let unsettled = envoy
+            .streams
+            .iter()
+            .filter(|stream| !stream.settled)
+            .count();
         text.help("Connected Envoys that have not accepted all current resources.")
             .gauge("sidecar_envoy_streams_unsettled")
             .value(unsettled);
@@ -30,7 +34,7 @@ impl Metrics {
             .gauge("sidecar_envoy_rejected")
             .each(&kinds, |kind| {
                 let rejected = envoy.rejected.iter();
-                rejected.filter(|it| it.kind == *kind).count()
+                rejected.filter(|rejection| rejection.kind == *kind).count()
             });
         text.help("Responses sent to Envoys.")
             .counter("sidecar_envoy_responses_total")

@@ -35,19 +35,22 @@ impl Metrics {
         text.help("Duration of the last change.")
             .gauge("sidecar_kernel_last_apply_seconds")
             .value(kernel.last_apply.as_secs_f64());
-        let tcp = kernel.ports.iter().map(|it| (it, ""));
-        let udp = kernel.udp_ports.iter().map(|it| (it, UDP));
+        let tcp = kernel.ports.iter().map(|port| (port, ""));
+        let udp = kernel.udp_ports.iter().map(|port| (port, UDP));
         let endpoints = tcp.chain(udp).flat_map(|((service_port, port), protocol)| {
             let service = label(&port.service);
-            port.endpoints.iter().map(move |it| {
+            port.endpoints.iter().map(move |endpoint| {
                 let port = format!("service_port=\"{service_port}\",service=\"{service}\"");
-                (format!("{port},endpoint=\"{}\"{protocol}", it.address), it)
+                (
+                    format!("{port},endpoint=\"{}\"{protocol}", endpoint.address),
+                    endpoint,
+                )
             })
         });
         let endpoints: Vec<_> = endpoints.collect();
         text.help("Connections to an endpoint.")
             .counter("sidecar_kernel_connections_total")
-            .each(&endpoints, |it| it.connections);
+            .each(&endpoints, |endpoint| endpoint.connections);
         // Released names stay.
         for name in ["sidecar_kernel_packets_total", "sidecar_kernel_bytes_total"] {
             text.help("Has no samples: direct connections are not counted by packet.")

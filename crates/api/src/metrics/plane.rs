@@ -8,8 +8,8 @@ use proxy::builtin::{
 
 /// Writes all metrics of the data plane.
 pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
-    let tcp = plane.ports.iter().map(|it| (it, ""));
-    let udp = plane.udp.iter().map(|it| (it, UDP));
+    let tcp = plane.ports.iter().map(|port| (port, ""));
+    let udp = plane.udp.iter().map(|port| (port, UDP));
     let ports = tcp.chain(udp).map(|((service_port, port), protocol)| {
         let service = label(&port.service);
         let labels = format!("service_port=\"{service_port}\",service=\"{service}\"{protocol}");
@@ -65,31 +65,33 @@ fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
 fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
     text.help("Whether the proxy listens on the ServicePort.")
         .gauge("sidecar_proxy_listening")
-        .each(ports, |it| u8::from(it.listen == ListenState::Listening));
+        .each(ports, |port| {
+            u8::from(port.listen == ListenState::Listening)
+        });
     text.help("Open connections.")
         .gauge("sidecar_proxy_connections_open")
-        .each(ports, |it| it.connections_open);
+        .each(ports, |port| port.connections_open);
     text.help("Connections accepted.")
         .counter("sidecar_proxy_connections_total")
-        .each(ports, |it| it.connections_total);
+        .each(ports, |port| port.connections_total);
     text.help("Connections for which no endpoint was reachable.")
         .counter("sidecar_proxy_connections_unserved_total")
-        .each(ports, |it| it.connections_unserved);
+        .each(ports, |port| port.connections_unserved);
     text.help("Failed connection attempts to endpoints.")
         .counter("sidecar_proxy_connect_failures_total")
-        .each(ports, |it| it.connect_failures);
+        .each(ports, |port| port.connect_failures);
     text.help("Bytes from clients to endpoints.")
         .counter("sidecar_proxy_to_endpoints_bytes_total")
-        .each(ports, |it| it.to_endpoints_bytes);
+        .each(ports, |port| port.to_endpoints_bytes);
     text.help("Bytes from endpoints to clients.")
         .counter("sidecar_proxy_to_clients_bytes_total")
-        .each(ports, |it| it.to_clients_bytes);
+        .each(ports, |port| port.to_clients_bytes);
     text.help("Client requests, in http and ws mode.")
         .counter("sidecar_proxy_requests_total")
-        .each(ports, |it| it.requests_total);
+        .each(ports, |port| port.requests_total);
     text.help("Retries of requests, at the same or another endpoint.")
         .counter("sidecar_proxy_retries_total")
-        .each(ports, |it| it.retries_total);
+        .each(ports, |port| port.retries_total);
     let mut own_answers = text
         .help("Responses that the proxy generated because no endpoint did, by status.")
         .counter("sidecar_proxy_own_answers_total");
@@ -103,59 +105,62 @@ fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
 fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     text.help("Open connections; in http and ws mode, requests in flight.")
         .gauge("sidecar_proxy_endpoint_in_flight")
-        .each(endpoints, |it| it.connections_open);
+        .each(endpoints, |endpoint| endpoint.connections_open);
     text.help("Established connections to the endpoint.")
         .counter("sidecar_proxy_endpoint_connections_total")
-        .each(endpoints, |it| it.connections_total);
+        .each(endpoints, |endpoint| endpoint.connections_total);
     text.help("Failed connection attempts to the endpoint.")
         .counter("sidecar_proxy_endpoint_connect_failures_total")
-        .each(endpoints, |it| it.connect_failures);
+        .each(endpoints, |endpoint| endpoint.connect_failures);
     let help = "Whether the endpoint is used only as a last resort, because recent connections \
                 to it failed.";
     text.help(help)
         .gauge("sidecar_proxy_endpoint_avoided")
-        .each(endpoints, |it| u8::from(it.avoided));
+        .each(endpoints, |endpoint| u8::from(endpoint.avoided));
     text.help("Times that the endpoint became a last resort.")
         .counter("sidecar_proxy_endpoint_ejections_total")
-        .each(endpoints, |it| it.ejections);
+        .each(endpoints, |endpoint| endpoint.ejections);
     text.help("Bytes sent to the endpoint.")
         .counter("sidecar_proxy_endpoint_sent_bytes_total")
-        .each(endpoints, |it| it.sent_bytes);
+        .each(endpoints, |endpoint| endpoint.sent_bytes);
     text.help("Bytes received from the endpoint.")
         .counter("sidecar_proxy_endpoint_received_bytes_total")
-        .each(endpoints, |it| it.received_bytes);
+        .each(endpoints, |endpoint| endpoint.received_bytes);
 }
 
 /// Writes the requests to endpoints in http and ws mode.
 fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     let requests = endpoints.iter();
-    let requests = requests.filter_map(|(labels, it)| Some((labels, it.requests.as_ref()?)));
+    let requests =
+        requests.filter_map(|(labels, endpoint)| Some((labels, endpoint.requests.as_ref()?)));
     let requests: Vec<(&String, &RequestStatus)> = requests.collect();
-    let mut answers = text
+    let mut responses = text
         .help("Requests, by class of the response status; failed if there was no response.")
         .counter("sidecar_proxy_endpoint_requests_total");
-    for (labels, it) in &requests {
+    for (labels, status) in &requests {
         let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
-        let counts = classes.into_iter().zip(it.by_class);
-        for (class, count) in counts.chain([("failed", it.failed)]) {
-            answers.add(format_args!("{labels},class=\"{class}\""), count);
+        let counts = classes.into_iter().zip(status.by_class);
+        for (class, count) in counts.chain([("failed", status.failed)]) {
+            responses.add(format_args!("{labels},class=\"{class}\""), count);
         }
     }
     let name = "sidecar_proxy_endpoint_response_seconds";
     text.help("Time from sending a request until the response head.")
         .samples(name, "histogram");
-    for (labels, it) in &requests {
+    for (labels, status) in &requests {
         let mut count = 0;
-        for (at, in_bucket) in it.buckets.iter().enumerate() {
+        for (at, in_bucket) in status.buckets.iter().enumerate() {
             count += in_bucket;
             let bound = BUCKET_BOUNDS_MICROS.get(at);
-            let bound =
-                bound.map_or_else(|| "+Inf".to_owned(), |it| (*it as f64 / 1e6).to_string());
+            let bound = bound.map_or_else(
+                || "+Inf".to_owned(),
+                |micros| (*micros as f64 / 1e6).to_string(),
+            );
             text.line(format_args!(
                 "{name}_bucket{{{labels},le=\"{bound}\"}} {count}"
             ));
         }
-        let sum = it.sum_micros as f64 / 1e6;
+        let sum = status.sum_micros as f64 / 1e6;
         text.line(format_args!("{name}_sum{{{labels}}} {sum}"));
         text.line(format_args!("{name}_count{{{labels}}} {count}"));
     }

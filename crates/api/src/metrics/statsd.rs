@@ -18,7 +18,6 @@ use tokio::{
 };
 
 use super::Metrics;
-use cluster::timings::Timings;
 use net::process_stats;
 use net::resolver::Resolver;
 
@@ -152,17 +151,11 @@ impl Metrics {
     fn reading(&self) -> Reading {
         let stats = self.gossip.stats();
         let node = &stats.node;
-        let Timings {
-            message,
-            merge,
-            announce,
-            withdraw,
-            send,
-            expire,
-        } = &self.counters.timings;
-        let (announced, heard) = (announce.read(), message.read());
-        let added = (announced.0 + heard.0, announced.1 + heard.1);
+        let steps = &self.counters.timings;
+        let (announced, received) = (steps.announce.read(), steps.message.read());
+        let added = (announced.0 + received.0, announced.1 + received.1);
         let rounds = (node.gossip_rounds, stats.gossip_micros);
+        let exchanges = (stats.exchanges_out, stats.exchange_micros);
         let probes = node.probes_succeeded + node.probes_failed + node.probes_answered_by_tcp_only;
         let count = |value: usize| u64::try_from(value).unwrap_or(u64::MAX);
         let tasks = tokio::runtime::Handle::current()
@@ -193,18 +186,18 @@ impl Metrics {
             timers: vec![
                 ("services_state.AddServiceEntry", added),
                 ("services_state.BroadcastServices", announced),
-                ("services_state.BroadcastTombstones", withdraw.read()),
-                ("services_state.SendServices", send.read()),
-                ("services_state.TombstoneOthersServices", expire.read()),
-                ("delegate.NotifyMsg", heard),
+                ("services_state.BroadcastTombstones", steps.withdraw.read()),
+                ("services_state.SendServices", steps.send.read()),
+                (
+                    "services_state.TombstoneOthersServices",
+                    steps.expire.read(),
+                ),
+                ("delegate.NotifyMsg", received),
                 ("delegate.GetBroadcasts", rounds),
-                ("delegate.MergeRemoteState", merge.read()),
+                ("delegate.MergeRemoteState", steps.merge.read()),
                 ("memberlist.gossip", rounds),
                 ("memberlist.probeNode", (probes, node.probe_micros)),
-                (
-                    "memberlist.pushPullNode",
-                    (stats.exchanges_out, stats.exchange_micros),
-                ),
+                ("memberlist.pushPullNode", exchanges),
             ],
             gauges,
         }
@@ -213,14 +206,14 @@ impl Metrics {
 
 /// Returns the lines of a report.
 fn lines(last: &Reading, newest: &Reading, hostname: &str) -> Vec<String> {
-    let before = |name| last.counters.iter().find(|it| it.0 == name);
+    let before = |name| last.counters.iter().find(|counter| counter.0 == name);
     let counters = newest.counters.iter().filter_map(|&(name, value)| {
-        let added = value.saturating_sub(before(name).map_or(0, |it| it.1));
+        let added = value.saturating_sub(before(name).map_or(0, |counter| counter.1));
         (added > 0).then(|| format!("sidecar.{name}:{added}.000000|c\n"))
     });
-    let before = |name| last.timers.iter().find(|it| it.0 == name);
+    let before = |name| last.timers.iter().find(|timer| timer.0 == name);
     let timers = newest.timers.iter().filter_map(|&(name, (count, micros))| {
-        let (last_count, last_micros) = before(name).map_or((0, 0), |it| it.1);
+        let (last_count, last_micros) = before(name).map_or((0, 0), |timer| timer.1);
         let added = count.saturating_sub(last_count);
         let mean = micros.saturating_sub(last_micros) as f64 / added as f64 / 1e3;
         match added {
@@ -259,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_counter_increases_and_current_gauges() {
+    fn report_has_counter_increases_and_current_gauges() {
         let last = Reading {
             counters: vec![("memberlist.tcp.accept", 3), ("memberlist.tcp.connect", 1)],
             timers: vec![
@@ -286,11 +279,17 @@ mod tests {
 
     #[test]
     fn lines_are_packed_into_datagrams_without_splitting() {
-        let lines: Vec<String> = (0..200).map(|it| format!("sidecar.x:{it}|c\n")).collect();
+        let lines: Vec<String> = (0..200)
+            .map(|count| format!("sidecar.x:{count}|c\n"))
+            .collect();
         let packets = packed(&lines);
         assert!(packets.len() > 1);
-        assert!(packets.iter().all(|it| it.len() <= PACKET_BYTES_MAX));
-        assert!(packets.iter().all(|it| it.ends_with(b"\n")));
+        assert!(
+            packets
+                .iter()
+                .all(|packet| packet.len() <= PACKET_BYTES_MAX)
+        );
+        assert!(packets.iter().all(|packet| packet.ends_with(b"\n")));
         assert_eq!(packets.concat(), lines.concat().into_bytes());
     }
 }

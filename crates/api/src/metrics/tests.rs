@@ -1,6 +1,6 @@
 //! Tests that requests rejected from hostile or broken peers appear in the next scrape.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,11 +9,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 
 use super::*;
-use discovery::{SourceStatus, Sources};
+use discovery::{SourceName, SourceStatus, Sources};
 
 mod reference;
 
 const PATIENCE: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 struct NoState;
 
@@ -23,8 +24,51 @@ impl memberlist::Delegate for NoState {
     }
 }
 
+/// The metrics of an agent whose gossip accepts only 127.0.0.1.
+async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
+    let mut config = memberlist::Config::lan("a", Ipv4Addr::LOCALHOST.into());
+    config.bind = (Ipv4Addr::LOCALHOST, 0).into();
+    config.allow_from = vec!["127.0.0.1".parse().unwrap()];
+    let (gossip, events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
+    let metrics = Metrics {
+        views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
+        gossip,
+        counters: Arc::default(),
+        status,
+        ready_rx: watch::channel(Vec::new()).1,
+        started: SystemTime::now(),
+    };
+    (metrics, events_rx)
+}
+
+/// Waits until a scrape has this text.
+async fn scraped(metrics: &Metrics, expected: &str) {
+    let (started, mut polls) = (
+        std::time::Instant::now(),
+        tokio::time::interval(POLL_INTERVAL),
+    );
+    while !metrics.render().contains(expected) {
+        assert!(started.elapsed() < PATIENCE, "{}", metrics.render());
+        polls.tick().await;
+    }
+}
+
+/// Docker as the only source, with 7 instances.
+fn sources(state: &'static str) -> watch::Receiver<Sources> {
+    let source = SourceStatus {
+        state: state.into(),
+        since: String::new(),
+        trouble: None,
+        instances: 7,
+        held_until: None,
+    };
+    let mut sources = Sources::default();
+    sources.sources.insert(SourceName::Docker, source);
+    watch::channel(sources).1
+}
+
 /// Sends a request from this loopback address and waits for the end of the connection.
-async fn ask(from: Ipv4Addr, to: SocketAddr, request: &[u8]) {
+async fn send(from: Ipv4Addr, to: SocketAddr, request: &[u8]) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::new(from.into(), 0)).unwrap();
     let mut stream = socket.connect(to).await.unwrap();
@@ -38,88 +82,37 @@ async fn ask(from: Ipv4Addr, to: SocketAddr, request: &[u8]) {
 
 #[tokio::test]
 async fn rejected_peer_requests_are_counted() {
-    let (known, stranger) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2));
-    let ip = IpAddr::V4(known);
-    let config = memberlist::Config {
-        bind: SocketAddr::new(ip, 0),
-        allow_from: vec!["127.0.0.1".parse().unwrap()],
-        ..memberlist::Config::lan("a", ip)
-    };
-    let (gossip, _events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
-    let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
-        gossip: gossip.clone(),
-        counters: Arc::default(),
-        status: LocalStatus::idle(),
-        ready_rx: watch::channel(Vec::new()).1,
-        started: SystemTime::now(),
-    };
-    let to = gossip.local_addr();
+    let (permitted, stranger) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2));
+    let (metrics, _events_rx) = metrics(LocalStatus::idle()).await;
+    let to = metrics.gossip.local_addr();
     let ping = StreamMessage::Ping(Ping {
         seq_no: 1,
         node: "b".to_owned(),
         source: None,
     });
     let ping = encode_stream(&ping, "", false);
-    ask(known, to, &ping).await;
+    send(permitted, to, &ping).await;
     let nameless = b"\x06\x83\xabClusterName\xa7default\xa5Nodes\x01\xacUserStateLen\x00\
         \x81\xa4Name\xa0";
-    ask(known, to, nameless).await;
-    ask(stranger, to, &ping).await;
+    send(permitted, to, nameless).await;
+    send(stranger, to, &ping).await;
     let datagrams = UdpSocket::bind((stranger, 0)).await.unwrap();
     datagrams.send_to(b"\x08hello", to).await.unwrap();
-    let all_shown = async {
-        loop {
-            let text = metrics.render();
-            let shown = |line: &str| text.lines().any(|it| it == line);
-            if shown("sidecar_gossip_pings_for_others_total 1")
-                && shown("sidecar_gossip_entries_skipped_total 1")
-                && shown("sidecar_gossip_streams_not_allowed_total 1")
-                && shown("sidecar_gossip_packets_not_allowed_total 1")
-            {
-                return;
-            }
-            tokio::task::yield_now().await;
-        }
-    };
-    let waited = tokio::time::timeout(PATIENCE, all_shown).await;
-    assert!(waited.is_ok(), "{}", metrics.render());
+    scraped(&metrics, "sidecar_gossip_pings_for_others_total 1\n").await;
+    scraped(&metrics, "sidecar_gossip_entries_skipped_total 1\n").await;
+    scraped(&metrics, "sidecar_gossip_streams_not_allowed_total 1\n").await;
+    scraped(&metrics, "sidecar_gossip_packets_not_allowed_total 1\n").await;
 }
 
 #[tokio::test]
 async fn source_metrics_follow_the_source_state() {
-    let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let config = memberlist::Config {
-        bind: SocketAddr::new(ip, 0),
-        ..memberlist::Config::lan("a", ip)
-    };
-    let (gossip, _events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
-    let sources_tx = watch::Sender::<Sources>::default();
-    let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
-        gossip,
-        counters: Arc::default(),
-        status: LocalStatus {
-            sources_rx: sources_tx.subscribe(),
-            ..LocalStatus::idle()
-        },
-        ready_rx: watch::channel(Vec::new()).1,
-        started: SystemTime::now(),
-    };
+    let (mut metrics, _events_rx) = metrics(LocalStatus::idle()).await;
     for (state, up) in [("listing", 0), ("following", 1), ("unreachable", 0)] {
-        let source = SourceStatus {
-            state: state.into(),
-            since: String::new(),
-            trouble: None,
-            instances: 7,
-            held_until: None,
-        };
-        sources_tx
-            .send_modify(|all| drop(all.sources.insert(discovery::SourceName::Docker, source)));
-        let text = metrics.render();
-        let line = format!("sidecar_source_up{{source=\"docker\"}} {up}\n");
-        assert!(text.contains(&line), "{state}: {text}");
-        assert!(text.contains("sidecar_source_instances{source=\"docker\"} 7\n"));
-        assert!(text.contains("sidecar_source_remarks{source=\"docker\"} 0\n"));
+        metrics.status.sources_rx = sources(state);
+        let scrape = metrics.render();
+        for (name, value) in [("up", up), ("instances", 7), ("remarks", 0)] {
+            let line = format!("sidecar_source_{name}{{source=\"docker\"}} {value}\n");
+            assert!(scrape.contains(&line), "{state}: {scrape}");
+        }
     }
 }

@@ -59,8 +59,8 @@ impl Image {
         }
         // Mappings consist of whole pages, and may therefore include a part of the neighbouring segments.
         let mapped = self.offset..self.offset + (self.end - self.start);
-        let code = file.segments().max_by_key(|it| {
-            let (offset, size) = it.file_range();
+        let code = file.segments().max_by_key(|segment| {
+            let (offset, size) = segment.file_range();
             let end = mapped.end.min(offset + size);
             end.saturating_sub(mapped.start.max(offset))
         });
@@ -70,11 +70,13 @@ impl Image {
         // Relocates symbols from addresses in the file to addresses in the process.
         let begin = self.start + code.file_range().0 - self.offset;
         let moved = begin.wrapping_sub(code.address());
-        let symbols = file.symbols().filter(|it| it.kind() == SymbolKind::Text);
+        let symbols = file
+            .symbols()
+            .filter(|symbol| symbol.kind() == SymbolKind::Text);
         self.functions = symbols
-            .filter_map(|it| {
-                let begin = it.address().wrapping_add(moved);
-                Some((begin, begin + it.size(), it.name().ok()?.to_owned()))
+            .filter_map(|symbol| {
+                let begin = symbol.address().wrapping_add(moved);
+                Some((begin, begin + symbol.size(), symbol.name().ok()?.to_owned()))
             })
             .collect();
         self.functions.sort_unstable();
@@ -83,7 +85,9 @@ impl Image {
 
     /// Returns the demangled name of the function at an address.
     pub(super) fn function(&self, address: u64) -> Option<String> {
-        let after = self.functions.partition_point(|it| it.0 <= address);
+        let after = self
+            .functions
+            .partition_point(|function| function.0 <= address);
         let (_, end, name) = self.functions.get(after.checked_sub(1)?)?;
         (address < *end).then(|| format!("{:#}", rustc_demangle::demangle(name)))
     }
@@ -96,11 +100,11 @@ impl Image {
 
 /// Parses a line of `/proc/PID/maps`; returns start, end and offset if it maps this executable's code.
 fn code(line: &str, path: &str) -> Option<(u64, u64, u64)> {
-    let mut words = line.split_whitespace();
-    let (start, end) = words.next()?.split_once('-')?;
-    let is_code = words.next()?.contains('x') && line.contains(path);
+    let mut fields = line.split_whitespace();
+    let (start, end) = fields.next()?.split_once('-')?;
+    let is_code = fields.next()?.contains('x') && line.contains(path);
     let number = |text| u64::from_str_radix(text, 16).ok();
-    let offset = words.next()?;
+    let offset = fields.next()?;
     is_code.then_some((number(start)?, number(end)?, number(offset)?))
 }
 
@@ -109,10 +113,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_code_mapping_is_parsed() {
+    fn code_mapping_is_parsed() {
         let line = "7f97-7f98 r-xp 00060000 fe:00 1003   /usr/bin/sidecar";
-        let found = Some((0x7f97, 0x7f98, 0x60000));
-        assert_eq!(code(line, "/usr/bin/sidecar"), found);
+        let mapping = Some((0x7f97, 0x7f98, 0x60000));
+        assert_eq!(code(line, "/usr/bin/sidecar"), mapping);
         assert_eq!(code(line, "/usr/bin/other"), None);
         assert_eq!(
             code(&line.replace("r-xp", "r--p"), "/usr/bin/sidecar"),
@@ -126,7 +130,7 @@ mod tests {
             functions: vec![(10, 20, "a".into()), (30, 40, "b".into())],
             ..Image::default()
         };
-        let names = [9, 10, 19, 20, 39, 40].map(|it| image.function(it));
+        let names = [9, 10, 19, 20, 39, 40].map(|address| image.function(address));
         let names = names.each_ref().map(Option::as_deref);
         assert_eq!(names, [None, Some("a"), Some("a"), None, Some("b"), None]);
     }

@@ -3,11 +3,9 @@
 
 use std::{
     collections::HashMap,
-    io::Write as _,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use flate2::{Compression, write::GzEncoder};
 use prost::Message;
 
 use super::{image::Image, samples::Stack};
@@ -101,7 +99,7 @@ struct Function {
 }
 
 /// A profile under construction.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Profile {
     file: File,
     texts: HashMap<String, i64>,
@@ -112,11 +110,7 @@ impl Profile {
     /// An empty profile with `frequency` samples per second of processor time.
     pub(super) fn new(began: SystemTime, duration: Duration, frequency: u64) -> Self {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-        let mut profile = Self {
-            file: File::default(),
-            texts: HashMap::new(),
-            functions: HashMap::new(),
-        };
+        let mut profile = Self::default();
         profile.text("");
         let mut unit = |kind, unit| Unit {
             kind: profile.text(kind),
@@ -144,16 +138,15 @@ impl Profile {
             build_id,
             has_functions: image.has_names(),
         });
-        let mut known = HashMap::new();
+        let mut ids = HashMap::new();
         for (stack, count) in stacks {
             let addresses = stack.iter().enumerate().map(|(depth, address)| {
                 // Callers are return addresses: the call is the instruction before.
                 address.saturating_sub(u64::from(depth > 0))
             });
             let locations = addresses.map(|address| {
-                *known
-                    .entry(address)
-                    .or_insert_with(|| self.location(image, mapping, address))
+                let id = ids.entry(address);
+                *id.or_insert_with(|| self.location(image, mapping, address))
             });
             let locations = locations.collect();
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
@@ -173,10 +166,7 @@ impl Profile {
             // Addresses outside, such as the vDSO, belong to no file.
             mapping: if is_code { mapping } else { 0 },
             address,
-            lines: function
-                .map(|function| Line { function })
-                .into_iter()
-                .collect(),
+            lines: Vec::from_iter(function.map(|function| Line { function })),
         });
         id
     }
@@ -206,11 +196,7 @@ impl Profile {
 
     /// Encodes the profile, compressed as `pprof` expects it.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder
-            .write_all(&self.file.encode_to_vec())
-            .and_then(|()| encoder.finish())
-            .expect("invariant: memory takes all that is written")
+        crate::gzip(&self.file.encode_to_vec())
     }
 }
 
@@ -229,19 +215,13 @@ mod tests {
             ..Image::default()
         };
         profile.add(&image, &stacks);
-        let File {
-            samples,
-            locations,
-            texts,
-            mappings,
-            ..
-        } = &profile.file;
+        let (file, texts) = (&profile.file, &profile.file.texts);
         assert_eq!(texts[0], "");
-        assert_eq!(texts[usize::try_from(mappings[0].file).unwrap()], "/bin/a");
-        let mut addresses: Vec<_> = locations.iter().map(|it| it.address).collect();
+        assert_eq!(texts[file.mappings[0].file as usize], "/bin/a");
+        let mut addresses = Vec::from_iter(file.locations.iter().map(|location| location.address));
         addresses.sort_unstable();
         assert_eq!(addresses, [5, 6, 9]);
-        let mut values: Vec<_> = samples.iter().map(|it| it.values.clone()).collect();
+        let mut values = Vec::from_iter(file.samples.iter().map(|sample| &sample.values[..]));
         values.sort_unstable();
         assert_eq!(values, [[1, 10_000_000], [3, 30_000_000]]);
     }

@@ -52,13 +52,8 @@ impl Sampler {
 
     fn thread_ids(&self) -> io::Result<Vec<i32>> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.process))?;
-        let names = tasks
-            .flatten()
-            .filter_map(|it| it.file_name().into_string().ok());
-        Ok(names
-            .filter_map(|it| it.parse().ok())
-            .take(THREADS_MAX)
-            .collect())
+        let id = |task: fs::DirEntry| task.file_name().to_str()?.parse().ok();
+        Ok(tasks.flatten().filter_map(id).take(THREADS_MAX).collect())
     }
 
     fn sample_thread(&mut self, thread: i32) -> io::Result<()> {
@@ -85,7 +80,9 @@ impl Sampler {
                     continue;
                 };
                 let chain = sample.callchain().unwrap_or_default().iter().copied();
-                let mut stack: Stack = chain.filter(|it| *it < CONTEXT_MARKER_MIN).collect();
+                let mut stack: Stack = chain
+                    .filter(|address| *address < CONTEXT_MARKER_MIN)
+                    .collect();
                 if self.stacks.len() >= STACKS_MAX && !self.stacks.contains_key(&stack) {
                     stack = Stack::default();
                 }

@@ -165,8 +165,8 @@ impl From<&Service> for Instance {
 
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
 pub(crate) fn mode_of(service: &Service) -> String {
-    let known = service.mode().map(catalog::ProxyMode::as_str);
-    known.unwrap_or(&service.proxy_mode).to_owned()
+    let mode = service.mode().map(catalog::ProxyMode::as_str);
+    mode.unwrap_or(&service.proxy_mode).to_owned()
 }
 
 impl Instance {

@@ -45,7 +45,7 @@ impl Cookies {
         {
             return;
         }
-        self.0.retain(|(known, _)| known != name);
+        self.0.retain(|(other, _)| other != name);
         let ended = parts.any(|attribute| {
             let age = attribute
                 .split_once('=')
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_session_cookie_is_unique_and_received_cookies_are_kept() {
+    fn session_cookie_is_unique_and_received_cookies_are_kept() {
         let at = "2026-11-22T07:32:54.719440362Z".parse().unwrap();
         let mut cookies = Cookies::new("web-01", at);
         let session = "sidecar-session-host=\"web-01-2026-11-22 07:32:54.719440362 +0000 UTC\"";

@@ -9,25 +9,17 @@
 //! set after the state that was sent before it.
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use catalog::{Change, Timestamp, json};
 use problem::{Problem, Reporter};
-use tokio::{
-    sync::{
-        broadcast::{Receiver, error::RecvError, error::TryRecvError},
-        watch,
-    },
-    time::sleep,
-};
-use tracing::warn;
+use tokio::sync::broadcast::{Receiver, error::RecvError, error::TryRecvError};
+use tracing::{info, warn};
 
-use super::{ListenerStatus, cookies::Cookies};
-use net::{backoff::Backoff, http_client::HttpClient, repeated_failure::RepeatedFailure};
-use routes::View;
+use super::{ListenerStatus, Settings, cookies::Cookies};
+use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
 
 /// Request timeout, as in Go Sidecar.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,26 +37,25 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 
 /// One listener.
 pub(super) struct Delivery {
-    pub(super) name: String,
-    pub(super) url: String,
-    pub(super) client: HttpClient,
-    pub(super) cookies: Cookies,
-    pub(super) views_rx: watch::Receiver<Arc<View>>,
-    pub(super) status: ListenerStatus,
-    pub(super) status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
+    name: String,
+    url: String,
+    settings: Arc<Settings>,
+    changes_rx: Receiver<Change>,
+    cookies: Cookies,
+    status: ListenerStatus,
     /// `LastChanged` of the last state sent, whether it was accepted or not; initially the epoch.
-    pub(super) sent: Timestamp,
+    sent: Timestamp,
     /// Losses of changes, for the log.
-    pub(super) lag: RepeatedFailure,
+    lag: RepeatedFailure,
 }
 
 impl Drop for Delivery {
     /// Removes the listener's status, however its worker ended.
     fn drop(&mut self) {
         let url = &self.status.url;
-        self.status_tx.send_modify(|all| {
+        self.settings.status_tx.send_modify(|all| {
             // The name may already belong to a listener with another URL.
-            if all.get(&self.name).is_some_and(|shown| shown.url == *url) {
+            if all.get(&self.name).is_some_and(|other| other.url == *url) {
                 all.remove(&self.name);
             }
         });
@@ -72,24 +63,46 @@ impl Drop for Delivery {
 }
 
 impl Delivery {
-    fn publish_status(&self) {
-        self.status_tx
-            .send_modify(|all| drop(all.insert(self.name.clone(), self.status.clone())));
+    /// Subscribes to the changes from now on.
+    pub(super) fn new(name: &str, url: &str, settings: &Arc<Settings>) -> Self {
+        let status = ListenerStatus::new(url);
+        info!(
+            listener = name,
+            url = status.url,
+            "listener gets every change"
+        );
+        Self {
+            name: name.to_owned(),
+            url: url.to_owned(),
+            settings: settings.clone(),
+            changes_rx: settings.changes_tx.subscribe(),
+            cookies: Cookies::new(&settings.hostname, SystemTime::now().into()),
+            status,
+            sent: Timestamp::EPOCH,
+            lag: RepeatedFailure::default(),
+        }
     }
 
-    /// Delivers changes until the writer is gone.
-    pub(super) async fn run(mut self, mut changes_rx: Receiver<Change>) {
+    fn publish_status(&self) {
+        let (name, status) = (self.name.clone(), self.status.clone());
+        self.settings
+            .status_tx
+            .send_modify(|all| drop(all.insert(name, status)));
+    }
+
+    /// Delivers changes until the task is aborted.
+    pub(super) async fn run(mut self) {
         self.publish_status();
         loop {
-            match changes_rx.recv().await {
-                Ok(change) => self.deliver(change, &mut changes_rx).await,
+            match self.changes_rx.recv().await {
+                Ok(change) => self.deliver(change).await,
                 Err(RecvError::Lagged(missed)) => self.missed(missed),
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
-    async fn deliver(&mut self, mut change: Change, changes_rx: &mut Receiver<Change>) {
+    async fn deliver(&mut self, mut change: Change) {
         let (mut failures, mut backoff) = (0, BACKOFF);
         let mut reporter = Reporter::default();
         while let Err(trouble) = self.post(&change).await {
@@ -98,18 +111,16 @@ impl Delivery {
             self.status.trouble = Some(trouble.clone());
             self.publish_status();
             if failures >= RETRY_DELAYS.len() {
-                let what = format!("listener {} does not accept events", self.name);
-                let problem = Problem::failed("listener", what)
-                    .about(&self.name)
-                    .because(trouble);
-                let url = &self.status.url;
-                reporter
-                    .set([problem.fix(format!("start the program at {url}, or correct the URL"))]);
+                let (name, url) = (&self.name, &self.status.url);
+                let what = format!("listener {name} does not accept events");
+                let remedy = format!("start the program at {url}, or correct the URL");
+                let problem = Problem::failed("listener", what).about(name);
+                reporter.set([problem.because(trouble).fix(remedy)]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
-            sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
+            tokio::time::sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
             if failures >= RETRY_DELAYS.len() {
-                change = self.newest(changes_rx).unwrap_or(change);
+                change = self.newest().unwrap_or(change);
             }
         }
         reporter.set(None);
@@ -119,10 +130,10 @@ impl Delivery {
     }
 
     /// Returns the latest of the changes that have arrived meanwhile.
-    fn newest(&mut self, changes_rx: &mut Receiver<Change>) -> Option<Change> {
+    fn newest(&mut self) -> Option<Change> {
         let mut newest = None;
         loop {
-            match changes_rx.try_recv() {
+            match self.changes_rx.try_recv() {
                 Ok(change) => {
                     // This change replaces the failed one, or the one received before it.
                     self.status.merged += 1;
@@ -147,19 +158,16 @@ impl Delivery {
 
     /// Sends one request; fails with the reason as text.
     async fn post(&mut self, change: &Change) -> Result<(), String> {
-        let snapshot = self.views_rx.borrow().catalog.clone();
+        let snapshot = self.settings.views_rx.borrow().catalog.clone();
         let change = Change {
             time: change.time.max(self.sent.next()),
             ..change.clone()
         };
         self.sent = snapshot.last_changed;
         let body = json::encode_change_event(&snapshot, &change);
-        let cookie = self.cookies.header();
-        let posted = self
-            .client
-            .post_json(&self.url, &cookie, body, REQUEST_TIMEOUT)
-            .await;
-        let response = posted.map_err(|error| error.to_string())?;
+        let (client, cookie) = (&self.settings.client, self.cookies.header());
+        let posted = client.post_json(&self.url, &cookie, body, REQUEST_TIMEOUT);
+        let response = posted.await.map_err(|error| error.to_string())?;
         for cookie in &response.cookies {
             self.cookies.keep(cookie);
         }

@@ -2,28 +2,25 @@
 //!
 //! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on this host, or by
 //! `ListenPort` in the static file. The latter two exist as long as their instances. Each listener has a worker and a
-//! position in one bounded ring of changes, so that no listener delays another or the writer.
+//! position in the writer's channel of changes, so that no listener delays another or the writer.
 
 mod cookies;
 mod delivery;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::SystemTime};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use catalog::{Change, Timestamp};
+use catalog::Change;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use self::{cookies::Cookies, delivery::Delivery};
+use self::delivery::Delivery;
 use discovery::Listeners;
-use net::{
-    http_client::{HttpClient, without_credentials},
-    repeated_failure::RepeatedFailure,
-};
+use net::http_client::{HttpClient, without_credentials};
 use routes::View;
 
 /// Maximum number of listeners, of instances and others; further ones are ignored and logged.
@@ -74,9 +71,10 @@ pub struct Settings {
 
 /// The active listeners, each with its worker.
 pub struct Dispatcher {
-    settings: Settings,
+    settings: Arc<Settings>,
     fixed: Listeners,
-    workers: BTreeMap<String, ListenerTask>,
+    /// URL and task by name. Dropping a task aborts it.
+    workers: BTreeMap<String, (String, AbortOnDropHandle<()>)>,
 }
 
 impl Dispatcher {
@@ -91,90 +89,60 @@ impl Dispatcher {
             }
             fixed.insert(name, url.clone());
         }
-        let mut workers = BTreeMap::new();
-        settings.update(&mut workers, fixed.clone());
-        Self {
-            settings,
+        let mut dispatcher = Self {
+            settings: Arc::new(settings),
             fixed,
-            workers,
-        }
+            workers: BTreeMap::new(),
+        };
+        dispatcher.update(Listeners::new());
+        dispatcher
     }
 
     /// Serves the listeners of `listeners_rx` as well, until it is dropped. A new listener receives nothing until the next
     /// change: it requests the state itself when it starts.
     pub async fn run(mut self, mut listeners_rx: watch::Receiver<Listeners>) {
         loop {
-            let mut wanted = listeners_rx.borrow_and_update().clone();
-            wanted.extend(self.fixed.clone());
-            self.settings.update(&mut self.workers, wanted);
+            let wanted = listeners_rx.borrow_and_update().clone();
+            self.update(wanted);
             if listeners_rx.changed().await.is_err() {
                 // The sender is gone: the set of listeners is final.
                 return std::future::pending().await;
             }
         }
     }
-}
 
-/// An active listener.
-struct ListenerTask {
-    url: String,
-    /// Aborts the worker's task when dropped.
-    _task: AbortOnDropHandle<()>,
+    /// Starts and stops workers, for the listeners of the settings and these.
+    fn update(&mut self, mut wanted: Listeners) {
+        wanted.extend(self.fixed.clone());
+        self.workers.retain(|name, (url, _)| {
+            let stays = wanted.get(name) == Some(url);
+            if !stays {
+                info!(listener = name, "listener removed");
+            }
+            stays
+        });
+        wanted.retain(|name, _| !self.workers.contains_key(name));
+        for (listener, url) in wanted {
+            if self.workers.len() >= LISTENERS_MAX {
+                warn!(listener, "listener ignored: the limit is {LISTENERS_MAX}");
+                continue;
+            }
+            let delivery = Delivery::new(&listener, &url, &self.settings);
+            let task = AbortOnDropHandle::new(tokio::spawn(delivery.run()));
+            self.workers.insert(listener, (url, task));
+        }
+    }
 }
 
 /// Without the URLs, which may have passwords.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut settings = f.debug_struct("Settings");
-        settings
-            .field("hostname", &self.hostname)
-            .finish_non_exhaustive()
+        write!(f, "Settings({} hidden)", self.urls.len())
     }
 }
 
 impl fmt::Debug for Dispatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Dispatcher").field(&self.settings).finish()
-    }
-}
-
-impl Settings {
-    fn update(&self, workers: &mut BTreeMap<String, ListenerTask>, wanted: Listeners) {
-        workers.retain(|name, worker| {
-            let stays = wanted.get(name) == Some(&worker.url);
-            if !stays {
-                info!(listener = name, "listener removed");
-            }
-            stays
-        });
-        for (name, url) in wanted {
-            if workers.contains_key(&name) {
-                continue;
-            }
-            if workers.len() >= LISTENERS_MAX {
-                warn!(
-                    listener = name,
-                    "listener ignored: the limit is {LISTENERS_MAX}"
-                );
-                continue;
-            }
-            let status = ListenerStatus::new(&url);
-            let shown = status.url.as_str();
-            info!(listener = name, url = shown, "listener gets every change");
-            let delivery = Delivery {
-                name: name.clone(),
-                url: url.clone(),
-                client: self.client.clone(),
-                cookies: Cookies::new(&self.hostname, SystemTime::now().into()),
-                views_rx: self.views_rx.clone(),
-                status,
-                status_tx: self.status_tx.clone(),
-                sent: Timestamp::EPOCH,
-                lag: RepeatedFailure::default(),
-            };
-            let task = tokio::spawn(delivery.run(self.changes_tx.subscribe()));
-            let _task = AbortOnDropHandle::new(task);
-            workers.insert(name, ListenerTask { url, _task });
-        }
     }
 }

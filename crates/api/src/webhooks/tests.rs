@@ -9,16 +9,13 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Author, Now, Service, State, Status, Timestamp, Upkeep};
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpListener,
-    sync::mpsc,
-    task::JoinHandle,
-    time::timeout,
-};
+use axum::http::{StatusCode, request::Parts};
+use bytes::Bytes;
+use catalog::{Author, Now, State, Status, Timestamp, Upkeep};
+use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
+use crate::http::tests::instance;
 use discovery::listener_url;
 use net::{connector::Dialer, resolver::Resolver};
 
@@ -26,13 +23,13 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A received request.
 #[derive(Debug)]
-struct Taken {
+struct Post {
     line: String,
     cookie: String,
     body: serde_json::Value,
 }
 
-impl Taken {
+impl Post {
     fn instance(&self) -> &str {
         self.body["ChangeEvent"]["Service"]["ID"].as_str().unwrap()
     }
@@ -42,7 +39,7 @@ impl Taken {
 struct Receiver {
     address: SocketAddr,
     status: Arc<AtomicU16>,
-    taken_rx: mpsc::UnboundedReceiver<Taken>,
+    posts_rx: mpsc::UnboundedReceiver<Post>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -50,45 +47,25 @@ impl Receiver {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (taken_tx, taken_rx) = mpsc::unbounded_channel();
+        let (posts_tx, posts_rx) = mpsc::unbounded_channel();
         let status = Arc::new(AtomicU16::new(200));
-        let answer = status.clone();
-        let task = tokio::spawn(async move {
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut reader = BufReader::new(&mut stream);
-                let (mut line, mut cookie, mut length) = (String::new(), String::new(), 0);
-                reader.read_line(&mut line).await.unwrap();
-                loop {
-                    let mut header = String::new();
-                    reader.read_line(&mut header).await.unwrap();
-                    let Some((name, value)) = header.trim_end().split_once(": ") else {
-                        break;
-                    };
-                    match name {
-                        "cookie" => value.clone_into(&mut cookie),
-                        "content-length" => length = value.parse().unwrap(),
-                        _ => {}
-                    }
-                }
-                let mut body = vec![0; length];
-                reader.read_exact(&mut body).await.unwrap();
-                let status = answer.load(Ordering::SeqCst);
-                let said = format!(
-                    "HTTP/1.1 {status} As told\r\nset-cookie: node=7; path=/\r\ncontent-length: 2\r\n\r\nok"
-                );
-                stream.write_all(said.as_bytes()).await.unwrap();
-                let line = line.trim_end().to_owned();
-                let body = serde_json::from_slice(&body).unwrap();
-                if taken_tx.send(Taken { line, cookie, body }).is_err() {
-                    return;
-                }
-            }
-        });
+        let current = status.clone();
+        let receive = move |head: Parts, body: Bytes| async move {
+            let status = StatusCode::from_u16(current.load(Ordering::SeqCst)).unwrap();
+            let post = Post {
+                line: format!("{} {} {:?}", head.method, head.uri, head.version),
+                cookie: head.headers["cookie"].to_str().unwrap().to_owned(),
+                body: serde_json::from_slice(&body).unwrap(),
+            };
+            posts_tx.send(post).unwrap();
+            (status, [("set-cookie", "node=7; path=/")], "ok")
+        };
+        let server = axum::serve(listener, axum::Router::new().fallback(receive));
+        let task = tokio::spawn(async { server.await.unwrap() });
         Self {
             address,
             status,
-            taken_rx,
+            posts_rx,
             _task: AbortOnDropHandle::new(task),
         }
     }
@@ -97,18 +74,18 @@ impl Receiver {
         listener_url(&self.address.ip().to_string(), self.address.port())
     }
 
-    fn answer(&self, status: u16) {
+    fn respond_with(&self, status: u16) {
         self.status.store(status, Ordering::SeqCst);
     }
 
-    async fn next(&mut self) -> Taken {
-        let taken = timeout(PATIENCE, self.taken_rx.recv()).await;
-        taken.expect("a request comes").unwrap()
+    async fn next(&mut self) -> Post {
+        let post = timeout(PATIENCE, self.posts_rx.recv()).await;
+        post.expect("the listener receives a request").unwrap()
     }
 }
 
 /// The writer's side, and the dispatcher under test.
-struct Bench {
+struct Fixture {
     state: State,
     now: Now,
     changes_tx: broadcast::Sender<Change>,
@@ -118,7 +95,7 @@ struct Bench {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Bench {
+impl Fixture {
     fn start(urls: Vec<String>) -> Self {
         let now = Now {
             wall: "2026-02-03T09:15:27Z".parse().unwrap(),
@@ -140,7 +117,7 @@ impl Bench {
             status_tx: status_tx.clone(),
         };
         let dispatcher = Dispatcher::start(settings);
-        let task: JoinHandle<()> = tokio::spawn(dispatcher.run(listeners_rx));
+        let task = tokio::spawn(dispatcher.run(listeners_rx));
         Self {
             state,
             now,
@@ -154,31 +131,20 @@ impl Bench {
 
     /// Waits until this number of listeners is active.
     async fn served(&self, count: usize) {
+        let mut polls = tokio::time::interval(Duration::from_millis(1));
         let served = async {
-            while self.changes_tx.receiver_count() != count
-                || self.status_tx.borrow().len() != count
-            {
-                tokio::task::yield_now().await;
+            while self.changes_tx.receiver_count() != count {
+                polls.tick().await;
             }
         };
-        timeout(PATIENCE, served).await.expect("they are served");
+        timeout(PATIENCE, served).await.unwrap();
+        self.until(|all| all.len() == count).await;
     }
 
-    fn happens(&mut self, id: &str) {
+    fn announce(&mut self, id: &str) {
         self.now.wall = self.now.wall.plus(Duration::from_secs(1));
-        let service = Service {
-            id: id.to_owned(),
-            name: "web".to_owned(),
-            image: "acme/web".to_owned(),
-            created: Timestamp::EPOCH,
-            hostname: "web-01".to_owned(),
-            ports: None,
-            updated: self.now.wall,
-            proxy_mode: "http".to_owned(),
-            weight: None,
-            locality: None,
-            status: Status::Alive,
-        };
+        let mut service = instance("web-01", id, Status::Alive, 1);
+        service.updated = self.now.wall;
         let applied = self.state.apply(service, Author::Own, self.now).unwrap();
         let catalog::Applied::New(Some(change)) = applied else {
             panic!("{applied:?}")
@@ -188,52 +154,46 @@ impl Bench {
         self.changes_tx.send(change).unwrap();
     }
 
-    async fn settled(&self, name: &str, is: impl Fn(&ListenerStatus) -> bool) {
-        let settled = async {
-            while !self.status_tx.borrow().get(name).is_some_and(&is) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        let in_time = timeout(PATIENCE, settled).await;
-        in_time.unwrap_or_else(|_| panic!("{:?}", self.status_tx.borrow()));
+    /// Waits for a condition on the statuses of the listeners, in the order of their names.
+    async fn until(&self, condition: impl Fn(&[&ListenerStatus]) -> bool) {
+        let mut status_rx = self.status_tx.subscribe();
+        let met = status_rx.wait_for(|all| condition(&Vec::from_iter(all.values())));
+        let is_met = timeout(PATIENCE, met).await.is_ok();
+        assert!(is_met, "{:?}", self.status_tx.borrow());
     }
 }
 
 #[tokio::test]
-async fn urls_that_differ_only_in_their_passwords_are_all_served() {
+async fn urls_differing_only_in_password_are_all_served() {
     let receiver = Receiver::start().await;
     let urls = ["a", "b"].map(|password| {
         let credentials = format!("://me:{password}@");
         receiver.url().replace("://", &credentials)
     });
-    Bench::start(urls.to_vec()).served(2).await;
+    Fixture::start(urls.to_vec()).served(2).await;
 }
 
 #[tokio::test]
-async fn each_change_is_posted_with_the_full_state_and_a_cookie() {
+async fn each_change_is_posted_with_full_state_and_cookie() {
     let mut receiver = Receiver::start().await;
-    let mut bench = Bench::start(vec![receiver.url()]);
+    let mut fixture = Fixture::start(vec![receiver.url()]);
     // The listener is served from the start.
-    bench.happens("aaaaaaaaaaaa");
+    fixture.announce("aaaaaaaaaaaa");
     let first = receiver.next().await;
     assert_eq!(first.line, "POST /sidecar/update HTTP/1.1");
-    assert!(
-        first.cookie.starts_with("sidecar-session-host=\"web-01-20")
-            && first.cookie.ends_with("+0000 UTC\""),
-        "{}",
-        first.cookie
-    );
+    let cookie = &first.cookie;
+    let is_session = cookie.starts_with("sidecar-session-host=\"web-01-20");
+    assert!(is_session && cookie.ends_with("+0000 UTC\""), "{cookie}");
     assert_eq!(first.body["State"]["ClusterName"], "lab");
     assert_eq!(first.body["ChangeEvent"]["PreviousStatus"], 3);
-    bench.happens("bbbbbbbbbbbb");
+    fixture.announce("bbbbbbbbbbbb");
     let second = receiver.next().await;
     assert_eq!(second.cookie, format!("{}; node=7", first.cookie));
     let services = &second.body["State"]["Servers"]["web-01"]["Services"];
     assert_eq!(services.as_object().unwrap().len(), 2);
     assert_eq!(second.instance(), "bbbbbbbbbbbb");
-    let name = format!("UrlListener({})", receiver.url());
-    bench
-        .settled(&name, |it| it.delivered == 2 && it.trouble.is_none())
+    fixture
+        .until(|all| all[0].delivered == 2 && all[0].trouble.is_none())
         .await;
 }
 
@@ -241,46 +201,47 @@ async fn each_change_is_posted_with_the_full_state_and_a_cookie() {
 #[tokio::test]
 async fn event_timestamps_follow_the_previously_sent_state() {
     let mut receiver = Receiver::start().await;
-    let mut bench = Bench::start(vec![receiver.url()]);
-    bench.served(1).await;
+    let mut fixture = Fixture::start(vec![receiver.url()]);
+    fixture.served(1).await;
     let ids = ["aaaaaaaaaaaa", "bbbbbbbbbbbb", "cccccccccccc"];
     // All changes happen before the first event is sent, so its state includes the last one.
-    ids.iter().for_each(|id| bench.happens(id));
-    let mut known = Timestamp::EPOCH;
+    ids.iter().for_each(|id| fixture.announce(id));
+    let mut previous = Timestamp::EPOCH;
     for id in ids {
         let event = receiver.next().await;
         assert_eq!(event.instance(), id);
-        let time = |it: &serde_json::Value| it.as_str().unwrap().parse::<Timestamp>().unwrap();
-        assert!(time(&event.body["ChangeEvent"]["Time"]) > known, "{id}");
-        known = time(&event.body["State"]["LastChanged"]);
+        let time =
+            |value: &serde_json::Value| value.as_str().unwrap().parse::<Timestamp>().unwrap();
+        assert!(time(&event.body["ChangeEvent"]["Time"]) > previous, "{id}");
+        previous = time(&event.body["State"]["LastChanged"]);
     }
 }
 
 #[tokio::test]
-async fn failed_events_are_retried_and_then_merged_into_the_latest() {
+async fn failed_events_are_retried_then_merged_into_the_latest() {
     let mut receiver = Receiver::start().await;
-    let mut bench = Bench::start(vec![receiver.url()]);
-    bench.served(1).await;
-    receiver.answer(503);
-    bench.happens("aaaaaaaaaaaa");
+    let mut fixture = Fixture::start(vec![receiver.url()]);
+    fixture.served(1).await;
+    receiver.respond_with(503);
+    fixture.announce("aaaaaaaaaaaa");
     for _ in 0..6 {
         let again = receiver.next().await;
         assert_eq!(again.instance(), "aaaaaaaaaaaa");
         assert_eq!(again.body["State"]["Hostname"], "web-01");
     }
     let name = format!("UrlListener({})", receiver.url());
-    bench.settled(&name, |it| it.failed == 6).await;
-    let trouble = bench.status_tx.borrow()[&name].trouble.clone();
+    fixture.until(|all| all[0].failed == 6).await;
+    let trouble = fixture.status_tx.borrow()[&name].trouble.clone();
     assert_eq!(trouble.as_deref(), Some("it answers with status 503"));
-    bench.happens("bbbbbbbbbbbb");
-    bench.happens("cccccccccccc");
-    receiver.answer(204);
+    fixture.announce("bbbbbbbbbbbb");
+    fixture.announce("cccccccccccc");
+    receiver.respond_with(204);
     let newest = receiver.next().await;
     assert_eq!(newest.instance(), "cccccccccccc");
-    bench
-        .settled(&name, |it| (it.delivered, it.merged) == (1, 2))
+    fixture
+        .until(|all| (all[0].delivered, all[0].merged) == (1, 2))
         .await;
-    bench.happens("dddddddddddd");
+    fixture.announce("dddddddddddd");
     assert_eq!(receiver.next().await.instance(), "dddddddddddd");
 }
 
@@ -288,8 +249,8 @@ async fn failed_events_are_retried_and_then_merged_into_the_latest() {
 async fn instance_listeners_are_added_and_removed_independently() {
     let mut fixed = Receiver::start().await;
     let (mut first, mut second) = (Receiver::start().await, Receiver::start().await);
-    let mut bench = Bench::start(vec![fixed.url()]);
-    bench.served(1).await;
+    let mut fixture = Fixture::start(vec![fixed.url()]);
+    fixture.served(1).await;
     // This listener never answers, so each request times out after 3 s.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = listener_url("127.0.0.1", silent.local_addr().unwrap().port());
@@ -297,17 +258,17 @@ async fn instance_listeners_are_added_and_removed_independently() {
         ("Service(web-1)".to_owned(), first.url()),
         ("Service(silent-2)".to_owned(), silent),
     ];
-    bench.listeners_tx.send_replace(Listeners::from(all));
-    bench.served(3).await;
-    bench.happens("aaaaaaaaaaaa");
+    fixture.listeners_tx.send_replace(Listeners::from(all));
+    fixture.served(3).await;
+    fixture.announce("aaaaaaaaaaaa");
     assert_eq!(fixed.next().await.instance(), "aaaaaaaaaaaa");
     assert_eq!(first.next().await.instance(), "aaaaaaaaaaaa");
     // The same listener at another URL.
     let moved = [("Service(web-1)".to_owned(), second.url())];
-    bench.listeners_tx.send_replace(Listeners::from(moved));
-    bench.served(2).await;
-    bench.happens("bbbbbbbbbbbb");
+    fixture.listeners_tx.send_replace(Listeners::from(moved));
+    fixture.served(2).await;
+    fixture.announce("bbbbbbbbbbbb");
     assert_eq!(second.next().await.instance(), "bbbbbbbbbbbb");
     assert_eq!(fixed.next().await.instance(), "bbbbbbbbbbbb");
-    assert!(first.taken_rx.try_recv().is_err());
+    assert!(first.posts_rx.try_recv().is_err());
 }

@@ -47,7 +47,7 @@ pub(super) struct ApiInputs {
     pub(super) reports: Reports,
     pub(super) dns: Option<Arc<dns::Board>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
-    pub(super) journal: (Arc<EventLog>, Arc<Hosts>),
+    pub(super) changes_rx: broadcast::Receiver<Change>,
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
     pub(super) keys: Option<Arc<KeyStore>>,
@@ -63,25 +63,9 @@ impl Agent {
         is_following_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().awaited.clone());
-        self.spawn(readiness::publish(
-            views_rx.clone(),
-            is_following_rx,
-            awaited_tx,
-        ));
+        let publish = readiness::publish(views_rx.clone(), is_following_rx, awaited_tx);
+        self.spawn(publish);
         awaited_rx
-    }
-
-    /// Starts the journal of recent changes and the list of hosts, which the API serves.
-    pub(super) fn start_event_log(
-        &self,
-        gossip: &memberlist::Handle,
-        changes_rx: broadcast::Receiver<Change>,
-        views_rx: &watch::Receiver<Arc<View>>,
-    ) -> (Arc<EventLog>, Arc<Hosts>) {
-        let hosts = Arc::new(Hosts::new(views_rx.clone(), gossip.members_changed()));
-        let journal = Arc::new(EventLog::starting_now());
-        self.spawn(journal.clone().run(changes_rx, hosts.clone()));
-        (journal, hosts)
     }
 
     fn start_metrics(&self, inputs: &ApiInputs, status: &LocalStatus) -> Arc<Metrics> {
@@ -94,11 +78,12 @@ impl Agent {
             started: SystemTime::now(),
         });
         if let Some(receiver) = &self.config.stats {
+            let (name, resolver) = (self.config.node_name.clone(), self.resolver.clone());
             self.spawn(statsd::run(
                 receiver.clone(),
-                self.config.node_name.clone(),
+                name,
                 metrics.clone(),
-                self.resolver.clone(),
+                resolver,
             ));
         }
         metrics
@@ -118,13 +103,15 @@ impl Agent {
         };
         let metrics = self.start_metrics(&inputs, &status);
         let api_logged = CancellationToken::new();
-        self.start_startup_log(
-            api_logged.clone(),
-            inputs.ready_rx.clone(),
-            inputs.views_rx.clone(),
-        );
+        let (ready_rx, views_rx) = (inputs.ready_rx.clone(), inputs.views_rx.clone());
+        self.start_startup_log(api_logged.clone(), ready_rx, views_rx);
         let gossip = inputs.gossip;
-        let (journal, hosts) = inputs.journal;
+        let hosts = Arc::new(Hosts::new(
+            inputs.views_rx.clone(),
+            gossip.members_changed(),
+        ));
+        let event_log = Arc::new(EventLog::starting_now());
+        self.spawn(event_log.clone().run(inputs.changes_rx));
         let has_engine = match &config.discovery {
             config::Discovery::Automatic => true,
             config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
@@ -145,7 +132,7 @@ impl Agent {
             tls: self.start_tls(),
             metrics: Arc::new(move || metrics.render()),
             ready_rx: inputs.ready_rx,
-            journal,
+            event_log,
             hosts,
             proxy: inputs.plane,
             engine: has_engine.then(|| Engine {
@@ -216,11 +203,8 @@ impl Agent {
 
 /// URL of the page. If the API is bound to all addresses, the URL has the advertised one.
 fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
-    let ip = if bound.ip().is_unspecified() {
-        advertised
-    } else {
-        bound.ip()
-    };
+    let ip = Some(bound.ip()).filter(|ip| !ip.is_unspecified());
+    let ip = ip.unwrap_or(advertised);
     let scheme = if is_encrypted { "https" } else { "http" };
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }
@@ -247,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_url_is_reachable_from_other_hosts() {
+    fn page_url_is_reachable_from_other_hosts() {
         let url = |bound: &str, is_encrypted| {
             let advertised = "10.0.0.1".parse().unwrap();
             page_url(bound.parse().unwrap(), advertised, is_encrypted)

@@ -1,6 +1,5 @@
-use axum::http::Request;
-
 use super::*;
+use crate::http::tests::head;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
@@ -25,19 +24,11 @@ fn access(token: Option<&str>, token_reads: bool) -> Access {
     Access::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
 }
 
-fn head(method: &str, path: &str, headers: &[(&str, &str)]) -> Parts {
-    let mut request = Request::builder().method(method).uri(path);
-    for (name, value) in headers {
-        request = request.header(*name, *value);
-    }
-    request.body(()).unwrap().into_parts().0
-}
-
+const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef0123");
 const DRAIN: &str = "/api/v2/instances/1/drain";
 
 #[test]
 fn changes_require_a_local_client_or_a_token() {
-    let bearer = ("authorization", "Bearer 0123456789abcdef0123");
     let lower = ("authorization", "bearer  0123456789abcdef0123 ");
     let wrong = ("authorization", "Bearer 0123456789abcdef0124");
     let basic = ("authorization", "Basic 0123456789abcdef0123");
@@ -56,20 +47,20 @@ fn changes_require_a_local_client_or_a_token() {
         (None, elsewhere(), &[], Err(NotLocal)),
         (None, neighbour6, &[], Err(NotLocal)),
         (None, None, &[], Err(NotLocal)),
-        (None, elsewhere(), &[bearer], Err(NotLocal)),
+        (None, elsewhere(), &[BEARER], Err(NotLocal)),
         (Some(TOKEN), loopback(), &[], Ok(())),
         (Some(TOKEN), loopback(), &[wrong], Ok(())),
-        (Some(TOKEN), elsewhere(), &[bearer], Ok(())),
+        (Some(TOKEN), elsewhere(), &[BEARER], Ok(())),
         (Some(TOKEN), elsewhere(), &[lower], Ok(())),
-        (Some(TOKEN), None, &[bearer], Ok(())),
+        (Some(TOKEN), None, &[BEARER], Ok(())),
         (Some(TOKEN), elsewhere(), &[], Err(NoToken)),
         (Some(TOKEN), elsewhere(), &[basic], Err(NoToken)),
         (Some(TOKEN), elsewhere(), &[wrong], Err(WrongToken)),
     ] {
         for path in [DRAIN, "/api/services/1/drain", "/api/services/1/undrain"] {
             let access = access(token, false);
-            let decided = access.authorize(client, &head("POST", path, headers));
-            assert_eq!(decided, expected, "{token:?} {client:?} {headers:?}");
+            let decision = access.authorize(client, &head("POST", path, headers));
+            assert_eq!(decision, expected, "{token:?} {client:?} {headers:?}");
         }
     }
 }
@@ -78,13 +69,10 @@ fn changes_require_a_local_client_or_a_token() {
 fn no_token_is_accepted_before_the_first_is_loaded() {
     let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
     let access = Access::new(Some(tokens_rx), false, vec![]);
-    let ask = || {
-        let headers = [("authorization", "Bearer 0123456789abcdef0123")];
-        access.authorize(elsewhere(), &head("POST", DRAIN, &headers))
-    };
-    assert_eq!(ask(), Err(AccessError::WrongToken));
+    let drain = || access.authorize(elsewhere(), &head("POST", DRAIN, &[BEARER]));
+    assert_eq!(drain(), Err(AccessError::WrongToken));
     tokens_tx.send_replace(Arc::new(Tokens::one(TOKEN).unwrap()));
-    assert_eq!(ask(), Ok(()));
+    assert_eq!(drain(), Ok(()));
 }
 
 #[test]
@@ -92,7 +80,6 @@ fn reads_need_a_token_only_if_configured() {
     let read = |token_reads, client, path, headers: &[_]| {
         access(Some(TOKEN), token_reads).authorize(client, &head("GET", path, headers))
     };
-    let bearer = ("authorization", "Bearer 0123456789abcdef0123");
     let documents = [
         "/api/state.json",
         "/watch",
@@ -102,12 +89,9 @@ fn reads_need_a_token_only_if_configured() {
     ];
     for path in documents {
         assert_eq!(read(false, elsewhere(), path, &[]), Ok(()), "{path}");
-        assert_eq!(
-            read(true, elsewhere(), path, &[]),
-            Err(AccessError::NoToken),
-            "{path}"
-        );
-        assert_eq!(read(true, elsewhere(), path, &[bearer]), Ok(()), "{path}");
+        let decision = read(true, elsewhere(), path, &[]);
+        assert_eq!(decision, Err(AccessError::NoToken), "{path}");
+        assert_eq!(read(true, elsewhere(), path, &[BEARER]), Ok(()), "{path}");
         assert_eq!(read(true, loopback(), path, &[]), Ok(()), "{path}");
     }
     for path in ["/health", "/ready"] {
@@ -116,7 +100,7 @@ fn reads_need_a_token_only_if_configured() {
 }
 
 #[test]
-fn a_page_is_accepted_only_under_own_host_names() {
+fn page_is_accepted_only_under_own_host_names() {
     let access = access(Some(TOKEN), false);
     for (host, is_own_name) in [
         ("web-01", true),
@@ -151,57 +135,53 @@ fn a_page_is_accepted_only_under_own_host_names() {
             ("GET", "/ui/"),
             ("HEAD", "/ui"),
         ] {
-            let decided = access.authorize(loopback(), &head(method, path, &named));
-            assert_eq!(decided, expected, "{host} {method} {path}");
+            let decision = access.authorize(loopback(), &head(method, path, &named));
+            assert_eq!(decision, expected, "{host} {method} {path}");
         }
         // The documents of Go Sidecar do not require a valid `Host`.
-        let decided = access.authorize(loopback(), &head("GET", "/api/state.json", &named));
-        assert_eq!(decided, Ok(()), "{host}");
+        let decision = access.authorize(loopback(), &head("GET", "/api/state.json", &named));
+        assert_eq!(decision, Ok(()), "{host}");
         // A page has no token.
-        let named = [named[0], ("authorization", "Bearer 0123456789abcdef0123")];
-        let decided = access.authorize(loopback(), &head("GET", "/api/v2/routes", &named));
-        assert_eq!(decided, Ok(()), "{host}");
+        let named = [named[0], BEARER];
+        let decision = access.authorize(loopback(), &head("GET", "/api/v2/routes", &named));
+        assert_eq!(decision, Ok(()), "{host}");
     }
     let twice = [("host", "web-01"), ("host", "evil.example")];
-    let decided = access.authorize(loopback(), &head("POST", DRAIN, &twice));
-    assert!(matches!(decided, Err(AccessError::Misdirected(_))));
+    let decision = access.authorize(loopback(), &head("POST", DRAIN, &twice));
+    assert!(matches!(decision, Err(AccessError::Misdirected(_))));
 }
 
 #[test]
 fn cross_origin_changes_are_rejected_despite_a_token() {
-    let headers = [
-        ("host", "web-01:7777"),
-        ("origin", "http://evil.example"),
-        ("authorization", "Bearer 0123456789abcdef0123"),
-    ];
-    let decided = access(Some(TOKEN), false).authorize(loopback(), &head("POST", DRAIN, &headers));
-    assert_eq!(decided, Err(AccessError::Origin));
+    let (access, host) = (access(Some(TOKEN), false), ("host", "web-01:7777"));
+    let drain = |headers: &[_]| access.authorize(loopback(), &head("POST", DRAIN, headers));
+    for origin in [
+        "http://evil.example",
+        "http://web-01:80",
+        "null",
+        "http://web-01.evil:7777",
+    ] {
+        let decision = drain(&[host, ("origin", origin), BEARER]);
+        assert_eq!(decision, Err(AccessError::Origin), "{origin}");
+    }
+    let own = ("origin", "http://WEB-01:7777");
+    assert_eq!(drain(&[own]), Err(AccessError::Origin));
+    assert_eq!((drain(&[host]), drain(&[host, own])), (Ok(()), Ok(())));
 }
 
 #[test]
 fn rejections_name_the_remedy() {
+    use AccessError::{Misdirected, NoToken, NotLocal, WrongToken};
     let access = access(Some(TOKEN), false);
-    let misdirected = AccessError::Misdirected("evil.example".to_owned());
-    for (refused, words) in [
-        (
-            misdirected,
-            &["\"evil.example\"", "web-01.local", "SIDECAR_API_HOSTS"][..],
-        ),
-        (
-            AccessError::NotLocal,
-            &[
-                "127.0.0.1",
-                "SIDECAR_API_TOKEN_FILE",
-                "Authorization: Bearer",
-            ],
-        ),
-        (AccessError::NoToken, &["SIDECAR_API_TOKEN", "127.0.0.1"]),
-        (AccessError::WrongToken, &["SIDECAR_API_TOKEN_FILE"]),
-    ] {
-        let text = access.explain(&refused);
-        for word in words {
-            assert!(text.contains(word), "{text}");
-        }
-        assert!(!text.contains("0123"), "{text}");
-    }
+    let check = |refusal, fragments: &[&str]| {
+        let message = access.explain(&refusal);
+        let has_all = fragments.iter().all(|fragment| message.contains(fragment));
+        assert!(has_all && !message.contains("0123"), "{message}");
+    };
+    let names = ["\"evil.example\"", "web-01.local", "SIDECAR_API_HOSTS"];
+    check(Misdirected("evil.example".to_owned()), &names);
+    check(NotLocal, &["127.0.0.1", "SIDECAR_API_TOKEN_FILE"]);
+    check(NotLocal, &["Authorization: Bearer"]);
+    check(NoToken, &["SIDECAR_API_TOKEN", "127.0.0.1"]);
+    check(WrongToken, &["SIDECAR_API_TOKEN_FILE"]);
 }

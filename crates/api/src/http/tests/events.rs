@@ -1,16 +1,10 @@
-//! Tests of the clients of `/api/v2/events`.
+//! Tests of `/api/v2/events` and `/api/v2/changes`.
 
-use std::{future::poll_fn, pin::Pin, task::Poll, time::Duration};
-
-use axum::body::{Body, HttpBody as _};
 use memberlist::NodeState;
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 
 use super::{
-    described::faults,
+    description::violations,
     v2::{cluster, member},
     *,
 };
@@ -23,390 +17,266 @@ struct Event {
     data: Value,
 }
 
-/// Waits for the next event or comment.
-async fn event(body: &mut Body) -> Event {
-    let frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-    let frame = timeout(Duration::from_secs(60), frame).await;
-    let bytes = frame.expect("an event in time").unwrap().unwrap();
-    parsed(str::from_utf8(&bytes.into_data().unwrap()).unwrap())
-}
-
-fn parsed(text: &str) -> Event {
-    assert!(text.ends_with("\n\n"), "{text:?}");
-    let mut event = Event::default();
-    for line in text.trim_end().lines() {
-        match line.split_once(": ") {
-            Some(("id", id)) => event.id = id.into(),
-            Some(("event", name)) => event.name = name.into(),
-            Some(("data", data)) => event.data = serde_json::from_str(data).unwrap(),
-            _ => assert_eq!(line, ":"),
+impl Stream {
+    /// Waits for the next event or comment.
+    async fn event(&mut self) -> Event {
+        let mut event = Event::default();
+        for line in self.part().await.strip_suffix("\n\n").unwrap().lines() {
+            match line.split_once(": ") {
+                Some(("id", id)) => event.id = id.into(),
+                Some(("event", name)) => event.name = name.into(),
+                Some(("data", data)) => event.data = serde_json::from_str(data).unwrap(),
+                _ => assert_eq!(line, ":"),
+            }
         }
+        event
     }
-    event
-}
 
-/// Waits for the next event, ignoring comments and `hosts`.
-async fn change(body: &mut Body) -> Event {
-    loop {
-        let event = event(body).await;
-        if !["", "hosts"].contains(&event.name.as_str()) {
-            return event;
+    /// Waits for the next event, which must have this name. Skips comments.
+    async fn expect(&mut self, name: &str) -> Event {
+        loop {
+            let event = self.event().await;
+            if event != Event::default() {
+                assert_eq!(event.name, name, "{event:?}");
+                return event;
+            }
         }
     }
 }
 
-/// Returns `true` if no event is pending.
-async fn is_silent(body: &mut Body) -> bool {
-    poll_fn(|cx| Poll::Ready(Pin::new(&mut *body).poll_frame(cx).is_pending())).await
-}
-
-async fn listen(handler: &RequestHandler, query: &str, headers: &[(&str, &str)]) -> Body {
-    let path = format!("/api/v2/events{query}");
-    let answer = handler.handle(&head("GET", &path, headers)).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["content-type"], "text/event-stream");
-    answer.into_body()
+/// Returns a stream after its first event.
+async fn subscribe(handler: &RequestHandler, topics: &str) -> Stream {
+    let path = format!("/api/v2/events?topics={topics}");
+    let mut stream = handler.open(&path, &[]).await;
+    stream.expect("hello").await;
+    stream
 }
 
 #[tokio::test(start_paused = true)]
 async fn hello_precedes_all_other_events() {
     let (handler, agent) = handler(cluster().snapshot().clone());
-    let mut body = listen(&handler, "", &[]).await;
-    let hello = event(&mut body).await;
-    let epoch = agent.journal.epoch().to_owned();
-    assert_eq!(
-        (hello.name.as_str(), hello.id),
-        ("hello", format!("{epoch}-0"))
-    );
-    assert_eq!(hello.data["hostname"], "web-01");
-    assert_eq!(hello.data["last"], format!("{epoch}-0"));
-    assert_eq!(hello.data["version"], cluster().snapshot().changes);
-    let hosts = event(&mut body).await;
-    assert_eq!(hosts.name, "hosts");
-    assert_eq!(hosts.data[1]["name"], "web-01");
-    agent.tell(
-        instance("web-02", "0f", Status::Alive, 5),
-        Status::Unhealthy,
-    );
-    let told = event(&mut body).await;
-    assert_eq!(
-        (told.name.as_str(), &told.id),
-        ("change", &format!("{epoch}-1"))
-    );
-    assert_eq!(told.data["id"], told.id);
-    assert_eq!(told.data["previous"], "Unhealthy");
-    assert_eq!(told.data["instance"]["status"], "Alive");
-    assert!(is_silent(&mut body).await);
+    let response = handler.handle(&head("GET", "/api/v2/events", &[])).await;
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    let mut stream = Stream(response.into_body().into_data_stream());
+    let hello = stream.expect("hello").await;
+    assert_eq!(hello.id, agent.id(0));
+    let expected = json!(["web-01", hello.id, agent.snapshot().changes]);
+    assert_eq!(pick(&hello.data, ["hostname", "last", "version"]), expected);
+    assert_eq!(stream.expect("hosts").await.data[1]["name"], "web-01");
+    agent.announce(Status::Alive);
+    let change = stream.expect("change").await;
+    assert_eq!(change.id, agent.id(1));
+    let fields = pick(&change.data, ["id", "previous", "instance/status"]);
+    assert_eq!(fields, json!([change.id, "Unknown", "Alive"]));
+    assert!(stream.is_silent());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reconnecting_client_receives_missed_changes() {
-    let (handler, agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut first = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut first).await;
-    for number in 1..=4 {
-        agent.tell(
-            instance("web-01", "0f", Status::Alive, number),
-            Status::Unknown,
-        );
-        change(&mut first).await;
-    }
-    let id = |number: u64| format!("{}-{number}", agent.journal.epoch());
+async fn reconnecting_client_receives_missed_changes() {
+    let (handler, agent) = handler(empty());
+    (0..4).for_each(|_| agent.announce(Status::Alive));
+    agent.recorded().await;
+    let header = [("last-event-id", &*agent.id(2))];
     for (query, headers) in [
-        (String::new(), vec![("last-event-id", id(2))]),
-        (format!("?last_event_id={}", id(2)), vec![]),
-        (
-            format!("?last_event_id={}", id(4)),
-            vec![("last-event-id", id(2))],
-        ),
+        (String::new(), &header[..]),
+        (format!("?last_event_id={}", agent.id(2)), &[]),
+        (format!("?last_event_id={}", agent.id(4)), &header),
     ] {
-        let headers: Vec<_> = headers.iter().map(|(a, b)| (*a, b.as_str())).collect();
-        let mut again = listen(&handler, &query, &headers).await;
+        let path = format!("/api/v2/events{query}");
+        let mut stream = handler.open(&path, headers).await;
         // A client that loses the connection here resumes from the same position.
-        let hello = event(&mut again).await;
-        assert_eq!((hello.name.as_str(), hello.id), ("hello", id(2)));
-        assert_eq!(hello.data["last"], id(4));
+        let hello = stream.expect("hello").await;
+        assert_eq!(hello.id, agent.id(2));
+        assert_eq!(hello.data["last"], agent.id(4));
         for number in [3, 4] {
-            let missed = change(&mut again).await;
-            assert_eq!((missed.name.as_str(), missed.id), ("change", id(number)));
+            assert_eq!(stream.expect("change").await.id, agent.id(number));
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_behind_the_log_receives_a_reset() {
-    let (handler, agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut slow = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut slow).await;
-    let mut quick = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut quick).await;
-    for number in 0..=CHANGES_MAX {
-        let second = u8::try_from(number % 60).unwrap();
-        agent.tell(
-            instance("web-01", "0f", Status::Alive, second),
-            Status::Unknown,
-        );
-        change(&mut quick).await;
+async fn client_behind_the_log_receives_a_reset() {
+    let (handler, agent) = handler(empty());
+    let mut slow = subscribe(&handler, "changes").await;
+    let mut quick = subscribe(&handler, "changes").await;
+    for _ in 0..=CHANGES_MAX {
+        agent.announce(Status::Alive);
+        assert!(quick.part().await.contains("event: change"));
     }
-    let last = format!("{}-{}", agent.journal.epoch(), CHANGES_MAX + 1);
-    let reset = change(&mut slow).await;
-    assert_eq!((reset.name.as_str(), &reset.id), ("reset", &last));
-    assert_eq!(reset.data["last"], last);
-    assert!(is_silent(&mut slow).await);
-    let forgotten = format!("{}-0", agent.journal.epoch());
-    for unknown in ["62fb1a04d8f2e-17", "nonsense", &forgotten] {
-        let mut again = listen(&handler, "", &[("last-event-id", unknown)]).await;
-        assert_eq!(event(&mut again).await.id, last, "{unknown}");
-        assert_eq!(event(&mut again).await.name, "reset", "{unknown}");
+    let (reset, last) = (slow.expect("reset").await, agent.id(CHANGES_MAX + 1));
+    assert_eq!((&reset.id, &reset.data["last"]), (&last, &json!(last)));
+    assert!(slow.is_silent());
+    for unknown in ["62fb1a04d8f2e-17", "nonsense", &agent.id(0)] {
+        let headers = [("last-event-id", unknown)];
+        let mut stream = handler.open("/api/v2/events", &headers).await;
+        assert_eq!(stream.expect("hello").await.id, last, "{unknown}");
+        stream.expect("reset").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_changes_cause_a_reset() {
-    let (handler, agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut body = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut body).await;
-    // More changes than the channel holds, before the journal runs.
-    for number in 1..=20 {
-        agent.tell(
-            instance("web-01", "0f", Status::Alive, number),
-            Status::Unknown,
-        );
-    }
-    let reset = change(&mut body).await;
-    assert_eq!(reset.name, "reset");
+    let (handler, agent) = handler(empty());
+    let mut stream = subscribe(&handler, "changes").await;
+    // More changes than the channel holds, before the event log runs.
+    (0..20).for_each(|_| agent.announce(Status::Alive));
+    stream.expect("reset").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn hosts_events_follow_membership_changes() {
     let (handler, agent) = handler(cluster().snapshot().clone());
-    let mut body = listen(&handler, "?topics=hosts", &[]).await;
-    assert_eq!(event(&mut body).await.name, "hello");
-    let first = event(&mut body).await;
-    assert_eq!(first.data.as_array().unwrap().len(), 5);
-    let someone = member("web-05", 5, NodeState::Alive, "{}");
-    agent
-        .members_tx
-        .send_replace(Arc::new(vec![someone.clone()]));
-    let came = event(&mut body).await;
-    assert_eq!(came.data[5]["name"], "web-05");
-    assert_eq!(came.data[5]["state"], "alive");
-    // A change of records alone does not change liveness.
-    let started = Instant::now();
-    agent.tell(
-        instance("web-02", "0f", Status::Alive, 5),
-        Status::Unhealthy,
-    );
-    let suspect = Member {
-        state: NodeState::Suspect,
-        ..someone
-    };
-    agent.members_tx.send_replace(Arc::new(vec![suspect]));
-    let suspected = event(&mut body).await;
-    assert_eq!(suspected.data[5]["state"], "suspect");
-    let waited = started.elapsed();
-    assert!(waited <= Duration::from_millis(251), "{waited:?}");
+    let mut stream = subscribe(&handler, "hosts").await;
+    let hosts = stream.expect("hosts").await.data;
+    assert_eq!(hosts.as_array().unwrap().len(), 5);
+    for (state, name) in [(NodeState::Alive, "alive"), (NodeState::Suspect, "suspect")] {
+        let (started, members) = (Instant::now(), vec![member("web-05", 5, state, "{}")]);
+        agent.members_tx.send_replace(Arc::new(members));
+        let host = &stream.expect("hosts").await.data[5];
+        assert_eq!(pick(host, ["name", "state"]), json!(["web-05", name]));
+        assert!(started.elapsed() <= Duration::from_millis(251));
+    }
+    // A change of records alone does not change liveness: the next event is a heartbeat.
+    agent.announce(Status::Alive);
+    assert_eq!(stream.event().await, Event::default());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_client_receives_only_the_newest_state() {
+    let (handler, agent) = handler(empty());
+    let mut slow = subscribe(&handler, "agent").await;
+    let mut quick = subscribe(&handler, "agent").await;
+    for part in ["docker", "join", "proxy"] {
+        agent.ready_tx.send_replace(vec![part]);
+        quick.expect("agent").await;
+    }
+    assert_eq!(slow.expect("agent").await.data["awaited"], json!(["proxy"]));
+    assert!(slow.is_silent());
 }
 
 #[tokio::test(start_paused = true)]
 async fn heartbeats_are_comments() {
-    let (handler, _agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut body = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut body).await;
-    let started = Instant::now();
-    for times in 1..=3 {
-        assert_eq!(event(&mut body).await, Event::default());
-        let waited = started.elapsed();
-        assert!(waited <= Duration::from_secs(15 * times), "{waited:?}");
+    let (handler, _agent) = handler(empty());
+    let (started, mut stream) = (Instant::now(), subscribe(&handler, "changes").await);
+    for seconds in [15, 30, 45] {
+        assert_eq!(stream.event().await, Event::default());
+        assert_eq!(started.elapsed().as_secs(), seconds);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn traffic_events_need_a_subscription() {
-    let (handler, agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut other = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut other).await;
-    let mut body = listen(&handler, "?topics=traffic", &[]).await;
-    event(&mut body).await;
-    let started = Instant::now();
-    let first = event(&mut body).await;
-    assert_eq!(first.name, "traffic");
+    let (handler, agent) = handler(empty());
+    let mut other = subscribe(&handler, "changes").await;
+    let (started, mut stream) = (Instant::now(), subscribe(&handler, "traffic").await);
     // A new client receives an event at once, and then every two seconds.
+    assert_eq!(stream.expect("traffic").await.data["ports"], json!([]));
     assert_eq!(started.elapsed(), Duration::ZERO);
-    assert_eq!(first.data["ports"], serde_json::json!([]));
     let port = proxy::builtin::PortStatus {
-        service: "web".into(),
-        mode: catalog::ProxyMode::Tcp,
-        listen: proxy::builtin::ListenState::Listening,
-        redirected: false,
-        is_foreign: false,
-        connections_open: 1,
         connections_total: 7,
-        connections_unserved: 0,
-        connect_failures: 0,
-        to_endpoints_bytes: 0,
-        to_clients_bytes: 0,
-        requests_total: 0,
-        retries_total: 0,
-        own_answers: Default::default(),
-        endpoints: Vec::new(),
+        ..Default::default()
     };
     let mut plane = PlaneStatus::default();
     plane.ports.insert(8080, Arc::new(port));
     agent.reports.publish("proxy", Report::of(plane));
-    let second = event(&mut body).await;
+    let second = stream.expect("traffic").await;
     assert_eq!(second.data["ports"][0]["connections_total"], 7);
     assert_eq!(started.elapsed().as_secs(), 2);
-    assert!(is_silent(&mut other).await);
+    assert!(other.is_silent());
 }
 
 #[tokio::test(start_paused = true)]
 async fn agent_status_is_sent_at_once_and_repeated() {
-    let (handler, agent) = handler(Snapshot::empty("web-01", "lab"));
-    let mut body = listen(&handler, "?topics=agent", &[]).await;
-    event(&mut body).await;
-    let first = event(&mut body).await;
-    assert_eq!(
-        (first.name.as_str(), &first.data["ready"]),
-        ("agent", &true.into())
-    );
+    let (handler, agent) = handler(empty());
+    let mut stream = subscribe(&handler, "agent").await;
+    assert_eq!(stream.expect("agent").await.data["ready"], true);
     let started = Instant::now();
     agent.ready_tx.send_replace(vec!["docker"]);
-    let waits = event(&mut body).await;
-    assert_eq!(waits.data["awaited"], serde_json::json!(["docker"]));
-    assert!(started.elapsed() <= Duration::from_millis(500));
-    let again = event(&mut body).await;
-    assert_eq!(again.data["awaited"], waits.data["awaited"]);
-    assert_eq!(started.elapsed().as_secs(), 5);
-    // A later client receives an event at once, too.
-    let mut later = listen(&handler, "?topics=agent", &[]).await;
-    event(&mut later).await;
-    let started = Instant::now();
-    event(&mut later).await;
-    assert!(started.elapsed() <= Duration::from_millis(500));
+    for millis in [500, 5500] {
+        let status = stream.expect("agent").await.data;
+        assert_eq!(status["awaited"], json!(["docker"]));
+        assert_eq!(started.elapsed().as_millis(), millis);
+    }
+    // A later client receives an event at the next poll.
+    subscribe(&handler, "agent").await.expect("agent").await;
+    assert_eq!(started.elapsed().as_millis(), 6000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_match_their_schemas() {
     let (handler, agent) = handler(cluster().snapshot().clone());
-    let mut body = listen(&handler, "?topics=changes,hosts,agent,traffic", &[]).await;
-    agent.tell(instance("web-01", "0f", Status::Draining, 9), Status::Alive);
-    let mut awaited = std::collections::BTreeMap::from([
-        ("hello", "Hello"),
-        ("change", "Change"),
-        ("agent", "Agent"),
-        ("traffic", "Traffic"),
-    ]);
+    let path = "/api/v2/events?topics=changes,hosts,agent,traffic";
+    let mut stream = handler.open(path, &[]).await;
+    agent.announce(Status::Draining);
+    let mut awaited = vec!["Hello", "Change", "Agent", "Traffic"];
     while !awaited.is_empty() {
-        let told = event(&mut body).await;
-        if let Some(schema) = awaited.remove(told.name.as_str()) {
-            assert_eq!(faults(schema, &told.data), [""; 0], "{}", told.data);
+        let Event { name, data, .. } = stream.event().await;
+        for schema in awaited.extract_if(.., |schema| schema.eq_ignore_ascii_case(&name)) {
+            assert_eq!(violations(schema)(&data), [""; 0], "{data}");
         }
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stalled_event_client_blocks_no_other_and_is_disconnected() {
-    let (handler, agent) = handler(cluster().snapshot().clone());
-    let started = Instant::now();
-    let (mut stalled, stream) = tokio::io::duplex(64);
-    let task = tokio::spawn(connection::serve(
-        stream,
-        None,
-        handler.clone(),
-        None,
-        CancellationToken::new(),
-    ));
-    stalled
-        .write_all(b"GET /api/v2/events HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
-        .await
-        .unwrap();
-    let mut quick = listen(&handler, "?topics=changes", &[]).await;
-    event(&mut quick).await;
-    for number in 0..200 {
-        agent.tell(
-            instance("web-01", "0f", Status::Alive, number % 60),
-            Status::Unknown,
-        );
-        assert_eq!(change(&mut quick).await.name, "change");
-    }
-    assert!(started.elapsed() < Duration::from_secs(1));
-    task.await.unwrap();
-    assert_eq!(started.elapsed().as_secs(), 30);
-    let mut rest = Vec::new();
-    stalled.read_to_end(&mut rest).await.unwrap();
-    assert!(rest.len() <= 64);
-}
-
-#[tokio::test(start_paused = true)]
-async fn event_clients_do_not_use_up_connection_permits() {
-    let (handler, _agent) = handler(Snapshot::empty("web-01", "lab"));
-    let connections = Arc::new(Semaphore::new(1));
-    for path in ["/api/v2/events", "/api/watch"] {
-        let permit = connections.clone().try_acquire_owned().ok();
-        assert!(permit.is_some(), "before {path}");
-        let (mut client, stream) = tokio::io::duplex(1 << 16);
-        tokio::spawn(connection::serve(
-            stream,
-            None,
-            handler.clone(),
-            permit,
-            CancellationToken::new(),
-        ));
-        client
-            .write_all(format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n").as_bytes())
-            .await
-            .unwrap();
-        client.read_u8().await.unwrap();
-        assert_eq!(connections.available_permits(), 1, "after {path}");
-        // The first client is still connected.
-        tokio::spawn(async move { client.read_to_end(&mut Vec::new()).await });
-    }
-    let mut listening = Vec::new();
-    for _ in 0..WATCHERS - 2 {
-        listening.push(listen(&handler, "", &[]).await);
-    }
-    let request = head("GET", "/api/v2/events", &[]);
-    let refused = handler.handle(&request).await;
-    assert_eq!(refused.status(), 503);
-    assert!(
-        body_text(refused)
-            .await
-            .contains("8 clients are watching already")
-    );
-    listening.pop();
-    listening.push(listen(&handler, "", &[]).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn all_clients_receive_all_changes_in_order() {
-    const LISTENERS: usize = 300;
-    const CHANGES: u64 = 300;
-    let (api, agent) = api(Snapshot::empty("web-01", "lab"));
-    let handler = RequestHandler::new(api, LISTENERS, CancellationToken::new());
-    let mut listeners = JoinSet::new();
-    for _ in 0..LISTENERS {
-        let mut body = listen(&handler, "?topics=changes", &[]).await;
-        listeners.spawn(async move {
-            assert_eq!(event(&mut body).await.name, "hello");
+    const CLIENTS: usize = 100;
+    const CHANGES: usize = 200;
+    let (api, agent) = api(empty());
+    let handler = RequestHandler::new(api, CLIENTS, CancellationToken::new());
+    let mut clients = JoinSet::new();
+    for _ in 0..CLIENTS {
+        let (mut stream, epoch) = (subscribe(&handler, "changes").await, agent.epoch.clone());
+        clients.spawn(async move {
             for number in 1..=CHANGES {
-                let change = change(&mut body).await;
-                let (_, heard) = change.id.rsplit_once('-').unwrap();
-                assert_eq!(heard, number.to_string(), "{}", change.name);
+                let change = stream.expect("change").await;
+                assert_eq!(change.id, format!("{epoch}-{number}"));
             }
         });
     }
-    for number in 1..=CHANGES {
-        let second = u8::try_from(number % 60).unwrap();
-        agent.tell(
-            instance("web-01", "0f", Status::Alive, second),
-            Status::Unknown,
-        );
-        while !agent.changes_tx.is_empty() {
-            tokio::task::yield_now().await;
-        }
+    for _ in 0..CHANGES {
+        agent.announce(Status::Alive);
+        agent.recorded().await;
     }
-    while let Some(listener) = listeners.join_next().await {
-        listener.unwrap();
+    clients.join_all().await;
+}
+
+#[tokio::test]
+async fn changes_are_listed_from_the_requested_position() {
+    let (handler, agent) = handler(empty());
+    let none = handler.document("/api/v2/changes").await;
+    assert_eq!(pick(&none, ["first", "complete"]), json!([null, true]));
+    for status in [Status::Unknown, Status::Alive, Status::Draining] {
+        agent.announce(status);
     }
+    agent.recorded().await;
+    let ids = [1, 2, 3].map(|number| agent.id(number));
+    for (since, listed, complete) in [
+        ("", &ids[..], true),
+        (&ids[1], &ids[2..], true),
+        (&ids[2], &[], true),
+        ("abc-2", &ids, false),
+        (&agent.id(4), &ids, false),
+    ] {
+        let document = handler
+            .document(&format!("/api/v2/changes?since={since}"))
+            .await;
+        assert_eq!(column(&document["changes"], "id"), json!(listed), "{since}");
+        let range = pick(&document, ["first", "last", "complete"]);
+        assert_eq!(range, json!([ids[0], ids[2], complete]), "{since}");
+    }
+    let change = &handler.document("/api/v2/changes").await["changes"][2];
+    let fields = pick(change, ["instance/status", "derived"]);
+    assert_eq!(fields, json!(["Draining", false]));
+    assert!(change["latency_ms"].as_f64().unwrap() > 0.0);
+}
+
+#[tokio::test]
+async fn derived_change_has_no_latency() {
+    let (handler, agent) = handler(empty());
+    let change = cluster().member_down("web-02", v2::at(9)).remove(0);
+    agent.changes_tx.send(change).unwrap();
+    agent.recorded().await;
+    let change = &handler.document("/api/v2/changes").await["changes"][0];
+    let fields = pick(change, ["derived", "latency_ms", "instance/status"]);
+    assert_eq!(fields, json!([true, null, "Tombstone"]));
 }

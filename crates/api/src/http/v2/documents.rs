@@ -20,10 +20,8 @@ pub(in crate::http) struct Totals {
 
 impl Totals {
     pub(in crate::http) fn of(snapshot: &Snapshot) -> Self {
-        let there = snapshot
-            .services()
-            .filter(|service| !service.is_tombstone());
-        let names: BTreeSet<&str> = there.map(|service| service.name.as_str()).collect();
+        let existing = snapshot.services().filter(|record| !record.is_tombstone());
+        let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
         Self {
             instances: Counts::of(snapshot.services()),
             services: names.len(),
@@ -38,20 +36,23 @@ pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
         by_name.entry(&service.name).or_default().push(service);
     }
     let services = by_name.into_iter().map(|(name, instances)| {
-        let there = || instances.iter().filter(|it| !it.is_tombstone());
-        let hosts: BTreeSet<&str> = there().map(|it| it.hostname.as_str()).collect();
-        let ports = there().flat_map(|it| it.port_list());
-        let oldest = instances
-            .iter()
-            .min_by_key(|it| (it.is_tombstone(), it.created, &it.hostname, &it.id));
+        let existing = || instances.iter().filter(|record| !record.is_tombstone());
+        let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
+        let ports = existing().flat_map(|record| record.port_list());
+        let service_ports = ports.map(|port| port.service_port);
+        let oldest = instances.iter().min_by_key(|record| {
+            (
+                record.is_tombstone(),
+                record.created,
+                &record.hostname,
+                &record.id,
+            )
+        });
         ServiceSummary {
             name: name.to_owned(),
             instances: Counts::of(instances.iter().copied()),
             hosts: hosts.len(),
-            service_ports: ports
-                .map(|port| port.service_port)
-                .filter(|port| *port > 0)
-                .collect(),
+            service_ports: service_ports.filter(|port| *port > 0).collect(),
             mode: oldest.map(|service| mode_of(service)).unwrap_or_default(),
         }
     });

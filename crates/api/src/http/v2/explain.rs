@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{StatusCode, request::Parts};
-use tokio::task::spawn_blocking;
+use net::task::blocking;
 
 use super::{overview, uncached_json};
 use crate::{
@@ -28,8 +28,8 @@ impl RequestHandler {
     pub(super) async fn explain(&self, subject: String, head: &Parts) -> Outcome {
         let turn = self.explanations.clone().acquire_owned();
         let Ok(Ok(permit)) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
-            let text = "too many explanations at once; try again later";
-            return reject(StatusCode::SERVICE_UNAVAILABLE, text);
+            let message = "too many explanations at once; try again later";
+            return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let (api, documents) = (self.api.clone(), self.document_cache.latest());
         let client = head.extensions.get::<ClientAddresses>().copied();
@@ -37,7 +37,7 @@ impl RequestHandler {
         // A task of its own keeps the permit until the work is done, even if the client disconnects.
         let explaining = tokio::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
-            let mut world = spawn_blocking(move || world(&sources.0, &sources.1, api_port)).await?;
+            let mut world = blocking(move || world(&sources.0, &sources.1, api_port)).await;
             let snapshot = &documents.snapshot;
             let elsewhere = world.selected_elsewhere(&subject).into_iter();
             let elsewhere =
@@ -47,9 +47,9 @@ impl RequestHandler {
             if let Some(engine) = api.engine.as_ref().filter(|_| world.is_missing(&subject)) {
                 world.containers = engine.containers().await;
             }
-            spawn_blocking(move || encode(&explain(&subject, &world))).await
+            blocking(move || encode(&explain(&subject, &world))).await
         });
-        match explaining.await.flatten() {
+        match explaining.await {
             Ok(document) => Ok(uncached_json(document)),
             Err(error) => reject(StatusCode::INTERNAL_SERVER_ERROR, error),
         }
@@ -60,10 +60,7 @@ fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
     let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
     World {
         overview: overview::document(api, snapshot, documents.counts()),
-        instances: snapshot
-            .services()
-            .map(|service| (&**service).into())
-            .collect(),
+        instances: Vec::from_iter(snapshot.services().map(|record| (&**record).into())),
         hosts: api.hosts.document().list.hosts.clone(),
         routes: routes_document::document(&routes),
         local: api.local.document(),

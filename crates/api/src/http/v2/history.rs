@@ -30,7 +30,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
     let collected = api.history.collect(&snapshot, &question).await;
-    let mut hosts: Vec<String> = collected.reports.iter().map(|it| it.from.clone()).collect();
+    let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
     Ok(uncached_json(encode(&History {
         since: Timestamp::EPOCH.plus(Duration::from_secs(since)),

@@ -20,7 +20,7 @@ use routes::View;
 /// All hosts known to this agent.
 #[derive(Debug)]
 pub struct Hosts {
-    pub(super) views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<View>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
     cache: Mutex<HostsCache>,
 }
@@ -28,16 +28,8 @@ pub struct Hosts {
 #[derive(Debug, Default)]
 struct HostsCache {
     /// Last known address and kind of each member. Kept after the member is gone, as long as it has records.
-    known: BTreeMap<String, KnownMember>,
-    /// The members from which `document` was made.
-    members: Option<Arc<Vec<Member>>>,
+    identities: BTreeMap<String, (SocketAddr, Kind)>,
     document: Option<Arc<HostsDocument>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct KnownMember {
-    address: SocketAddr,
-    kind: Kind,
 }
 
 /// The hosts at one point in time.
@@ -45,6 +37,8 @@ struct KnownMember {
 pub(super) struct HostsDocument {
     /// Number of the snapshot among all publications; the version of `list` counts only changes that matter to readers.
     publication: u64,
+    /// The members from which it was made.
+    members: Arc<Vec<Member>>,
     pub(super) list: schema::Hosts,
 }
 
@@ -84,58 +78,38 @@ impl Hosts {
         let members = self.members_rx.borrow().clone();
         // Held during the iteration: concurrent callers wait for its result instead of repeating it.
         let mut cache = net::lock(&self.cache);
-        let has_same_members = cache
-            .members
-            .as_ref()
-            .is_some_and(|it| Arc::ptr_eq(it, &members));
         if let Some(document) = &cache.document
-            && has_same_members
+            && Arc::ptr_eq(&document.members, &members)
             && document.publication >= snapshot.version
         {
             return document.clone();
         }
-        cache.update_members(&snapshot, &members);
-        let document = Arc::new(cache.document(&snapshot, &members));
-        cache.members = Some(members);
-        cache.document = Some(document.clone());
-        document
+        let document = Arc::new(cache.update(&snapshot, &members));
+        cache.document.insert(document).clone()
     }
 }
 
 impl HostsCache {
-    /// Updates the known members, and removes those that are gone and have no records.
-    fn update_members(&mut self, snapshot: &Snapshot, members: &[Member]) {
-        let there: BTreeSet<&str> = members.iter().map(|it| it.name.as_str()).collect();
-        self.known.retain(|name, _| {
-            there.contains(name.as_str()) || snapshot.hosts.contains_key(name.as_str())
-        });
-        for member in members {
-            let known = KnownMember {
-                address: member.addr,
-                kind: metadata::kind(&member.meta),
-            };
-            self.known.insert(member.name.clone(), known);
+    /// Updates the identities, removes those of hosts that are gone and have no records, and makes the document.
+    fn update(&mut self, snapshot: &Snapshot, members: &Arc<Vec<Member>>) -> HostsDocument {
+        let mut states = BTreeMap::new();
+        for member in members.iter() {
+            states.insert(member.name.as_str(), member.state);
+            let identity = (member.addr, metadata::kind(&member.meta));
+            self.identities.insert(member.name.clone(), identity);
         }
-    }
-
-    fn document(&self, snapshot: &Snapshot, members: &[Member]) -> HostsDocument {
-        let members: BTreeMap<&str, &Member> =
-            members.iter().map(|it| (it.name.as_str(), it)).collect();
-        let names: BTreeSet<&str> = snapshot
-            .hosts
-            .keys()
-            .map(|name| &**name)
-            .chain(members.keys().copied())
-            .collect();
+        let with_records = snapshot.hosts.keys().map(|name| &**name);
+        let names: BTreeSet<&str> = with_records.chain(states.keys().copied()).collect();
+        self.identities.retain(|name, _| names.contains(&**name));
         let hosts = names.into_iter().map(|name| {
             let records = snapshot.hosts.get(name).map(Arc::as_ref);
-            let known = self.known.get(name);
-            let state = match members.get(name).map(|member| member.state) {
+            let (address, kind) = self.identities.get(name).copied().unzip();
+            let state = match states.get(name) {
                 Some(NodeState::Suspect) => "suspect",
                 Some(_) => "alive",
-                None => state_of_records(records, known.is_some()),
+                None => state_of_records(records, address.is_some()),
             };
-            let kind = match known.map(|member| member.kind) {
+            let kind = match kind {
                 Some(Kind::Ours) => "sidecar",
                 Some(Kind::Go) => "go-sidecar",
                 Some(Kind::Foreign) | None => "foreign",
@@ -145,7 +119,7 @@ impl HostsCache {
             let last_updated = records.and_then(|records| if_set(records.last_updated));
             Host {
                 name: name.to_owned(),
-                address: known.map(|member| member.address.to_string()),
+                address: address.map(|address| address.to_string()),
                 own: *name == *snapshot.hostname,
                 state: state.to_owned(),
                 kind: kind.to_owned(),
@@ -158,6 +132,7 @@ impl HostsCache {
         });
         HostsDocument {
             publication: snapshot.version,
+            members: members.clone(),
             list: schema::Hosts {
                 version: snapshot.changes,
                 hosts: hosts.collect(),
@@ -171,7 +146,7 @@ fn state_of_records(records: Option<&HostRecords>, was_member: bool) -> &'static
     let Some(records) = records else {
         return "dead";
     };
-    let has_only_tombstones = || records.services().all(|it| it.is_tombstone());
+    let has_only_tombstones = || records.services().all(|record| record.is_tombstone());
     let wrote_all_records = || records.written().count() == records.services().len();
     if has_only_tombstones() && wrote_all_records() {
         "left"

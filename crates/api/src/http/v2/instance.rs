@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use catalog::{Protocol, Service};
-use routes::{Endpoint, Routes};
+use routes::{Endpoint, Exclusion, Routes};
 
 use super::uncached_json;
 use crate::{
@@ -20,8 +20,8 @@ use crate::{
 pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
     let view = api.views_rx.borrow().clone();
     let Some(service) = view.catalog.service(hostname, id) else {
-        let text = format!("there is no instance {id} on host {hostname}");
-        return reject(StatusCode::NOT_FOUND, text);
+        let message = format!("there is no instance {id} on host {hostname}");
+        return reject(StatusCode::NOT_FOUND, message);
     };
     let failures = api.failures(&view.catalog, vec![service]).await;
     let check = api.local.checks_rx.borrow().by_instance.get(id).cloned();
@@ -59,27 +59,18 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'stat
     }
     if !service.is_alive() {
         let status = service.status;
-        return Some((
-            "not-alive",
-            format!("only alive instances are routed, this one is {status}"),
-        ));
+        let message = format!("only alive instances are routed, this one is {status}");
+        return Some(("not-alive", message));
     }
     if route.is_some_and(|route| route.reserve.iter().any(is_endpoint)) {
-        let text = "the clients of this host use nearer instances; this one is in reserve";
-        return Some(("reserve", text.to_owned()));
+        let message = "the clients of this host use nearer instances; this one is in reserve";
+        return Some(("reserve", message.to_owned()));
     }
-    let mut excluded = routes
-        .excluded
-        .iter()
-        .filter(|exclusion| exclusion.service_port == port);
-    let Some(exclusion) =
-        excluded.find(|exclusion| is_instance(&exclusion.hostname, &exclusion.id))
-    else {
-        let text = "this agent has not computed its route yet: the instance or the agent may have just started";
-        return Some(("pending", text.to_owned()));
+    let Some(Exclusion { reason, .. }) = routes.excluded.iter().find(|exclusion| {
+        exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
+    }) else {
+        let message = "this agent has not computed its route yet: the instance or the agent may have just started";
+        return Some(("pending", message.to_owned()));
     };
-    Some((
-        routes_document::reason(&exclusion.reason),
-        exclusion.reason.to_string(),
-    ))
+    Some((routes_document::reason(reason), reason.to_string()))
 }

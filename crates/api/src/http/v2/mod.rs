@@ -2,8 +2,8 @@
 //! has their types.
 //!
 //! - `documents`, `hosts`, `instance`, `overview`: the documents
-//! - `event_log`: event log
-//! - `events`: server-sent events; `poller`: polls the agent's status and traffic for them
+//! - `event_log`: journals of events, and their clients
+//! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and traffic
 //! - `explain`: why a service is routed or not
 //! - `history`: events of the last day on all hosts; `traffic`: their calls
 //! - `wait`: waits until all hosts route to instances
@@ -20,16 +20,16 @@ mod poller;
 mod traffic;
 mod wait;
 
+use std::sync::Arc;
+
 use axum::{
     body::Body,
-    http::{Method, StatusCode, header, request::Parts},
+    http::{StatusCode, request::Parts},
     response::Response,
 };
 use bytes::Bytes;
 use catalog::{Service, Status};
-use serde_json::value::RawValue;
 
-use self::events::EventRequest;
 pub(super) use self::traffic::Summaries;
 pub use self::{
     event_log::{CHANGES_MAX, EventLog},
@@ -44,7 +44,7 @@ use super::{
     response::{self, Outcome, json, reject},
     routes_document,
 };
-use crate::schema::{Changes, ServedRoutes, encode, encode_indented};
+use crate::schema::{ServedRoutes, encode, encode_indented};
 
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -60,20 +60,12 @@ pub(super) enum V2Endpoint {
     Overview,
     /// Summary of each service.
     Services,
-    /// The instances of one service.
-    Service {
-        /// Its name.
-        name: String,
-    },
+    /// The instances of one service, by name.
+    Service(String),
     /// All instances, or those that match a filter.
     Instances,
-    /// Details of one instance.
-    Instance {
-        /// Its host.
-        hostname: String,
-        /// Its ID.
-        id: String,
-    },
+    /// Details of one instance, by host and ID.
+    Instance(String, String),
     /// Hosts and their state.
     Hosts,
     /// Routes, and excluded instances with the reason.
@@ -90,11 +82,8 @@ pub(super) enum V2Endpoint {
     History,
     /// Calls to the services over all hosts.
     Traffic,
-    /// Waits until instances are routed on all hosts, or on none.
-    Wait {
-        /// Name of a service, or ID of an instance.
-        subject: String,
-    },
+    /// Waits until instances are routed on all hosts, or on none. Has the name of a service, or an ID.
+    Wait(String),
     /// Why a service, an instance or a port is routed or not.
     Explain(String),
     /// A stream of events from now on.
@@ -107,17 +96,14 @@ pub(super) fn resolve(
     segments: &[&str],
     decoded: impl Fn(&str) -> Option<String>,
 ) -> Option<V2Endpoint> {
-    let some = |segment: &str| decoded(segment).filter(|it| !it.is_empty());
+    let some = |segment: &str| decoded(segment).filter(|name| !name.is_empty());
     Some(match segments {
         ["openapi.json"] => V2Endpoint::OpenApi,
         ["overview"] => V2Endpoint::Overview,
         ["services"] => V2Endpoint::Services,
-        ["services", name] => V2Endpoint::Service { name: some(name)? },
+        ["services", name] => V2Endpoint::Service(some(name)?),
         ["instances"] => V2Endpoint::Instances,
-        ["instances", hostname, id] => V2Endpoint::Instance {
-            hostname: some(hostname)?,
-            id: some(id)?,
-        },
+        ["instances", hostname, id] => V2Endpoint::Instance(some(hostname)?, some(id)?),
         ["hosts"] => V2Endpoint::Hosts,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
@@ -126,9 +112,7 @@ pub(super) fn resolve(
         ["changes"] => V2Endpoint::Changes,
         ["history"] => V2Endpoint::History,
         ["traffic"] => V2Endpoint::Traffic,
-        ["wait", subject] => V2Endpoint::Wait {
-            subject: some(subject)?,
-        },
+        ["wait", subject] => V2Endpoint::Wait(some(subject)?),
         ["explain", subject] => V2Endpoint::Explain(some(subject)?),
         ["events"] => V2Endpoint::Events,
         _ => return None,
@@ -142,15 +126,13 @@ impl RequestHandler {
             V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI, head)),
             V2Endpoint::Overview => Ok(self.overview()),
             V2Endpoint::Services => self.services(head).await,
-            V2Endpoint::Service { name } => self.service(&name, head),
+            V2Endpoint::Service(name) => self.service(&name, head),
             V2Endpoint::Instances => self.instances(head).await,
-            V2Endpoint::Instance { hostname, id } => {
-                instance::handle(&self.api, &hostname, &id).await
+            V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id).await,
+            V2Endpoint::Hosts => {
+                let hosts = encode(&self.api.hosts.document().list);
+                Ok(json_with_etag(hosts, head))
             }
-            V2Endpoint::Hosts => Ok(json_with_etag(
-                encode(&self.api.hosts.document().list),
-                head,
-            )),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
             V2Endpoint::Local => Ok(json(encode_indented(&self.api.local.document()))),
@@ -163,7 +145,7 @@ impl RequestHandler {
             V2Endpoint::Changes => self.changes(head),
             V2Endpoint::History => history::handle(&self.api, head).await,
             V2Endpoint::Traffic => self.traffic(head).await,
-            V2Endpoint::Wait { subject } => wait::handle(&self.api, subject, head).await,
+            V2Endpoint::Wait(subject) => wait::handle(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.explain(subject, head).await,
             V2Endpoint::Events => self.events(head),
         }
@@ -172,7 +154,7 @@ impl RequestHandler {
     /// Entity tag of a document made from a snapshot. It contains the snapshot's publication number, not its change
     /// count: a refresh alters timestamps in documents without counting as a change.
     fn tag(&self, documents: &CachedDocuments) -> String {
-        let epoch = self.api.journal.epoch();
+        let epoch = &self.api.event_log.epoch;
         format!("\"{epoch}-{}\"", documents.snapshot.version)
     }
 
@@ -193,25 +175,20 @@ impl RequestHandler {
         if response::has_matching_etag(head, &tag) {
             return response::not_modified(&tag);
         }
-        let compressed = response::accepts_gzip(head);
-        let (documents, content, is_compressed) = self.document_cache.get(kind, compressed).await;
-        let answer = response::with_etag(json(content), &self.tag(&documents));
-        if is_compressed {
-            response::mark_gzipped(answer)
-        } else {
-            response::with_header(answer, header::VARY, "Accept-Encoding")
-        }
+        let accepts_gzip = response::accepts_gzip(head);
+        let (documents, content) = self.document_cache.get(kind, accepts_gzip).await;
+        response::encoded(content, Some(&self.tag(&documents)))
     }
 
     fn service(&self, name: &str, head: &Parts) -> Outcome {
         Query::of(head, &[])?;
         let documents = self.document_cache.latest();
         let Some(content) = documents.of_service(ServiceDocument::Instances, name) else {
-            let text = format!("no instances of {name} found");
-            return reject(StatusCode::NOT_FOUND, text);
+            let message = format!("no instances of {name} found");
+            return reject(StatusCode::NOT_FOUND, message);
         };
         let tag = self.tag(&documents);
-        Ok(response::unless_known(head, &tag, || json(content)))
+        Ok(response::conditional(head, &tag, || json(content)))
     }
 
     async fn instances(&self, head: &Parts) -> Outcome {
@@ -222,16 +199,13 @@ impl RequestHandler {
             return Ok(self.cached_document(DocumentKind::Instances, head).await);
         }
         let documents = self.document_cache.latest();
-        let is_wanted = |it: &Service| {
-            service.is_none_or(|service| it.name == service)
-                && host.is_none_or(|host| it.hostname == host)
-                && status.is_none_or(|status| it.status == status)
+        let is_wanted = |record: &&Arc<Service>| {
+            service.is_none_or(|service| record.name == service)
+                && host.is_none_or(|host| record.hostname == host)
+                && status.is_none_or(|status| record.status == status)
         };
-        Ok(response::unless_known(head, &self.tag(&documents), || {
-            let services = documents
-                .snapshot
-                .services()
-                .filter(|service| is_wanted(service));
+        Ok(response::conditional(head, &self.tag(&documents), || {
+            let services = documents.snapshot.services().filter(is_wanted);
             json(documents::instances(&documents.snapshot, None, services))
         }))
     }
@@ -247,54 +221,18 @@ impl RequestHandler {
         };
         response::allow_any_origin(json_with_etag(encode_indented(&document), head))
     }
-
-    fn changes(&self, head: &Parts) -> Outcome {
-        let query = Query::of(head, &["since"])?;
-        let journal = &self.api.journal;
-        let since = match query.get("since") {
-            Some(id) if !is_change_id(id) => {
-                let expected = "the id of a change, such as 62fb1a04d8f2e-17";
-                return Err(invalid("since", id, expected));
-            }
-            Some(id) => journal.number(id),
-            None => Some(0),
-        };
-        let range = journal.changes_since(since);
-        let changes = range.changes.iter();
-        Ok(uncached_json(encode(&Changes::<&RawValue> {
-            first: range.first.map(|number| journal.id(number)),
-            last: journal.id(range.last),
-            complete: range.is_complete,
-            changes: changes
-                .flat_map(|json| serde_json::from_slice(json))
-                .collect(),
-        })))
-    }
-
-    fn events(&self, head: &Parts) -> Outcome {
-        let event_request = EventRequest::of(head)?;
-        if head.method == Method::HEAD {
-            return Ok(events::answer(Body::empty()));
-        }
-        self.stream(|permit| {
-            let (journal, shutdown) = (&self.api.journal, self.shutdown.clone());
-            let cache = &self.document_cache;
-            let body = events::body(&event_request, journal, cache, shutdown, permit);
-            events::answer(body)
-        })
-    }
 }
 
 /// A document that differs each time.
 fn uncached_json(content: impl Into<Body>) -> Response {
-    response::with_header(json(content), header::CACHE_CONTROL, "no-cache")
+    response::no_cache(json(content))
 }
 
 /// Adds an entity tag from a hash of the content, for small documents and those that depend on more than a snapshot.
 fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     let content: Bytes = content.into();
     let tag = format!("\"{:016x}\"", net::fnv1a(content.iter().copied()));
-    response::unless_known(head, &tag, || json(content))
+    response::conditional(head, &tag, || json(content))
 }
 
 /// Returns a duration in milliseconds, rounded to microseconds.
@@ -302,21 +240,10 @@ fn millis(duration: std::time::Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// Returns `true` if this may be the ID of a change, of any epoch.
-fn is_change_id(text: &str) -> bool {
-    text.rsplit_once('-').is_some_and(|(epoch, number)| {
-        let is_hex = |epoch: &str| epoch.bytes().all(|byte| byte.is_ascii_hexdigit());
-        !epoch.is_empty() && is_hex(epoch) && number.parse::<u64>().is_ok()
-    })
-}
-
 /// Parses the name of a status, in any case.
-fn status(word: &str) -> Outcome<Status> {
-    (0..=4)
-        .map(Status::from_wire)
-        .find(|status| status.to_string().eq_ignore_ascii_case(word))
-        .ok_or_else(|| {
-            let expected = "Alive, Tombstone, Unhealthy, Unknown, Draining";
-            invalid("status", word, expected)
-        })
+fn status(name: &str) -> Outcome<Status> {
+    let mut statuses = (0..=4).map(Status::from_wire);
+    let status = statuses.find(|status| status.to_string().eq_ignore_ascii_case(name));
+    let expected = "Alive, Tombstone, Unhealthy, Unknown, Draining";
+    status.ok_or_else(|| invalid("status", name, expected))
 }

@@ -9,17 +9,19 @@ use crate::{
     http::Api,
     schema::{AgentStatus, Overview},
 };
-use problem::{Problem, Severity};
+use problem::Severity;
 
 /// Returns the status of the agent.
 pub(super) fn status(api: &Api) -> AgentStatus {
     let awaited = api.ready_rx.borrow().clone();
     let problems = (api.local.problems)();
+    let failures = problems.iter();
+    let failures = failures.filter(|problem| problem.severity == Severity::Failed);
     AgentStatus {
         ready: awaited.is_empty(),
         awaited: awaited.into_iter().map(str::to_owned).collect(),
         encrypted: Some((api.encrypted)()),
-        trouble: trouble(&problems),
+        trouble: Vec::from_iter(failures.map(|problem| format!("{}: {problem}", problem.part))),
         problems: Some(problems.len()),
         sources: api.local.sources(),
     }
@@ -31,7 +33,7 @@ pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overv
         agent_version: AGENT_VERSION.to_owned(),
         hostname: snapshot.hostname.to_string(),
         cluster_name: snapshot.cluster_name.to_string(),
-        started: api.journal.started.to_string(),
+        started: api.event_log.started.to_string(),
         now: Timestamp::from(SystemTime::now()).to_string(),
         version: snapshot.changes,
         status: status(api),
@@ -40,14 +42,4 @@ pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overv
         instances: totals.instances,
         services: totals.services,
     }
-}
-
-/// Lists the failures of the register, one sentence each.
-fn trouble(problems: &[Problem]) -> Vec<String> {
-    let failures = problems
-        .iter()
-        .filter(|problem| problem.severity == Severity::Failed);
-    failures
-        .map(|problem| format!("{}: {problem}", problem.part))
-        .collect()
 }

@@ -1,20 +1,26 @@
-//! Polls the agent's status and the traffic of its data plane for the clients of `/api/v2/events`. Runs only while a
-//! client subscribes to these topics.
+//! Producers of the events that describe a current state: hosts, the agent's status, and the traffic of its data plane.
+//! The latter two are polled, and only while a client subscribes to them.
 
 use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{event_log::SubscriberCounts, overview};
+use super::{event_log::Topic, overview};
 use crate::{
     http::Api,
-    schema::{AgentEvent, AgentStatus, Traffic, TrafficPort, encode},
+    schema::{AgentEvent, Traffic, TrafficPort, encode},
 };
 
+/// Interval of the comments by which clients can detect a dead connection.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// Shortest interval between two `hosts` events.
+const HOSTS_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// Delay that combines related updates: when a host leaves, gossip and the records report it one after the other.
+const HOSTS_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Heartbeat interval: an unchanged status is repeated this often, so that clients can detect a dead connection.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// An unchanged status is repeated this often.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// To read the figures of a large data plane takes time: the interval is at least this many times as long.
@@ -22,71 +28,76 @@ const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
 /// Average rate of `traffic` events, which have about 300 bytes for each endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
-/// Polls and publishes.
+/// Publishes the events without end.
 pub async fn run(api: Api) {
-    tokio::select! {
-        () = publish_agent(&api) => {}
-        () = publish_traffic(&api) => {}
-    }
+    let api = &api;
+    tokio::join!(heartbeat(api), hosts(api), agent(api), traffic(api));
 }
 
-async fn publish_agent(api: &Api) {
-    let mut subscribers_rx = api.journal.subscribers();
-    let mut subscribed_total = 0;
-    let mut last_published: Option<(AgentStatus, Instant)> = None;
+async fn heartbeat(api: &Api) {
     loop {
-        if !wait_for_subscriber(&mut subscribers_rx, |it| it.agent).await {
-            return;
-        }
-        let status = overview::status(api);
-        // Repeat the status for new clients.
-        let before = std::mem::replace(
-            &mut subscribed_total,
-            subscribers_rx.borrow().subscribed_total,
-        );
-        let is_due = before != subscribed_total
-            || last_published
-                .as_ref()
-                .is_none_or(|(before, at)| *before != status || at.elapsed() >= HEARTBEAT_INTERVAL);
-        if is_due {
-            let now = SystemTime::now().into();
-            let event = AgentEvent { now, status };
-            api.journal.publish_agent(&encode(&event));
-            last_published = Some((event.status, Instant::now()));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep(HEARTBEAT_INTERVAL).await;
+        api.event_log.publish(Topic::Heartbeat, ":\n\n".to_owned());
     }
 }
 
-async fn publish_traffic(api: &Api) {
-    let mut subscribers_rx = api.journal.subscribers();
-    while wait_for_subscriber(&mut subscribers_rx, |counts| counts.traffic).await {
-        let began = Instant::now();
-        let routes = api.views_rx.borrow().routes.clone();
+async fn hosts(api: &Api) {
+    let (mut members_rx, mut views_rx) = (api.hosts.members_rx.clone(), api.views_rx.clone());
+    let mut published = None;
+    loop {
+        members_rx.mark_unchanged();
+        views_rx.mark_unchanged();
+        let (began, document) = (Instant::now(), api.hosts.document());
+        let before = published.replace(document.clone());
+        if before.is_none_or(|before| before.liveness().ne(document.liveness())) {
+            let event = format!("event: hosts\ndata: {}\n\n", encode(&document.list.hosts));
+            api.event_log.publish(Topic::Hosts, event);
+        }
+        tokio::select! {
+            Ok(()) = members_rx.changed() => {}
+            Ok(()) = views_rx.changed() => {}
+            else => return,
+        }
+        sleep_until((began + HOSTS_INTERVAL_MIN).max(Instant::now() + HOSTS_DEBOUNCE)).await;
+    }
+}
+
+async fn agent(api: &Api) {
+    let (mut published, mut repeat_at) = (None, Instant::now());
+    loop {
+        api.event_log.subscribed(Topic::Agent).await;
+        // With the number of clients, so that the status is repeated for a new one.
+        let current = (*api.event_log.clients_tx.borrow(), overview::status(api));
+        if published.as_ref() != Some(&current) || repeat_at <= Instant::now() {
+            let (now, status) = (SystemTime::now().into(), current.1.clone());
+            let data = encode(&AgentEvent { now, status });
+            let event = format!("event: agent\ndata: {data}\n\n");
+            api.event_log.publish(Topic::Agent, event);
+            (published, repeat_at) = (Some(current), Instant::now() + REPEAT_INTERVAL);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn traffic(api: &Api) {
+    loop {
+        api.event_log.subscribed(Topic::Traffic).await;
+        let (began, routes) = (Instant::now(), api.views_rx.borrow().routes.clone());
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
-        let ports = traffic.ports.into_iter();
-        let event = encode(&Traffic {
+        let port = |(service_port, traffic)| TrafficPort {
+            service_port,
+            traffic,
+        };
+        let data = encode(&Traffic {
             at: SystemTime::now().into(),
             trouble: traffic.trouble,
-            ports: ports
-                .map(|(service_port, traffic)| TrafficPort {
-                    service_port,
-                    traffic,
-                })
-                .collect(),
+            ports: traffic.ports.into_iter().map(port).collect(),
         });
-        api.journal.publish_traffic(&event);
-        let transfer = Duration::from_secs_f64(event.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
+        let event = format!("event: traffic\ndata: {data}\n\n");
+        api.event_log.publish(Topic::Traffic, event);
+        let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
         let interval = transfer.max(took * TRAFFIC_INTERVAL_FACTOR);
-        tokio::time::sleep_until(began + interval.max(TRAFFIC_INTERVAL_MIN)).await;
+        sleep_until(began + interval.max(TRAFFIC_INTERVAL_MIN)).await;
     }
-}
-
-/// Waits for a client that subscribes to the topic; `false` if the journal is gone.
-async fn wait_for_subscriber(
-    subscribers_rx: &mut tokio::sync::watch::Receiver<SubscriberCounts>,
-    readers: impl Fn(&SubscriberCounts) -> usize,
-) -> bool {
-    subscribers_rx.wait_for(|it| readers(it) > 0).await.is_ok()
 }

@@ -2,33 +2,27 @@
 //!
 //! All readers of a window share one summary until it is due, so many pages cost the cluster as much as one.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use axum::http::{StatusCode, request::Parts};
-use bytes::Bytes;
-use tokio::{sync::Mutex, task::spawn_blocking, time::Instant};
-use traffic::{Question, WINDOWS};
+use axum::http::request::Parts;
+use tokio::{sync::Mutex, time::Instant};
+use traffic::{Question, TrafficSummary, WINDOWS};
 
-use super::uncached_json;
-use crate::{
-    http::{
-        Api,
-        documents::gzip,
-        handlers::RequestHandler,
-        query::{Query, invalid},
-        response::{self, Outcome, reject},
-    },
-    schema::encode,
+use crate::http::{
+    documents::Encoded,
+    handlers::RequestHandler,
+    query::{Query, invalid},
+    response::{self, Outcome},
 };
+use crate::schema::encode;
 
 /// The latest summary of each window.
-#[derive(Debug, Default)]
-pub(in crate::http) struct Summaries([Mutex<Option<Encoded>>; WINDOWS.len()]);
+pub(in crate::http) type Summaries = [Mutex<Option<Arc<Cached>>>; WINDOWS.len()];
 
-#[derive(Debug, Clone)]
-struct Encoded {
-    plain: Bytes,
-    gzipped: Bytes,
+#[derive(Debug)]
+pub(in crate::http) struct Cached {
+    summary: TrafficSummary,
+    encoded: Encoded,
     due: Instant,
 }
 
@@ -42,38 +36,32 @@ impl RequestHandler {
             window_seconds: WINDOWS[index].1,
             service: query.get("service").map(str::to_owned),
         };
-        let summary = if question.service.is_some() {
-            collect(&self.api, question).await?
-        } else {
-            let mut latest = self.summaries.0[index].lock().await;
-            match latest.take().filter(|summary| Instant::now() < summary.due) {
-                Some(summary) => latest.insert(summary).clone(),
-                None => latest.insert(collect(&self.api, question).await?).clone(),
+        // The summary of one service is not shared.
+        let unshared = Mutex::default();
+        let slot = question.service.as_ref().map(|_| &unshared);
+        let mut latest = slot.unwrap_or(&self.summaries[index]).lock().await;
+        let cached = match &*latest {
+            Some(cached) if Instant::now() < cached.due => cached.clone(),
+            _ => {
+                let host = self.api.views_rx.borrow().catalog.hostname.clone();
+                let summary = self.api.traffic.summary(&host, question).await;
+                let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
+                let encoded = Encoded::default();
+                let cached = Cached {
+                    summary,
+                    encoded,
+                    due,
+                };
+                latest.insert(Arc::new(cached)).clone()
             }
         };
-        Ok(match response::accepts_gzip(head) {
-            true => response::mark_gzipped(uncached_json(summary.gzipped)),
-            false => uncached_json(summary.plain),
-        })
+        let accepts_gzip = response::accepts_gzip(head);
+        let make = move || {
+            cached
+                .encoded
+                .make(accepts_gzip, || encode(&cached.summary))
+        };
+        let content = net::task::blocking(make).await;
+        Ok(response::no_cache(response::encoded(content, None)))
     }
-}
-
-async fn collect(api: &Api, question: Question) -> Outcome<Encoded> {
-    let host = api.views_rx.borrow().catalog.hostname.clone();
-    let encoded = async {
-        let summary = api.traffic.summary(&host, question).await?;
-        let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
-        let encoding = spawn_blocking(move || {
-            let plain = Bytes::from(encode(&summary));
-            let gzipped = gzip(&plain);
-            Encoded {
-                plain,
-                gzipped,
-                due,
-            }
-        });
-        encoding.await
-    };
-    let encoded = encoded.await;
-    encoded.or_else(|error| reject(StatusCode::INTERNAL_SERVER_ERROR, error))
 }

@@ -83,16 +83,15 @@ impl Condition {
 
     /// Returns the instances that the condition is about, gone ones included.
     fn instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
-        let is_version =
-            |it: &Service| (self.version.as_ref()).is_none_or(|version| it.version() == version);
-        let all = || snapshot.services().filter(|it| is_version(it));
-        let named: Vec<_> = all().filter(|it| it.name == self.subject).collect();
+        let is_version = |record: &&Arc<Service>| {
+            (self.version.as_ref()).is_none_or(|version| record.version() == version)
+        };
+        let all = || snapshot.services().filter(is_version);
+        let named: Vec<_> = all().filter(|record| record.name == self.subject).collect();
         if !named.is_empty() || self.subject.chars().count() < PREFIX_CHARS_MIN {
             return named;
         }
-        all()
-            .filter(|it| it.id.starts_with(&self.subject))
-            .collect()
+        Vec::from_iter(all().filter(|record| record.id.starts_with(&self.subject)))
     }
 
     fn progress(&self, view: &View) -> Progress {
@@ -102,20 +101,20 @@ impl Condition {
                 return Progress::Unknown;
             }
             // The status decides, as on the other hosts: an instance that is left out of a route can get it at any time.
-            if expected.iter().any(|it| it.is_alive()) {
+            if expected.iter().any(|record| record.is_alive()) {
                 return Progress::Pending;
             }
         } else {
-            expected.retain(|it| is_routed(&view.routes, it));
+            expected.retain(|record| is_routed(&view.routes, record));
             if expected.len() < self.count {
                 return Progress::Pending;
             }
         }
         // The newest matter: the hosts have known the others for a long time.
-        expected.sort_by_key(|it| std::cmp::Reverse(it.updated));
+        expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
         expected.truncate(INSTANCES_MAX);
         let keys = expected.into_iter();
-        let keys = keys.map(|it| (it.hostname.clone(), it.id.clone()));
+        let keys = keys.map(|record| (record.hostname.clone(), record.id.clone()));
         Progress::Met(keys.collect())
     }
 
@@ -125,7 +124,7 @@ impl Condition {
             return self.progress(view) == Progress::Pending;
         }
         let mut instances = met.iter().map(|(host, id)| view.catalog.service(host, id));
-        !instances.all(|it| it.is_some_and(|it| is_routed(&view.routes, it)))
+        !instances.all(|record| record.is_some_and(|record| is_routed(&view.routes, record)))
     }
 }
 
@@ -137,7 +136,7 @@ fn is_routed(routes: &Routes, service: &Service) -> bool {
 /// Returns the first reason why a healthy instance is left out of a route.
 fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion> {
     let mut excluded = routes.excluded.iter();
-    excluded.find(|it| it.id == service.id && it.hostname == service.hostname)
+    excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
 
 /// Answers a request to wait.
@@ -177,11 +176,8 @@ async fn wait(api: &Api, condition: &Condition, until: Instant) -> Option<Applie
                 }
             }
         };
-        match changed {
-            Ok(Ok(())) => {}
-            // The agent stops, or the time is over.
-            Ok(Err(_)) | Err(_) => return None,
-        }
+        // Fails if the time is over, or the agent stops.
+        changed.ok()?.ok()?;
     }
 }
 
@@ -193,24 +189,21 @@ async fn document(
 ) -> String {
     let mut instances = condition.instances(&view.catalog);
     if !condition.is_gone {
-        instances.retain(|it| !it.is_tombstone());
+        instances.retain(|record| !record.is_tombstone());
     }
     instances.truncate(INSTANCES_MAX);
+    let is_complete =
+        |applied: &Applied| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
+    let are_alive = instances.iter().all(|record| record.is_alive());
+    let are_routed = instances
+        .iter()
+        .all(|record| is_routed(&view.routes, record));
     let outcome = match &applied {
-        Some(applied) if applied.unconfirmed.is_empty() && applied.not_asked.is_empty() => {
-            "confirmed"
-        }
+        Some(applied) if is_complete(applied) => "confirmed",
         Some(_) => "unconfirmed",
         None if instances.is_empty() => "missing",
-        None if condition.is_gone || instances.iter().any(|record| !record.is_alive()) => {
-            "unhealthy"
-        }
-        None if instances
-            .iter()
-            .any(|record| !is_routed(&view.routes, record)) =>
-        {
-            "excluded"
-        }
+        None if condition.is_gone || !are_alive => "unhealthy",
+        None if !are_routed => "excluded",
         None => "missing",
     };
     let mut failures = api.failures(&view.catalog, instances.clone()).await;
@@ -224,13 +217,11 @@ async fn document(
         }
     });
     let applied = applied.unwrap_or_default();
-    let hosts = applied
-        .confirmed
-        .into_iter()
-        .map(|confirmation| ConfirmedHost {
-            name: confirmation.host,
-            after_ms: millis(confirmation.after),
-        });
+    let confirmed = applied.confirmed.into_iter();
+    let hosts = confirmed.map(|confirmation| ConfirmedHost {
+        name: confirmation.host,
+        after_ms: millis(confirmation.after),
+    });
     encode(&Waited {
         outcome: outcome.to_owned(),
         instances: waited.collect(),

@@ -2,16 +2,12 @@
 
 use std::fmt::Write as _;
 
-use catalog::{ProxyMode, Status};
-
 use super::*;
-use crate::webhooks::ListenerStatus;
-use discovery::{SourceName, SourceStatus, Sources};
-use health::{CheckResults, CheckStatus, Checks};
+use crate::{http::tests::passed_check, webhooks::ListenerStatus};
+use health::{CheckResults, Checks};
 use proxy::{
     builtin::{
-        BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
-        TunnelStatus,
+        BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
     },
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
@@ -22,31 +18,8 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md")
 
 /// The status of a host on which every part runs.
 fn status() -> LocalStatus {
-    let source = SourceStatus {
-        state: "following".into(),
-        since: String::new(),
-        trouble: None,
-        instances: 1,
-        held_until: None,
-    };
-    let mut sources = Sources::default();
-    sources.sources.insert(SourceName::Docker, source);
-    let check = CheckStatus {
-        service: "web".into(),
-        kind: "Tcp".into(),
-        args: String::new(),
-        notices: Vec::new(),
-        interval_ms: 3000,
-        timeout_ms: 2999,
-        rise: 1,
-        fall: 1,
-        status: Status::Alive,
-        in_a_row: 1,
-        last: None,
-        damped: None,
-    };
     let checks = Checks {
-        by_instance: [("a".into(), check)].into(),
+        by_instance: passed_check("a"),
         results: [("Tcp".into(), CheckResults::default())].into(),
     };
     let listener = ListenerStatus::new("http://a");
@@ -79,7 +52,7 @@ fn status() -> LocalStatus {
     planes.publish("envoy", Report::of(proxy::envoy::Board::default()));
     LocalStatus {
         problems: || vec![Problem::failed("docker", "down")],
-        sources_rx: watch::channel(sources).1,
+        sources_rx: sources("following"),
         checks_rx: watch::channel(checks).1,
         listeners_rx: watch::channel(listeners).1,
         planes,
@@ -108,20 +81,9 @@ fn plane() -> PlaneStatus {
     };
     let port = PortStatus {
         service: "web".into(),
-        mode: ProxyMode::Http,
-        listen: ListenState::Listening,
-        redirected: false,
-        is_foreign: false,
-        connections_open: 0,
-        connections_total: 1,
-        connections_unserved: 0,
-        connect_failures: 0,
-        to_endpoints_bytes: 1,
-        to_clients_bytes: 1,
-        requests_total: 1,
-        retries_total: 0,
         own_answers: [(503, 1)].into(),
         endpoints: vec![endpoint],
+        ..PortStatus::default()
     };
     PlaneStatus {
         ports: [(8080, Arc::new(port))].into(),
@@ -172,30 +134,12 @@ fn table(text: &str) -> String {
 
 #[tokio::test]
 async fn every_metric_is_documented_with_its_type() {
-    let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let config = memberlist::Config {
-        bind: SocketAddr::new(ip, 0),
-        ..memberlist::Config::lan("a", ip)
-    };
-    let (gossip, _events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
+    let (metrics, _events_rx) = metrics(status()).await;
     // Send one malformed datagram, so that the family has a sample.
-    let address = gossip.local_addr();
+    let address = metrics.gossip.local_addr();
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     datagrams.send_to(b"\xff", address).await.unwrap();
-    let shown = async {
-        while gossip.stats().malformed.is_empty() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, shown).await.unwrap();
-    let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
-        gossip,
-        counters: Arc::default(),
-        status: status(),
-        ready_rx: watch::channel(Vec::new()).1,
-        started: SystemTime::now(),
-    };
+    scraped(&metrics, "sidecar_gossip_malformed_total{").await;
     let text = metrics.render();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let value = line.rsplit_once(' ').unwrap().1;

@@ -22,7 +22,7 @@ const FIRST_KEYS: [&str; 7] = [
 ];
 
 #[test]
-fn the_openapi_file_is_generated_from_the_types() {
+fn openapi_file_is_generated_from_the_types() {
     let mut settings = SchemaSettings::draft2020_12().for_serialize();
     settings.definitions_path = "/components/schemas".into();
     let mut types = settings
@@ -173,10 +173,8 @@ impl Operation {
     }
 
     fn add_parameter(self, parameter: Value) -> Self {
-        let mut parameters = self.fields["parameters"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let parameters = self.fields["parameters"].as_array();
+        let mut parameters = parameters.cloned().unwrap_or_default();
         parameters.push(parameter);
         self.with("parameters", parameters)
     }

@@ -1,23 +1,18 @@
 //! Tests that `openapi.json` is correct: it lists every path, each path answers, and the answers match their schemas.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 use axum::http::Method;
 use keys::change::KeyChange;
 
-use super::{
-    v2::{cluster, own},
-    *,
-};
+use super::{v2::cluster, *};
 use crate::http::{
-    commands::ApiVersion,
+    commands::{ApiVersion, DrainCommand},
     router::{ApiEndpoint, RouteError, resolve},
     v2::{OPENAPI, V2Endpoint},
 };
 
-fn description() -> Value {
-    serde_json::from_str(OPENAPI).expect("the description is JSON")
-}
+static DESCRIPTION: LazyLock<Value> = LazyLock::new(|| serde_json::from_str(OPENAPI).unwrap());
 
 /// Defines the path of every target, and the list of all paths. A new target does not compile without a path, and the
 /// test fails if the description lacks it.
@@ -43,10 +38,10 @@ paths! {
     ApiEndpoint::OneService { .. } => "/api/services/{name}.json",
     ApiEndpoint::State => "/api/state.json",
     ApiEndpoint::Watch => "/api/watch",
-    ApiEndpoint::Drain { undrain: false, api_version: ApiVersion::Legacy, .. } => "/api/services/{id}/drain",
-    ApiEndpoint::Drain { undrain: true, api_version: ApiVersion::Legacy, .. } => "/api/services/{id}/undrain",
-    ApiEndpoint::Drain { undrain: false, api_version: ApiVersion::V2, .. } => "/api/v2/instances/{id}/drain",
-    ApiEndpoint::Drain { undrain: true, api_version: ApiVersion::V2, .. } => "/api/v2/instances/{id}/undrain",
+    ApiEndpoint::Drain(DrainCommand { undrain: false, api_version: ApiVersion::Legacy, .. }) => "/api/services/{id}/drain",
+    ApiEndpoint::Drain(DrainCommand { undrain: true, api_version: ApiVersion::Legacy, .. }) => "/api/services/{id}/undrain",
+    ApiEndpoint::Drain(DrainCommand { undrain: false, api_version: ApiVersion::V2, .. }) => "/api/v2/instances/{id}/drain",
+    ApiEndpoint::Drain(DrainCommand { undrain: true, api_version: ApiVersion::V2, .. }) => "/api/v2/instances/{id}/undrain",
     ApiEndpoint::ChangeKeys(KeyChange::Rotate) => "/api/v2/gossip-keys/rotate",
     ApiEndpoint::ChangeKeys(KeyChange::Finish) => "/api/v2/gossip-keys/finish",
     ApiEndpoint::ChangeKeys(KeyChange::Open) => "/api/v2/gossip-keys/open",
@@ -80,18 +75,17 @@ paths! {
 }
 
 #[test]
-fn the_openapi_document_lists_exactly_the_existing_paths() {
-    let description = description();
-    let described = description["paths"].as_object().unwrap();
-    let mut deprecated = BTreeSet::new();
+fn openapi_document_lists_exactly_the_existing_paths() {
+    let described = DESCRIPTION["paths"].as_object().unwrap();
+    let mut deprecated = Vec::new();
     for (template, methods) in described {
         let path = template.replace(['{', '}'], "");
         for (method, operation) in methods.as_object().unwrap() {
             let method: Method = method.to_uppercase().parse().unwrap();
-            let found = resolve(&method, &path);
-            let target = found.unwrap_or_else(|refusal| panic!("{method} {path}: {refusal:?}"));
+            let target = resolve(&method, &path);
+            let target = target.unwrap_or_else(|refusal| panic!("{method} {path}: {refusal:?}"));
             if operation["deprecated"] == true {
-                deprecated.insert(template.as_str());
+                deprecated.push(template.as_str());
                 assert_eq!(path_of(&target), format!("/api{template}"));
             } else {
                 assert_eq!(path_of(&target), template);
@@ -102,123 +96,90 @@ fn the_openapi_document_lists_exactly_the_existing_paths() {
             // For GET, this is the path of an instance with the same name as the command.
             let is_other = method == Method::GET && template.starts_with("/api/v2/instances/{id}/");
             if methods.get(&name).is_none() && !is_other {
-                let refused = resolve(&method, &path);
-                assert_eq!(
-                    refused,
-                    Err(RouteError::MethodNotAllowed),
-                    "{method} {path}"
-                );
+                let refusal = resolve(&method, &path).unwrap_err();
+                assert_eq!(refusal, RouteError::MethodNotAllowed, "{method} {path}");
             }
         }
     }
-    assert_eq!(
-        deprecated,
-        BTreeSet::from(["/services.json", "/state.json", "/watch"])
-    );
+    assert_eq!(deprecated, ["/services.json", "/state.json", "/watch"]);
     for path in PATHS {
         assert!(described.contains_key(*path), "{path} is not described");
     }
 }
 
+/// Returns the target of a reference, which must exist, or else the value itself.
+fn resolved(value: &Value) -> &Value {
+    let target = |reference: &str| DESCRIPTION.pointer(reference.strip_prefix('#')?);
+    let reference = value["$ref"].as_str();
+    reference.map_or(value, |reference| target(reference).expect(reference))
+}
+
 /// Checks that all references resolve.
-fn expect_references(value: &Value, description: &Value) {
+fn expect_references(value: &Value) {
+    resolved(value);
     match value {
-        Value::Object(members) => {
-            if let Some(Value::String(reference)) = members.get("$ref") {
-                let pointer = reference.strip_prefix('#').expect("a local reference");
-                assert!(description.pointer(pointer).is_some(), "{reference}");
-            }
-            members
-                .values()
-                .for_each(|it| expect_references(it, description));
-        }
-        Value::Array(elements) => elements
-            .iter()
-            .for_each(|it| expect_references(it, description)),
+        Value::Object(members) => members.values().for_each(expect_references),
+        Value::Array(elements) => elements.iter().for_each(expect_references),
         _ => {}
     }
 }
 
 #[test]
-fn the_openapi_document_is_valid_openapi_3_1() {
-    let description = description();
-    assert_eq!(description["openapi"], "3.1.0");
+fn openapi_document_is_valid_openapi_3_1() {
+    assert_eq!(DESCRIPTION["openapi"], "3.1.0");
     for key in ["title", "version"] {
-        assert!(description["info"][key].is_string(), "info.{key}");
+        assert!(DESCRIPTION["info"][key].is_string(), "info.{key}");
     }
-    expect_references(&description, &description);
+    expect_references(&DESCRIPTION);
     let mut ids = BTreeSet::new();
-    for (path, methods) in description["paths"].as_object().unwrap() {
+    for (path, methods) in DESCRIPTION["paths"].as_object().unwrap() {
         assert!(path.starts_with('/'), "{path}");
         for (method, operation) in methods.as_object().unwrap() {
-            let what = format!("{method} {path}");
-            let id = operation["operationId"].as_str().expect("an id");
-            assert!(ids.insert(id.to_owned()), "{what}: {id} is taken");
+            let request = format!("{method} {path}");
+            let id = operation["operationId"].as_str().expect("operationId");
+            assert!(ids.insert(id.to_owned()), "{request}: {id} is taken");
             let responses = operation["responses"].as_object().expect("responses");
             for (status, response) in responses {
-                let reference = response["$ref"].as_str();
-                let response = reference.map_or(response, |reference| {
-                    description.pointer(&reference[1..]).unwrap()
-                });
-                assert!(response["description"].is_string(), "{what}: {status}");
+                let description = &resolved(response)["description"];
+                assert!(description.is_string(), "{request}: {status}");
             }
             // Each variable in the path is a required parameter.
-            let parameters = operation["parameters"].as_array();
-            let named: BTreeSet<_> = parameters
-                .into_iter()
-                .flatten()
-                .map(|it| match it["$ref"].as_str() {
-                    Some(reference) => description.pointer(&reference[1..]).unwrap(),
-                    None => it,
-                })
-                .filter(|it| it["in"] == "path" && it["required"] == true)
-                .map(|it| format!("{{{}}}", it["name"].as_str().unwrap()))
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let required: BTreeSet<_> = parameters
+                .map(resolved)
+                .filter(|parameter| parameter["in"] == "path" && parameter["required"] == true)
+                .map(|parameter| parameter["name"].as_str().unwrap())
                 .collect();
-            let variables = path.split('/').filter_map(|it| {
-                let end = it.find('}')?;
-                Some(it[..=end].to_owned())
-            });
-            assert_eq!(named, variables.collect(), "{what}");
+            let variables = path.split(['{', '}']).skip(1).step_by(2);
+            assert_eq!(required, variables.collect(), "{request}");
         }
     }
 }
 
-/// Returns the errors of `instance` under a schema of the description.
-pub(super) fn faults(schema: &str, instance: &Value) -> Vec<String> {
-    let mut description = description();
-    let schema = serde_json::json!({
+/// Returns a validator that lists the violations of a schema of the description.
+pub(super) fn violations(schema: &str) -> impl Fn(&Value) -> Vec<String> {
+    let schema = json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "$ref": format!("#/components/schemas/{schema}"),
-        "components": description["components"].take(),
+        "components": DESCRIPTION["components"],
     });
-    let validator = jsonschema::validator_for(&schema).expect("a schema");
-    validator
-        .iter_errors(instance)
-        .map(|error| format!("{}: {error}", error.instance_path))
-        .collect()
+    let validator = jsonschema::validator_for(&schema).unwrap();
+    move |document| {
+        let errors = validator.iter_errors(document);
+        Vec::from_iter(errors.map(|error| format!("{}: {error}", error.instance_path)))
+    }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn responses_match_their_schemas() {
     let (handler, mut agent) = handler(cluster().snapshot().clone());
     // A wait ends at once.
     agent.routing_rx.close();
-    agent
-        .checks_tx
-        .send_modify(|all| drop(all.by_instance.insert("0f".into(), own("web"))));
-    let routes = Routes::of(&agent.snapshot());
-    agent.route(routes);
-    agent.tell(instance("web-01", "0f", Status::Draining, 9), Status::Alive);
-    loop {
-        let answer = handler.handle(&head("GET", "/api/v2/changes", &[])).await;
-        if body_text(answer).await.contains("Draining") {
-            break;
-        }
-        tokio::task::yield_now().await;
-    }
-    let description = description();
+    agent.route(Routes::of(&agent.snapshot()));
+    agent.announce(Status::Draining);
+    agent.recorded().await;
     let mut compared = 0;
-    for (template, methods) in description["paths"].as_object().unwrap() {
+    for (template, methods) in DESCRIPTION["paths"].as_object().unwrap() {
         let content = &methods["get"]["responses"]["200"]["content"]["application/json"];
         let Some(reference) = content["schema"]["$ref"].as_str() else {
             continue;
@@ -229,25 +190,18 @@ async fn responses_match_their_schemas() {
             .replace("{subject}", "web")
             .replace("{host}", "web-01")
             .replace("{id}", "0f");
-        let answer = handler.handle(&head("GET", &path, &[])).await;
-        assert_eq!(answer.status(), 200, "{path}");
-        let document: Value = serde_json::from_str(&body_text(answer).await).unwrap();
-        assert_eq!(faults(schema, &document), [""; 0], "{path}: {document}");
-        assert_ne!(
-            faults(schema, &serde_json::json!({"version": "1"})),
-            [""; 0],
-            "{schema} refuses nothing"
-        );
+        let (document, violations) = (handler.document(&path).await, violations(schema));
+        assert_eq!(violations(&document), [""; 0], "{path}: {document}");
+        assert_ne!(violations(&json!({"version": "1"})), [""; 0], "{schema}");
         compared += 1;
     }
     assert_eq!(compared, 22);
     for path in [
-        "/api/v2/services/nobody",
-        "/api/services/nobody.json",
+        "/api/v2/services/unknown",
+        "/api/services/unknown.json",
         "/api/v2/instances?a=b",
     ] {
-        let answer = handler.handle(&head("GET", path, &[])).await;
-        let document: Value = serde_json::from_str(&body_text(answer).await).unwrap();
-        assert_eq!(faults("Error", &document), [""; 0], "{path}");
+        let error = handler.get(path).await.json();
+        assert_eq!(violations("Error")(&error), [""; 0], "{path}");
     }
 }
