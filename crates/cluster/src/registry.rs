@@ -8,8 +8,9 @@ use std::{
 };
 
 use catalog::{Change, LocalHost, Now};
+use net::journal::SharedJournal;
 use routes::{RouteDeriver, View};
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 pub use super::drains::{DrainOrder, InstanceKey};
 use super::{
@@ -117,9 +118,9 @@ pub struct Outputs {
     /// The catalog with its routes, for all readers.
     pub view_tx: watch::Sender<Arc<View>>,
     /// Each change, after the view that contains it.
-    pub changes_tx: broadcast::Sender<Change>,
+    pub changes: SharedJournal<Change>,
     /// Members that have joined or are gone.
-    pub members_tx: broadcast::Sender<MemberChange>,
+    pub members: SharedJournal<MemberChange>,
     /// The drains to store for the next agent.
     pub kept_tx: watch::Sender<Kept>,
 }
@@ -318,8 +319,7 @@ impl Registry {
                 }
                 Action::Changed(change) => self.unpublished.push(change),
                 Action::MemberChanged(change) => {
-                    // There may be no receiver.
-                    let _ = self.outputs.members_tx.send(change);
+                    (self.outputs.members).send_modify(|journal| journal.push(change));
                 }
                 Action::Keep(drains) => self.outputs.kept_tx.send_modify(|kept| {
                     kept.revision += 1;
@@ -377,8 +377,7 @@ impl Registry {
             self.log.log_changes(&self.unpublished, Instant::now());
         }
         for change in self.unpublished.drain(..) {
-            // There may be no receiver.
-            let _ = self.outputs.changes_tx.send(change);
+            (self.outputs.changes).send_modify(|journal| journal.push(change));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use net::state_file::{Kind, StateDirectory, StateFile};
 use serde::Deserialize;
 
-use crate::{Event, History, journal::EVENTS_MAX};
+use crate::{Event, History, store::EVENTS_MAX};
 
 const FILE: StateFile = StateFile {
     name: "history.jsonl",

@@ -5,8 +5,7 @@
 //! the host, and the answers of all agents together show how long a change took to reach everybody.
 //!
 //! - `event`: an event, which is also the format of the file and of answers to peers
-//! - `journal`: numbered, bounded entries with cursors, also for the event streams of the API
-//! - `store`: the recorded events, bounded in number and age
+//! - `store`: the journal of recorded events, bounded in number and age
 //! - `file`: the journal on disk
 //! - `recorder`: the task that records and writes
 //! - `collect`: asks all agents; `merge`: combines their answers
@@ -14,14 +13,12 @@
 pub mod collect;
 mod event;
 mod file;
-mod journal;
 pub mod merge;
 mod recorder;
 mod store;
 
 pub use self::{
     event::{Event, HostState, Incident},
-    journal::Journal,
     recorder::Recorder,
     store::{History, LIFESPAN},
 };

@@ -7,17 +7,12 @@ use cluster::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
 use memberlist::NodeState;
 use net::{
+    journal::{Cursor, Missed},
     state_file::StateDirectory,
     task::{blocking, until},
 };
 use routes::{View, routing_begins};
-use tokio::{
-    sync::{
-        broadcast::{self, error::RecvError},
-        watch,
-    },
-    time::Instant,
-};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -32,9 +27,9 @@ pub struct Recorder {
     /// The catalog, to find what has changed while no agent ran.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Changes of instances.
-    pub changes_rx: broadcast::Receiver<Change>,
+    pub changes: Cursor<Change>,
     /// Members that have joined or are gone.
-    pub members_rx: broadcast::Receiver<MemberChange>,
+    pub members: Cursor<MemberChange>,
     /// Results of this host's checks.
     pub checks_rx: watch::Receiver<Checks>,
 }
@@ -82,8 +77,8 @@ impl Recorder {
             blocking(move || file::write(&directory, &history, written)).await
         };
         let (mut written, mut write_due) = (None, None);
-        self.changes_rx = self.changes_rx.resubscribe();
-        self.members_rx = self.members_rx.resubscribe();
+        self.changes.skip_unread();
+        self.members.skip_unread();
         let snapshot = self.views_rx.borrow().catalog.clone();
         for event in history.missed(&snapshot, now()) {
             history.add(event, now());
@@ -97,17 +92,18 @@ impl Recorder {
                     (written, write_due) = (write(written).await, None);
                     continue;
                 }
-                change = self.changes_rx.recv() => match change {
+                change = self.changes.next() => match change {
                     // The writer publishes a view before its changes, so the snapshot has some that only now arrive.
-                    Ok(change) if change.time <= snapshot.last_changed => continue,
-                    Ok(change) => self.event_of(&change),
-                    Err(RecvError::Lagged(missed)) => {
+                    Some(Ok(change)) if change.time <= snapshot.last_changed => continue,
+                    Some(Ok(change)) => self.event_of(&change),
+                    Some(Err(Missed(missed))) => {
                         info!(missed, "the history misses some changes: there were too many at once");
                         continue;
                     }
-                    Err(RecvError::Closed) => break,
+                    None => break,
                 },
-                Ok(change) = self.members_rx.recv() => {
+                Some(change) = self.members.next() => {
+                    let Ok(change) = change else { continue };
                     let state = match change.state {
                         NodeState::Alive | NodeState::Suspect => HostState::Alive,
                         NodeState::Dead => HostState::Dead,
@@ -140,6 +136,8 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
+    use net::journal::{Journal, SharedJournal};
+
     use super::*;
     use crate::event::tests::{apply, record};
 
@@ -151,14 +149,14 @@ mod tests {
             is_routing: true,
             ..View::of(state.snapshot().clone())
         };
-        let (changes_tx, changes_rx) = broadcast::channel(8);
-        let (_members_tx, members_rx) = broadcast::channel(8);
+        let changes = SharedJournal::new(Journal::new(8));
+        let members = SharedJournal::new(Journal::new(8));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
         let (_checks_tx, checks_rx) = watch::channel(Checks::default());
         let recorder = Recorder {
             views_rx,
-            changes_rx,
-            members_rx,
+            changes: Cursor::new(&changes),
+            members: Cursor::new(&members),
             checks_rx,
         };
         let history = Arc::new(History::default());
@@ -166,11 +164,11 @@ mod tests {
         let running = recorder.run(history.clone(), directory, shutdown);
         let publish = async move {
             // The recorder has subscribed by now.
-            changes_tx.send(old).unwrap();
+            changes.send_modify(|journal| journal.push(old));
             let new = apply(&mut state, record("new", now(), Status::Alive));
-            changes_tx.send(new).unwrap();
+            changes.send_modify(|journal| journal.push(new));
             // Ends the recorder.
-            drop(changes_tx);
+            drop(changes);
         };
         tokio::join!(biased; running, publish);
         let events = history.events(None, Timestamp::EPOCH, 9);

@@ -6,15 +6,24 @@ use std::{
 };
 
 use catalog::{Snapshot, Status, Timestamp};
+use net::journal::Journal;
 
-use crate::{Event, Incident, Journal};
+use crate::{Event, Incident};
 
 /// Time for which events are kept.
 pub const LIFESPAN: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of events: 2 MB.
+pub(crate) const EVENTS_MAX: usize = 10_000;
 
 /// Journal that the recorder writes and all others read.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct History(Mutex<Journal<Arc<Event>>>);
+
+impl Default for History {
+    fn default() -> Self {
+        Self(Mutex::new(Journal::new(EVENTS_MAX)))
+    }
+}
 
 impl History {
     /// Creates a history from stored events.

@@ -14,6 +14,7 @@ pub mod http_client;
 pub mod http_connection;
 pub mod interfaces;
 pub mod invisible;
+pub mod journal;
 pub mod log_limiter;
 pub mod namespace;
 #[cfg(target_os = "linux")]

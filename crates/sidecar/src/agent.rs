@@ -38,10 +38,14 @@ use catalog::LocalHost;
 use cluster::{registry::Command, status::ClusterStatus};
 use discovery::Sources;
 use health::Checks;
-use net::{advertise::Rule, resolver::Resolver};
+use net::{
+    advertise::{Advertised, Rule},
+    journal::{Cursor, Journal, SharedJournal},
+    resolver::Resolver,
+};
 use problem::{Problem, Reporter};
 use routes::View;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
@@ -51,7 +55,6 @@ use crate::{
     process::{few_descriptors, raise_descriptor_limit},
     signals::{Signals, Stop},
 };
-use net::advertise::Advertised;
 
 /// Timeout for announcing to peers that this host leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -210,17 +213,17 @@ impl Agent {
         let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
-        let (handle, changes_tx) = (gossip.handle.clone(), broadcast::Sender::new(CHANGES_MAX));
-        let members_tx = broadcast::Sender::new(CHANGES_MAX);
+        let handle = gossip.handle.clone();
+        let changes = SharedJournal::new(Journal::new(CHANGES_MAX));
+        let members = SharedJournal::new(Journal::new(CHANGES_MAX));
         let directory = stored.directory.clone();
-        let (changes_rx, members_rx) = (changes_tx.subscribe(), members_tx.subscribe());
         let history = self
-            .start_history(directory, &gossip, changes_rx, members_rx, &views_rx)
+            .start_history(directory, &gossip, &changes, &members, &views_rx)
             .await;
-        self.start_webhooks(changes_tx.clone(), &views_rx, listeners_rx);
+        self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.
-        let changes_rx = changes_tx.subscribe();
-        let outputs = (views_tx, changes_tx, members_tx);
+        let cursor = Cursor::new(&changes);
+        let outputs = (views_tx, changes, members);
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
         let (planes, plane) = self.start_proxy(&views_rx);
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
@@ -241,7 +244,7 @@ impl Agent {
             reports: planes.reports,
             dns,
             ready_rx,
-            changes_rx,
+            changes: cursor,
             history,
             traffic,
             keys: keys.clone(),

@@ -75,7 +75,7 @@ simultaneous explanations | api/src/http/handlers.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX
 duration of a profile | api/src/http/profile.rs SECONDS_MAX
-events in the history | history/src/journal.rs EVENTS_MAX
+events in the history | history/src/store.rs EVENTS_MAX
 hosts asked for their history | history/src/collect.rs HOSTS_MAX
 UDP answer | dns/src/answer.rs DATAGRAM_BYTES_MAX
 the same without EDNS | dns/src/answer.rs PLAIN_BYTES_MAX

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::{broadcast, mpsc, watch},
+    sync::{mpsc, watch},
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{handlers::RequestHandler, *};
 use cluster::registry::{DrainOrder, DrainOutcome, DrainRequest, RoutingRequest};
 use health::{CheckEvidence, CheckStatus, Checks};
+use net::journal::{Cursor, Journal, SharedJournal};
 use proxy::{
     builtin::PlaneStatus,
     plane::{Report, Reports},
@@ -106,7 +107,8 @@ struct Agent {
     routing_rx: mpsc::Receiver<RoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     reports: Reports,
-    changes_tx: broadcast::Sender<Change>,
+    changes: SharedJournal<Change>,
+    event_log: Arc<EventLog>,
     epoch: String,
 }
 
@@ -147,12 +149,17 @@ impl Agent {
             previous: Status::Unknown,
             derived: false,
         };
-        self.changes_tx.send(change).unwrap();
+        self.changes.send_modify(|journal| journal.push(change));
     }
 
     /// Waits until the event log has taken all changes.
     async fn recorded(&self) {
-        while !self.changes_tx.is_empty() {
+        let last = format!(
+            r#""last":"{}-{}""#,
+            self.epoch,
+            self.changes.borrow().last()
+        );
+        while !self.event_log.changes_since(None).contains(&last) {
             tokio::task::yield_now().await;
         }
     }
@@ -225,8 +232,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let (routing_tx, routing_rx) = mpsc::channel(4);
     let hosts = Arc::new(Hosts::new(views_rx.clone(), members_rx));
     let event_log = Arc::new(EventLog::starting_now());
-    let (changes_tx, changes_rx) = broadcast::channel(8);
-    tokio::spawn(event_log.clone().run(changes_rx));
+    let changes = SharedJournal::new(Journal::new(8));
+    tokio::spawn(event_log.clone().run(Cursor::new(&changes)));
     let mut local = LocalStatus::idle();
     let (by_instance, results) = (passed_check("0f"), Default::default());
     local.checks_rx = watch::channel(Checks {
@@ -271,7 +278,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         routing_rx,
         members_tx,
         reports: api.local.planes.clone(),
-        changes_tx,
+        changes,
+        event_log: api.event_log.clone(),
         epoch: api.event_log.epoch.clone(),
     };
     (api, agent)

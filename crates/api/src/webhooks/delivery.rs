@@ -15,11 +15,14 @@ use std::{
 
 use catalog::{Change, Timestamp, json};
 use problem::{Problem, Reporter};
-use tokio::sync::broadcast::{Receiver, error::RecvError, error::TryRecvError};
 use tracing::{info, warn};
 
 use super::{ListenerStatus, Settings, cookies::Cookies};
-use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use net::{
+    backoff::Backoff,
+    journal::{Cursor, Missed},
+    repeated_failure::RepeatedFailure,
+};
 
 /// Request timeout, as in Go Sidecar.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,7 +43,7 @@ pub(super) struct Delivery {
     name: String,
     url: String,
     settings: Arc<Settings>,
-    changes_rx: Receiver<Change>,
+    changes: Cursor<Change>,
     cookies: Cookies,
     status: ListenerStatus,
     /// `LastChanged` of the last state sent, whether it was accepted or not; initially the epoch.
@@ -75,7 +78,7 @@ impl Delivery {
             name: name.to_owned(),
             url: url.to_owned(),
             settings: settings.clone(),
-            changes_rx: settings.changes_tx.subscribe(),
+            changes: Cursor::new(&settings.changes),
             cookies: Cookies::new(&settings.hostname, SystemTime::now().into()),
             status,
             sent: Timestamp::EPOCH,
@@ -93,11 +96,10 @@ impl Delivery {
     /// Delivers changes until the task is aborted.
     pub(super) async fn run(mut self) {
         self.publish_status();
-        loop {
-            match self.changes_rx.recv().await {
+        while let Some(next) = self.changes.next().await {
+            match next {
                 Ok(change) => self.deliver(change).await,
-                Err(RecvError::Lagged(missed)) => self.missed(missed),
-                Err(RecvError::Closed) => return,
+                Err(Missed(missed)) => self.missed(missed),
             }
         }
     }
@@ -132,17 +134,17 @@ impl Delivery {
     /// Returns the latest of the changes that have arrived meanwhile.
     fn newest(&mut self) -> Option<Change> {
         let mut newest = None;
-        loop {
-            match self.changes_rx.try_recv() {
+        while let Some(next) = self.changes.try_next() {
+            match next {
                 Ok(change) => {
                     // This change replaces the failed one, or the one received before it.
                     self.status.merged += 1;
                     newest = Some(change);
                 }
-                Err(TryRecvError::Lagged(missed)) => self.missed(missed),
-                Err(TryRecvError::Empty | TryRecvError::Closed) => return newest,
+                Err(Missed(missed)) => self.missed(missed),
             }
         }
+        newest
     }
 
     fn missed(&mut self, missed: u64) {

@@ -2,7 +2,7 @@
 //!
 //! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on this host, or by
 //! `ListenPort` in the static file. The latter two exist as long as their instances. Each listener has a worker and a
-//! position in the writer's channel of changes, so that no listener delays another or the writer.
+//! cursor in the writer's journal of changes, so that no listener delays another or the writer.
 
 mod cookies;
 mod delivery;
@@ -14,13 +14,16 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use catalog::Change;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use self::delivery::Delivery;
 use discovery::Listeners;
-use net::http_client::{HttpClient, without_credentials};
+use net::{
+    http_client::{HttpClient, without_credentials},
+    journal::SharedJournal,
+};
 use routes::View;
 
 /// Maximum number of listeners, of instances and others; further ones are ignored and logged.
@@ -58,9 +61,9 @@ pub struct Settings {
     pub urls: Vec<String>,
     /// Name of this host, part of the cookie that ties a listener's requests to one backend.
     pub hostname: String,
-    /// Changes from the writer, which publishes the snapshot with a change first. The channel's capacity is the backlog
+    /// Changes from the writer, which publishes the snapshot with a change first. The journal's capacity is the backlog
     /// of the slowest listener: beyond it, the listener misses the oldest changes, never the last.
-    pub changes_tx: broadcast::Sender<Change>,
+    pub changes: SharedJournal<Change>,
     /// The newest state.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// HTTP client for the requests.

@@ -88,7 +88,7 @@ impl Receiver {
 struct Fixture {
     state: State,
     now: Now,
-    changes_tx: broadcast::Sender<Change>,
+    changes: SharedJournal<Change>,
     views_tx: watch::Sender<Arc<View>>,
     listeners_tx: watch::Sender<Listeners>,
     status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
@@ -103,7 +103,7 @@ impl Fixture {
         };
         let mut state = State::new("web-01", "lab");
         state.member_up("web-01", Upkeep::Membership, now);
-        let (changes_tx, _) = broadcast::channel(256);
+        let changes = SharedJournal::new(net::journal::Journal::new(256));
         let view = View::of(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
@@ -111,7 +111,7 @@ impl Fixture {
         let settings = Settings {
             urls,
             hostname: "web-01".to_owned(),
-            changes_tx: changes_tx.clone(),
+            changes: changes.clone(),
             views_rx,
             client: HttpClient::new(Dialer::new(Resolver::default())),
             status_tx: status_tx.clone(),
@@ -121,7 +121,7 @@ impl Fixture {
         Self {
             state,
             now,
-            changes_tx,
+            changes,
             views_tx,
             listeners_tx,
             status_tx,
@@ -133,7 +133,7 @@ impl Fixture {
     async fn served(&self, count: usize) {
         let mut polls = tokio::time::interval(Duration::from_millis(1));
         let served = async {
-            while self.changes_tx.receiver_count() != count {
+            while self.changes.receiver_count() != count {
                 polls.tick().await;
             }
         };
@@ -151,7 +151,7 @@ impl Fixture {
         };
         let view = Arc::new(View::of(self.state.snapshot().clone()));
         self.views_tx.send_replace(view);
-        self.changes_tx.send(change).unwrap();
+        self.changes.send_modify(|journal| journal.push(change));
     }
 
     /// Waits for a condition on the statuses of the listeners, in the order of their names.

@@ -9,10 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tokio::{
-    net::TcpListener,
-    sync::{broadcast, watch},
-};
+use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -27,7 +24,7 @@ use catalog::Change;
 use cluster::readiness;
 use history::collect::ClusterHistory;
 use keys::store::KeyStore;
-use net::port_trouble::AgentPort;
+use net::{journal::Cursor, port_trouble::AgentPort};
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
@@ -47,7 +44,7 @@ pub(super) struct ApiInputs {
     pub(super) reports: Reports,
     pub(super) dns: Option<Arc<dns::Board>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
-    pub(super) changes_rx: broadcast::Receiver<Change>,
+    pub(super) changes: Cursor<Change>,
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
     pub(super) keys: Option<Arc<KeyStore>>,
@@ -111,7 +108,7 @@ impl Agent {
             gossip.members_changed(),
         ));
         let event_log = Arc::new(EventLog::starting_now());
-        self.spawn(event_log.clone().run(inputs.changes_rx));
+        self.spawn(event_log.clone().run(inputs.changes));
         let has_engine = match &config.discovery {
             config::Discovery::Automatic => true,
             config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),

@@ -8,9 +8,12 @@ use history::{
     Recorder,
     collect::{self, ClusterHistory},
 };
-use net::state_file::StateDirectory;
+use net::{
+    journal::{Cursor, SharedJournal},
+    state_file::StateDirectory,
+};
 use routes::View;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 
 use super::{Agent, gossip::Gossip};
 
@@ -20,15 +23,15 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &Gossip,
-        changes_rx: broadcast::Receiver<Change>,
-        members_rx: broadcast::Receiver<MemberChange>,
+        changes: &SharedJournal<Change>,
+        members: &SharedJournal<MemberChange>,
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> ClusterHistory {
         let own = Recorder::load(directory.clone()).await;
         let recorder = Recorder {
             views_rx: views_rx.clone(),
-            changes_rx,
-            members_rx,
+            changes: Cursor::new(changes),
+            members: Cursor::new(members),
             checks_rx: self.statuses.checks_tx.subscribe(),
         };
         let shutdown = self.shutdown.clone();

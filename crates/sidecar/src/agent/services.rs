@@ -7,9 +7,11 @@ use catalog::{Change, Namespace};
 use discovery::{Listeners, SourceEvent, SourceName};
 use health::{Checks, HealthConfig, LocalUpdate};
 use keys::key_file::GossipKeys;
-use net::{connector::Dialer, http_client::HttpClient, namespace::Entrance};
+use net::{
+    connector::Dialer, http_client::HttpClient, journal::SharedJournal, namespace::Entrance,
+};
 use routes::View;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tracing::info;
 
 use super::Agent;
@@ -114,14 +116,14 @@ impl Agent {
 
     pub(super) fn start_webhooks(
         &self,
-        changes_tx: broadcast::Sender<Change>,
+        changes: SharedJournal<Change>,
         views_rx: &watch::Receiver<Arc<View>>,
         listeners_rx: watch::Receiver<Listeners>,
     ) {
         let settings = webhooks::Settings {
             urls: self.config.listeners.clone(),
             hostname: self.config.node_name.clone(),
-            changes_tx,
+            changes,
             views_rx: views_rx.clone(),
             client: HttpClient::new(self.instance_dialer()),
             status_tx: self.statuses.listeners_tx.clone(),

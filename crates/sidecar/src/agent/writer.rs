@@ -15,9 +15,9 @@ use cluster::{
 use discovery::SourceName;
 use health::LocalUpdate;
 use keys::key_file::GossipKeys;
-use net::{state_file::StateDirectory, task::blocking};
+use net::{journal::SharedJournal, state_file::StateDirectory, task::blocking};
 use routes::{RouteDeriver, View};
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::{Agent, gossip::Gossip};
 use crate::config::{Origin, variables::STATE_DIR};
@@ -32,8 +32,8 @@ pub(super) struct StoredState {
 /// Receivers of views, changes of instances, and changes of members.
 type WriterOutputs = (
     watch::Sender<Arc<View>>,
-    broadcast::Sender<Change>,
-    broadcast::Sender<MemberChange>,
+    SharedJournal<Change>,
+    SharedJournal<MemberChange>,
 );
 
 /// Channels to the running writer.
@@ -84,7 +84,7 @@ impl Agent {
         sources: Vec<SourceName>,
         local_rx: mpsc::Receiver<LocalUpdate>,
         stored: &StoredState,
-        (view_tx, changes_tx, members_tx): WriterOutputs,
+        (view_tx, changes, members): WriterOutputs,
     ) -> Writer {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
@@ -106,8 +106,8 @@ impl Agent {
         }
         let outputs = Outputs {
             view_tx,
-            changes_tx,
-            members_tx,
+            changes,
+            members,
             kept_tx,
         };
         let deriver = RouteDeriver::of_host_at(self.chosen_address);

@@ -274,7 +274,7 @@ async fn changes_are_listed_from_the_requested_position() {
 async fn derived_change_has_no_latency() {
     let (handler, agent) = handler(empty());
     let change = cluster().member_down("web-02", v2::at(9)).remove(0);
-    agent.changes_tx.send(change).unwrap();
+    agent.changes.send_modify(|journal| journal.push(change));
     agent.recorded().await;
     let change = &handler.document("/api/v2/changes").await["changes"][0];
     let fields = pick(change, ["derived", "latency_ms", "instance/status"]);

@@ -12,13 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Change, Timestamp};
-use history::Journal;
+use net::journal::{Cursor, Journal, Missed};
 use serde_json::value::RawValue;
 use tokio::{
-    sync::{
-        broadcast::{Receiver, error::RecvError},
-        watch,
-    },
+    sync::watch,
     time::{Instant, sleep_until},
 };
 
@@ -96,10 +93,10 @@ impl EventLog {
         }
     }
 
-    /// Records changes and wakes clients until the sender of changes is dropped.
-    pub async fn run(self: Arc<Self>, changes_rx: Receiver<Change>) {
+    /// Records changes and wakes clients until the journal of the writer is dropped.
+    pub async fn run(self: Arc<Self>, changes: Cursor<Change>) {
         tokio::select! {
-            () = self.record_changes(changes_rx) => {}
+            () = self.record_changes(changes) => {}
             () = self.wake_clients() => {}
         }
     }
@@ -156,7 +153,7 @@ impl EventLog {
 
     /// Returns the document of the changes after the one with the ID `since`. It has all kept changes if that ID is
     /// unknown, or if later changes are no longer kept.
-    pub(super) fn changes_since(&self, since: Option<&str>) -> String {
+    pub(in crate::http) fn changes_since(&self, since: Option<&str>) -> String {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
             &journals[CHANGES],
@@ -202,14 +199,13 @@ impl EventLog {
         self.event(number, "reset", &encode(&Reset { last }))
     }
 
-    async fn record_changes(&self, mut changes_rx: Receiver<Change>) {
-        loop {
-            match changes_rx.recv().await {
+    async fn record_changes(&self, mut changes: Cursor<Change>) {
+        while let Some(next) = changes.next().await {
+            match next {
                 Ok(change) => self.record(&change, SystemTime::now().into()),
-                Err(RecvError::Lagged(lost)) => self
+                Err(Missed(lost)) => self
                     .journals_tx
                     .send_modify(|journals| journals[CHANGES].skip(lost)),
-                Err(RecvError::Closed) => return,
             }
         }
     }
