@@ -73,7 +73,7 @@ fn new_services() {
     let mut agent = agent(&lab, &[]);
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
     settled(&agent);
-    let answer = Route::Answer("web".to_owned());
+    let served = Route::Answer("web".to_owned());
     let mut targets = Vec::new();
     let mut times = Vec::new();
     for round in 0..ROUNDS {
@@ -81,7 +81,7 @@ fn new_services() {
         targets.push(haproxy_target(&format!("web{round}"), "http", 8001, port));
         let start = Instant::now();
         change(&lab, &mut agent, &targets);
-        while host.route(port) != answer {
+        while host.route(port) != served {
             assert!(start.elapsed() < SOON, "port {port} is not served");
             thread::sleep(Duration::from_millis(1));
         }
@@ -140,16 +140,19 @@ fn one_endpoint() {
         let name = format!("service{service}");
         haproxy_target(&name, "http", 20_000 + endpoint, 10_000 + service)
     };
-    let pairs = (0..SERVICES).flat_map(|service| (0..ENDPOINTS).map(move |it| (service, it)));
-    let mut targets: Vec<_> = pairs.map(|(service, it)| target(service, it)).collect();
+    let pairs =
+        (0..SERVICES).flat_map(|service| (0..ENDPOINTS).map(move |endpoint| (service, endpoint)));
+    let mut targets: Vec<_> = pairs
+        .map(|(service, endpoint)| target(service, endpoint))
+        .collect();
     let mut agent = agent(&lab, &targets);
     let count = counting_relay(host);
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours().at_port(RELAY_PORT));
     eventually("Envoy has everything", SOON, || {
-        let held = envoy_status(&agent)?["streams"][0]["held"]["listener"].clone();
-        (held == u64::from(SERVICES))
+        let listeners = envoy_status(&agent)?["streams"][0]["held"]["listener"].clone();
+        (listeners == u64::from(SERVICES))
             .then_some(())
-            .ok_or_else(|| held.to_string())
+            .ok_or_else(|| listeners.to_string())
     });
     settled(&agent);
     println!(
@@ -163,7 +166,7 @@ fn one_endpoint() {
         };
         let before = (
             count.load(Ordering::SeqCst),
-            acks(&agent).expect("it answers"),
+            acks(&agent).expect("the API responds"),
         );
         targets[0] = target(0, 100 + round);
         change(&lab, &mut agent, &targets);
@@ -200,10 +203,10 @@ fn streams() {
     let start = Instant::now();
     for round in 0..CHANGES / 100 {
         let port = 20_000 + u16::try_from(round).expect("few rounds");
-        let others =
-            (0..100).map(|it| haproxy_target(&format!("other{it}"), "http", port, 11_000 + it));
+        let others = (0..100)
+            .map(|number| haproxy_target(&format!("other{number}"), "http", port, 11_000 + number));
         let targets: Vec<_> = std::iter::once(stays.clone()).chain(others).collect();
-        let before = changes(&agent).expect("it answers");
+        let before = changes(&agent).expect("the API responds");
         change(&lab, &mut agent, &targets);
         eventually("the changes are made", SOON, || {
             let made = changes(&agent)? - before;
@@ -214,7 +217,10 @@ fn streams() {
         settled(&agent);
     }
     let took = start.elapsed();
-    let survivors = streams.iter_mut().filter_map(|it| alive(it).ok()).count();
+    let survivors = streams
+        .iter_mut()
+        .filter_map(|stream| alive(stream).ok())
+        .count();
     println!("{survivors} of {STREAMS} streams survive {CHANGES} changes of others in {took:?}");
 }
 
@@ -233,22 +239,22 @@ fn restarts() {
     let mut agent = agent(&lab, &targets);
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
     settled(&agent);
-    let answer = Route::Answer("web".to_owned());
+    let served = Route::Answer("web".to_owned());
     let mut times = Vec::new();
     for round in 1..=10_u16 {
         agent.kill();
         let port = 10_000 + round;
         targets.push(haproxy_target(&format!("web{round}"), "http", 8001, port));
-        let text = Value::from(targets.clone()).to_string();
-        lab.write("static-solo.json", &text);
+        let file = Value::from(targets.clone()).to_string();
+        lab.write("static-solo.json", &file);
         agent.restart();
         let start = Instant::now();
-        while host.route(port) != answer {
+        while host.route(port) != served {
             assert!(start.elapsed() < SOON, "port {port} is not served");
             let warming = Envoy::statistic(host, "cluster_manager.warming_clusters");
             assert!(
-                warming.is_ok_and(|it| it <= 1),
-                "more than what is new is warming"
+                warming.is_ok_and(|count| count <= 1),
+                "unchanged clusters are warming"
             );
             thread::sleep(Duration::from_millis(1));
         }

@@ -35,10 +35,10 @@ fn main() {
     let run = |name: &str, at: std::net::SocketAddr| -> BTreeMap<String, String> {
         eventually(&format!("{at} answers"), STARTED, || {
             // The server requires an upgrade and responds with 426.
-            let answer = host.get(at, "/").map_err(|error| error.to_string())?;
-            (answer.status == 426)
+            let response = host.get(at, "/").map_err(|error| error.to_string())?;
+            (response.status == 426)
                 .then_some(())
-                .ok_or_else(|| format!("{answer:?}"))
+                .ok_or_else(|| format!("{response:?}"))
         });
         let out = lab.dir().join(name).display().to_string();
         let at = at.to_string();
@@ -50,7 +50,7 @@ fn main() {
         let index: BTreeMap<String, BTreeMap<String, Value>> =
             serde_json::from_str(&index).unwrap();
         let cases = index.into_values().next().unwrap();
-        let text = |case: &Value| {
+        let outcome = |case: &Value| {
             // Whether the server still echoes the frames before an invalid one depends on timing.
             let behavior = match case["behavior"].as_str().unwrap() {
                 "NON-STRICT" => "OK",
@@ -63,7 +63,7 @@ fn main() {
         };
         cases
             .iter()
-            .map(|(number, case)| (number.clone(), text(case)))
+            .map(|(number, case)| (number.clone(), outcome(case)))
             .collect()
     };
     let direct = run("direct", (host.ip, PORT).into());
@@ -71,7 +71,10 @@ fn main() {
     let mut differ = 0;
     for (mode, port) in MODES {
         let through = run(mode, (PROXY_IP, port).into());
-        let good = through.values().filter(|it| *it == "OK, close OK").count();
+        let good = through
+            .values()
+            .filter(|outcome| *outcome == "OK, close OK")
+            .count();
         println!("mode {mode}: {} cases, {good} good", through.len());
         for (number, without) in &direct {
             let with = through.get(number);

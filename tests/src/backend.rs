@@ -40,29 +40,32 @@ static REQUESTS: AtomicU64 = AtomicU64::new(0);
 /// Entry point of the program. Its arguments are the listen address, the name in its responses, and the linger time
 /// after SIGTERM in milliseconds.
 pub fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let (Some(Ok(listen)), Some(name)) = (words.first().map(|it| it.parse()), words.get(1)) else {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let (Some(Ok(listen)), Some(name)) = (
+        arguments.first().map(|address| address.parse()),
+        arguments.get(1),
+    ) else {
         return ExitCode::from(2);
     };
-    let linger = words.get(2).and_then(|it| it.parse().ok());
+    let linger = arguments.get(2).and_then(|millis| millis.parse().ok());
     let linger = Duration::from_millis(linger.unwrap_or_default());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    match runtime.and_then(|it| it.block_on(serve(listen, name, linger))) {
+    match runtime.and_then(|runtime| runtime.block_on(serve(listen, name, linger))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
 pub(crate) async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> io::Result<()> {
-    let mut told_to_end = signal(SignalKind::terminate())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(listen).await?;
     let pages: &'static Pages = Box::leak(Box::new(Pages::new(name)));
     let (end, ends) = watch::channel(false);
     let mut connections = JoinSet::new();
     let linger_over = async {
-        told_to_end.recv().await;
+        sigterm.recv().await;
         tokio::time::sleep(linger).await;
     };
     tokio::pin!(linger_over);
@@ -71,7 +74,7 @@ pub(crate) async fn serve(listen: SocketAddr, name: &str, linger: Duration) -> i
             accepted = listener.accept() => {
                 match accepted {
                     Ok((stream, _)) => {
-                        connections.spawn(converse(stream, pages, ends.clone()));
+                        connections.spawn(serve_connection(stream, pages, ends.clone()));
                     }
                     // No file descriptor is free. Retry after a pause.
                     Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
@@ -117,7 +120,7 @@ impl Pages {
 }
 
 /// Serves the requests of a connection in order, until either side closes it.
-async fn converse(
+async fn serve_connection(
     mut stream: TcpStream,
     pages: &'static Pages,
     mut ends: watch::Receiver<bool>,
@@ -131,7 +134,7 @@ async fn converse(
             None if read.is_empty() => {
                 tokio::select! {
                     count = stream.read_buf(&mut read) => if count? == 0 { return Ok(()) },
-                    _ = ends.wait_for(|it| *it) => return Ok(()),
+                    _ = ends.wait_for(|has_ended| *has_ended) => return Ok(()),
                 }
                 continue;
             }
@@ -171,7 +174,7 @@ async fn converse(
 /// Offset of the end of a request's head, if it is complete.
 fn head_end(read: &[u8]) -> Option<usize> {
     read.windows(4)
-        .position(|it| it == b"\r\n\r\n")
+        .position(|window| window == b"\r\n\r\n")
         .map(|start| start + 4)
 }
 
@@ -207,8 +210,8 @@ impl Request {
         } else {
             let after = path
                 .strip_prefix(b"/after/")
-                .and_then(|it| std::str::from_utf8(it).ok())
-                .and_then(|it| it.parse().ok());
+                .and_then(|digits| std::str::from_utf8(digits).ok())
+                .and_then(|digits| digits.parse().ok());
             Page::Small {
                 after: Duration::from_millis(after.unwrap_or_default()),
             }
@@ -226,7 +229,7 @@ impl Request {
             if name.eq_ignore_ascii_case(b"content-length") {
                 let length: Option<usize> = std::str::from_utf8(value)
                     .ok()
-                    .and_then(|it| it.parse().ok());
+                    .and_then(|digits| digits.parse().ok());
                 request.length += length.unwrap_or_default();
             } else if name.eq_ignore_ascii_case(b"connection") {
                 request.is_last = value.eq_ignore_ascii_case(b"close");
@@ -241,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_says_what_it_wants_and_how_long_it_is() {
+    fn parses_page_length_and_connection_of_a_request() {
         let text = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
         let expected = Request {
             page: Page::Small {

@@ -18,7 +18,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{PROXY_IP, traffic::Answer};
+use crate::{PROXY_IP, traffic::Response};
 
 /// Delay of the slow requests, relative to the others.
 pub const SLOW_FACTOR: u64 = 5;
@@ -39,13 +39,13 @@ pub struct Measured {
 /// # Panics
 /// When an argument is wrong, or a request gets no response.
 pub fn main() -> ExitCode {
-    let words = Vec::from_iter(std::env::args().skip(1));
-    let [per_second, seconds] = [0, 1].map(|index| words[index].parse().expect("a number"));
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    let [per_second, seconds] = [0, 1].map(|index| arguments[index].parse().expect("a number"));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().expect("a runtime");
     let mut ports = JoinSet::new();
-    for word in &words[2..] {
-        let (port, delay) = word.split_once(':').expect("PORT:MS");
+    for argument in &arguments[2..] {
+        let (port, delay) = argument.split_once(':').expect("PORT:MS");
         let (port, delay) = (port.parse().expect("a port"), delay.parse().expect("MS"));
         let calls = async move { (port, call(port, delay, per_second, seconds).await) };
         ports.spawn_on(calls, runtime.handle());
@@ -92,8 +92,8 @@ async fn exchange(stream: &mut TcpStream, path: &str) -> u16 {
     sent.expect("an open connection");
     loop {
         assert!(stream.read_buf(&mut read).await.expect("a response") > 0);
-        if let Some(answer) = Answer::parse(&read).expect("HTTP") {
-            return answer.status;
+        if let Some(response) = Response::parse(&read).expect("HTTP") {
+            return response.status;
         }
     }
 }

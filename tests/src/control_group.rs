@@ -51,8 +51,8 @@ pub(crate) fn remove(is_wanted: impl Fn(&str) -> bool) {
 pub(crate) fn mount_point() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
     mounts.lines().find_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        let (path, kind) = (words.next()?, words.next()?);
+        let mut fields = line.split(' ').skip(1);
+        let (path, kind) = (fields.next()?, fields.next()?);
         (kind == KIND).then(|| PathBuf::from(path))
     })
 }

@@ -27,19 +27,19 @@ impl Bootstrap {
         Self::printed(&["--sotw"])
     }
 
-    fn printed(words: &[&str]) -> Self {
+    fn printed(flags: &[&str]) -> Self {
         let admin = format!("127.0.0.1:{ADMIN_PORT}");
         let output = Command::new(binary::sidecar())
             .arg("envoy-bootstrap")
             .args(["--admin", &admin])
-            .args(words)
+            .args(flags)
             .env_clear()
-            .env("SIDECAR_NODE_NAME", "anybody")
+            .env("SIDECAR_NODE_NAME", "lab")
             .output()
             .expect("the program under test starts");
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{text}");
-        Self(serde_json::from_slice(&output.stdout).expect("it prints JSON"))
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{errors}");
+        Self(serde_json::from_slice(&output.stdout).expect("the bootstrap is JSON"))
     }
 
     /// Configuration of users of Go Sidecar: state-of-the-world xDS, HTTP/2 by the deprecated option, no settings for
@@ -99,16 +99,8 @@ impl Envoy {
         let name = format!("envoy-{}.json", lab.host(host).name);
         let file = lab.write(&name, &bootstrap.0.to_string());
         let file = file.display().to_string();
-        let command = [
-            "envoy",
-            "--disable-hot-restart",
-            "--concurrency",
-            "1",
-            "-l",
-            "info",
-            "-c",
-            &file,
-        ];
+        let mut command = vec!["envoy", "--disable-hot-restart", "--concurrency", "1"];
+        command.extend(["-l", "info", "-c", &file]);
         Self {
             process: lab.program(host, "envoy", &command),
         }
@@ -130,8 +122,8 @@ impl Envoy {
     /// When it does not respond.
     pub fn admin(host: &Host, path: &str) -> Result<String, String> {
         let at: SocketAddr = (Ipv4Addr::LOCALHOST, ADMIN_PORT).into();
-        let answer = host.get(at, path).map_err(|error| error.to_string())?;
-        Ok(answer.body)
+        let response = host.get(at, path).map_err(|error| error.to_string())?;
+        Ok(response.body)
     }
 
     /// One of its statistics; 0 when there is none of that name.
@@ -139,11 +131,11 @@ impl Envoy {
     /// # Errors
     /// When it does not respond.
     pub fn statistic(host: &Host, name: &str) -> Result<u64, String> {
-        let text = Self::admin(host, "/stats")?;
-        let line = text
+        let statistics = Self::admin(host, "/stats")?;
+        let line = statistics
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-        line.map_or(Ok(0), |it| it.parse().map_err(|_| it.to_owned()))
+        line.map_or(Ok(0), |value| value.parse().map_err(|_| value.to_owned()))
     }
 }
 
@@ -152,8 +144,8 @@ impl Envoy {
 /// # Errors
 /// When it does not respond.
 pub fn envoy_status(agent: &Agent) -> Result<Value, String> {
-    let answer = agent.api("/api/v2/local");
-    let answer = answer.map_err(|error| error.to_string())?;
-    let local: Value = serde_json::from_str(&answer.body).map_err(|error| error.to_string())?;
+    let response = agent.api("/api/v2/local");
+    let response = response.map_err(|error| error.to_string())?;
+    let local: Value = serde_json::from_str(&response.body).map_err(|error| error.to_string())?;
     Ok(local["envoy"].clone())
 }

@@ -43,8 +43,8 @@ impl GrpcHealth {
     pub fn start(host: &Host, at: SocketAddr) -> Self {
         let listener = host.listen(at);
         let statuses = Statuses::default();
-        let known = Arc::clone(&statuses);
-        thread::spawn(move || accept(&listener, &known));
+        let shared = Arc::clone(&statuses);
+        thread::spawn(move || accept(&listener, &shared));
         Self(statuses)
     }
 
@@ -67,7 +67,7 @@ fn serve(mut stream: TcpStream, statuses: &Statuses) -> io::Result<()> {
     let mut preface = [0; PREFACE.len()];
     stream.read_exact(&mut preface)?;
     if preface != PREFACE {
-        return Err(io::Error::other("no client of HTTP/2"));
+        return Err(io::Error::other("missing HTTP/2 preface"));
     }
     stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
     let mut bodies: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
@@ -85,10 +85,10 @@ fn serve(mut stream: TcpStream, statuses: &Statuses) -> io::Result<()> {
             _ => {}
         }
         if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
-            let asked = service(&bodies.remove(&id).unwrap_or_default());
-            let known = statuses.lock().unwrap_or_else(PoisonError::into_inner);
-            let status = asked.and_then(|asked| known.get(&asked).copied());
-            stream.write_all(&answer(id, status))?;
+            let requested = service(&bodies.remove(&id).unwrap_or_default());
+            let statuses = statuses.lock().unwrap_or_else(PoisonError::into_inner);
+            let status = requested.and_then(|requested| statuses.get(&requested).copied());
+            stream.write_all(&response(id, status))?;
         }
     }
 }
@@ -106,7 +106,7 @@ fn service(body: &[u8]) -> Option<String> {
 }
 
 /// A response with trailers, or trailers only for an unknown service.
-fn answer(id: u32, status: Option<Serving>) -> Vec<u8> {
+fn response(id: u32, status: Option<Serving>) -> Vec<u8> {
     // `:status: 200` and `content-type` are entries 8 and 31 of the static table.
     let mut fields = vec![0x88, 0x0f, 0x10];
     put_text(&mut fields, "application/grpc");

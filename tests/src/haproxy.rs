@@ -71,9 +71,9 @@ impl Haproxy {
 
     /// PIDs in the pid file, running or not.
     pub fn pids(&self) -> Vec<i32> {
-        let text = fs::read_to_string(self.pid_file()).unwrap_or_default();
-        text.split_whitespace()
-            .filter_map(|it| it.parse().ok())
+        let pids = fs::read_to_string(self.pid_file()).unwrap_or_default();
+        pids.split_whitespace()
+            .filter_map(|pid| pid.parse().ok())
             .collect()
     }
 
@@ -81,13 +81,13 @@ impl Haproxy {
     pub fn processes(&self) -> Vec<i32> {
         let dir = self.dir.display().to_string();
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let numbers = entries.filter_map(|it| it.file_name().to_str()?.parse().ok());
+        let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         numbers
             .filter(|number: &i32| {
                 let read = |name: &str| fs::read(format!("/proc/{number}/{name}"));
                 let name = read("comm").unwrap_or_default();
-                let words = read("cmdline").unwrap_or_default();
-                name.starts_with(b"haproxy") && String::from_utf8_lossy(&words).contains(&dir)
+                let arguments = read("cmdline").unwrap_or_default();
+                name.starts_with(b"haproxy") && String::from_utf8_lossy(&arguments).contains(&dir)
             })
             .collect()
     }
@@ -123,8 +123,8 @@ pub fn haproxy_target(name: &str, mode: &str, port: u16, service_port: u16) -> V
 /// # Errors
 /// When it does not respond.
 pub fn haproxy_status(agent: &Agent) -> Result<Value, String> {
-    let answer = agent.api("/api/v2/local");
-    let answer = answer.map_err(|error| error.to_string())?;
-    let local: Value = serde_json::from_str(&answer.body).map_err(|error| error.to_string())?;
+    let response = agent.api("/api/v2/local");
+    let response = response.map_err(|error| error.to_string())?;
+    let local: Value = serde_json::from_str(&response.body).map_err(|error| error.to_string())?;
     Ok(local["haproxy"].clone())
 }

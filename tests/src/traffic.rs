@@ -22,7 +22,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinSet,
-    time::{MissedTickBehavior, interval, timeout},
+    time::{sleep_until, timeout},
 };
 
 use crate::Host;
@@ -37,7 +37,7 @@ const KEPT: usize = 32;
 /// Timeout from a request to its complete response.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum size of a response. No response here is larger.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Failures with details in the report. The others are only counted.
 const FAILURES_MAX: usize = 10_000;
 
@@ -83,7 +83,11 @@ impl Report {
     /// # Panics
     /// When there were no responses.
     pub fn time(&self, share: f64) -> Duration {
-        let last = self.times.len().checked_sub(1).expect("there were answers");
+        let last = self
+            .times
+            .len()
+            .checked_sub(1)
+            .expect("there were responses");
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -117,7 +121,7 @@ impl Traffic {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()
-                    .expect("the system has a poll for it");
+                    .expect("the runtime starts");
                 runtime.block_on(send(to, per_second, &shared))
             })
         });
@@ -138,7 +142,7 @@ impl Traffic {
     /// When the clients panicked.
     pub fn stop(mut self) -> Report {
         self.control.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("it is stopped once");
+        let thread = self.thread.take().expect("the clients are stopped once");
         thread.join().expect("the clients do not panic")
     }
 }
@@ -155,16 +159,14 @@ async fn send(to: SocketAddr, per_second: u32, control: &Control) -> Report {
         state: Mutex::default(),
     });
     let pause = Duration::from_secs(1) / per_second;
-    let mut ticks = interval(Duration::from_millis(1));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut requests = JoinSet::new();
     let mut due = Instant::now();
     let mut number = 0;
     while !control.stop.load(Ordering::Relaxed) {
-        ticks.tick().await;
+        sleep_until(due.into()).await;
         let now = Instant::now();
         while due <= now {
-            requests.spawn(Arc::clone(&clients).ask(number, due));
+            requests.spawn(Arc::clone(&clients).request(number, due));
             number += 1;
             due += pause;
         }
@@ -227,13 +229,13 @@ impl Clients {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ask(self: Arc<Self>, number: usize, due: Instant) {
+    async fn request(self: Arc<Self>, number: usize, due: Instant) {
         let kind = Kind::of(number);
         let sent = Instant::now();
         let old = if kind.kept { self.kept() } else { None };
         let was_kept = old.is_some();
-        let asked = timeout(PATIENCE, exchange(old, self.to, &kind)).await;
-        let outcome = asked.unwrap_or_else(|_| Err(format!("no answer within {PATIENCE:?}")));
+        let exchanged = timeout(PATIENCE, exchange(old, self.to, &kind)).await;
+        let outcome = exchanged.unwrap_or_else(|_| Err(format!("no response within {PATIENCE:?}")));
         let now = Instant::now();
 
         let mut state = self.state();
@@ -243,8 +245,8 @@ impl Clients {
         let report = &mut state.report;
         report.late = report.late.max(sent - due);
         match outcome {
-            Ok((answer, stream)) => {
-                *report.answers.entry(answer).or_default() += 1;
+            Ok((response, stream)) => {
+                *report.answers.entry(response).or_default() += 1;
                 if kind.request != SLOW {
                     report.times.push(now - due);
                 }
@@ -281,7 +283,7 @@ impl Clients {
             // The kernel may have received a FIN that the runtime has not polled yet.
             let peeked =
                 rustix::net::recv(&stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-            if peeked.is_err_and(|it| it == rustix::io::Errno::AGAIN) {
+            if peeked.is_err_and(|errno| errno == rustix::io::Errno::AGAIN) {
                 return Some(stream);
             }
             state.report.reopened += 1;
@@ -306,28 +308,29 @@ async fn exchange(
     let written = stream.write_all(text.as_bytes()).await;
     // After a failed write, the server may still have sent a response with the reason. Report that.
     let mut read = Vec::new();
-    let answer = loop {
-        if let Some(answer) = Answer::parse(&read)? {
-            break answer;
+    let response = loop {
+        if let Some(response) = Response::parse(&read)? {
+            break response;
         }
         let so_far = read.len();
-        let told = |what: String| match &written {
-            Err(error) => format!("sending: {error}; then {what}"),
-            Ok(()) => what,
+        let end = match stream.read_buf(&mut read).await {
+            Ok(0) => "closed".to_owned(),
+            Ok(_) if read.len() > RESPONSE_BYTES_MAX => return Err("response too large".to_owned()),
+            Ok(_) => continue,
+            Err(error) => error.to_string(),
         };
-        match stream.read_buf(&mut read).await {
-            Ok(0) => return Err(told(format!("closed after {so_far} bytes of an answer"))),
-            Ok(_) if read.len() > ANSWER_BYTES_MAX => return Err("an endless answer".to_owned()),
-            Ok(_) => {}
-            Err(error) => return Err(told(format!("{error} after {so_far} bytes of an answer"))),
-        }
+        let failure = format!("{end} after {so_far} bytes of a response");
+        return Err(match written {
+            Err(error) => format!("sending: {error}; then {failure}"),
+            Ok(()) => failure,
+        });
     };
-    if answer.status != 200 {
-        let line = answer.body.lines().next().unwrap_or_default();
-        return Err(format!("{}: {line}", answer.status));
+    if response.status != 200 {
+        let line = response.body.lines().next().unwrap_or_default();
+        return Err(format!("{}: {line}", response.status));
     }
-    let stream = (kind.kept && !answer.closes).then_some(stream);
-    Ok((answer.body, stream))
+    let stream = (kind.kept && !response.closes).then_some(stream);
+    Ok((response.body, stream))
 }
 
 async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
@@ -338,22 +341,22 @@ async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
 
 /// A complete response.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     body: String,
     closes: bool,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn parse(read: &[u8]) -> Result<Option<Self>, String> {
-        let Some(end) = read.windows(4).position(|it| it == b"\r\n\r\n") else {
+        let Some(end) = read.windows(4).position(|window| window == b"\r\n\r\n") else {
             return Ok(None);
         };
         let head = String::from_utf8_lossy(&read[..end]);
         let mut lines = head.lines();
         let first = lines.next().unwrap_or_default();
-        let status = first.split(' ').nth(1).and_then(|it| it.parse().ok());
-        let status = status.ok_or_else(|| format!("not an answer: {first:?}"))?;
+        let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
+        let status = status.ok_or_else(|| format!("malformed response: {first:?}"))?;
         let (mut length, mut closes) = (None, first.starts_with("HTTP/1.0"));
         for line in lines {
             let (name, value) = line.split_once(':').unwrap_or((line, ""));
@@ -381,25 +384,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_complete_with_the_last_byte_of_its_body() {
+    fn response_is_complete_with_the_last_byte_of_its_body() {
         let text = b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\nConnection: close\r\n\r\nit\n";
         for end in 0..text.len() {
-            assert_eq!(Answer::parse(&text[..end]), Ok(None), "{end}");
+            assert_eq!(Response::parse(&text[..end]), Ok(None), "{end}");
         }
-        let answer = Answer {
+        let response = Response {
             status: 200,
             body: "it".to_owned(),
             closes: true,
         };
-        assert_eq!(Answer::parse(text), Ok(Some(answer)));
-        assert!(Answer::parse(b"SSH-2.0\r\n\r\n").is_err());
+        assert_eq!(Response::parse(text), Ok(Some(response)));
+        assert!(Response::parse(b"SSH-2.0\r\n\r\n").is_err());
     }
 
     #[test]
-    fn all_kinds_of_requests_come_on_new_and_on_kept_connections() {
+    fn every_request_kind_uses_new_and_kept_connections() {
         let kinds: std::collections::BTreeSet<_> = (0..NEW_CONNECTION_EVERY * KINDS)
             .map(Kind::of)
-            .map(|it| (it.request, it.kept))
+            .map(|kind| (kind.request, kind.kept))
             .collect();
         assert_eq!(kinds.len(), 6, "{kinds:?}");
     }

@@ -2,8 +2,8 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use blackbox::{AgentBuilder, Host, Lab, eventually};
-use serde_json::{Value, json};
+use blackbox::{AgentBuilder, Host, Lab, eventually, haproxy_target};
+use serde_json::Value;
 
 const SERVICES: u16 = 1000;
 const SERVICES_IP: &str = "192.168.168.168";
@@ -42,30 +42,20 @@ pub(crate) fn run() {
     let dnsmasq = lab.program(0, "dnsmasq", &["dnsmasq", "--keep-in-foreground", &config]);
     for port in [AGENT_PORT, DNSMASQ_PORT] {
         eventually("the last name is there", PATIENCE, || {
-            let port = port.to_string();
             let name = format!("_s{}._tcp.service.sidecar", SERVICES - 1);
-            let words = [
-                "dig",
-                "+short",
-                "+tries=1",
-                "@127.0.0.1",
-                "-p",
-                &port,
-                &name,
-                "SRV",
-            ];
-            let said = host.try_said(&words)?;
-            said.starts_with("0 100 ").then_some(()).ok_or(said)
+            let dig = format!("dig +short +tries=1 @127.0.0.1 -p {port} {name} SRV");
+            let answer = host.try_said(&Vec::from_iter(dig.split(' ')))?;
+            answer.starts_with("0 100 ").then_some(()).ok_or(answer)
         });
     }
     println!("| answers per second of one processor | sidecar | dnsmasq | ratio |");
     println!("|---|---|---|---|");
     for (title, question) in QUESTIONS {
-        let mut text = String::new();
+        let mut lines = String::new();
         for (name, kind) in (0..SERVICES).map(question) {
-            writeln!(text, "{name} {kind}").expect("a String takes everything");
+            writeln!(lines, "{name} {kind}").expect("writing to a String cannot fail");
         }
-        let questions = lab.write("questions", &text).display().to_string();
+        let questions = lab.write("questions", &lines).display().to_string();
         let ours = measure(host, AGENT_PORT, &questions, || agent.processor_time());
         let theirs = measure(host, DNSMASQ_PORT, &questions, || dnsmasq.processor_time());
         println!(
@@ -76,55 +66,38 @@ pub(crate) fn run() {
 }
 
 fn target(number: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": format!("s{number}"), "ProxyMode": "tcp",
-            "Ports": [{ "Type": "tcp", "Port": 8000, "ServicePort": 10_000 + number }],
-        },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
+    haproxy_target(&format!("s{number}"), "tcp", 8000, 10_000 + number)
 }
 
 /// Configuration of dnsmasq with the same names as local records.
 fn dnsmasq(ip: &str) -> String {
-    let mut text = format!(
+    let mut config = format!(
         "port={DNSMASQ_PORT}\nlisten-address=127.0.0.1\nbind-interfaces\nno-resolv\nno-hosts\n\
          user=root\npid-file=\nlocal=/sidecar/\n"
     );
     for number in 0..SERVICES {
         let target = format!("i.s{number}.instances.service.sidecar");
         write!(
-            text,
+            config,
             "host-record=s{number}.service.sidecar,{SERVICES_IP}\nhost-record={target},{ip}\n\
              srv-host=_s{number}._tcp.service.sidecar,{target},8000,0,100\n"
         )
-        .expect("a String takes everything");
+        .expect("writing to a String cannot fail");
     }
-    text
+    config
 }
 
 /// Responses to the client per second of the server's CPU time.
 fn measure(host: &Host, port: u16, questions: &str, spent: impl Fn() -> Duration) -> f64 {
-    let port = port.to_string();
+    let dnsperf =
+        format!("dnsperf -s 127.0.0.1 -p {port} -d {questions} -l {SECONDS} -q {OUTSTANDING}");
     let before = spent();
-    let said = host.said(&[
-        "dnsperf",
-        "-s",
-        "127.0.0.1",
-        "-p",
-        &port,
-        "-d",
-        questions,
-        "-l",
-        SECONDS,
-        "-q",
-        OUTSTANDING,
-    ]);
+    let report = host.said(&Vec::from_iter(dnsperf.split(' ')));
     let spent = spent() - before;
-    let line = said
+    let line = report
         .lines()
-        .find_map(|it| it.trim().strip_prefix("Queries completed:"));
-    let answers = line.and_then(|it| it.split_whitespace().next()?.parse::<f64>().ok());
-    let answers = answers.unwrap_or_else(|| panic!("not a report of dnsperf: {said}"));
+        .find_map(|line| line.trim().strip_prefix("Queries completed:"));
+    let answers = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
+    let answers = answers.unwrap_or_else(|| panic!("not a report of dnsperf: {report}"));
     answers / spent.as_secs_f64()
 }

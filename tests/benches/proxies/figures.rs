@@ -30,7 +30,7 @@ pub(crate) fn run() {
         }
         let hosts = [PLAIN, REDIRECTING];
         let backends = hosts.map(|host| ways::backend(&lab, host));
-        let backends = backends.each_ref().map(|it| it.pid());
+        let backends = backends.each_ref().map(|backend| backend.pid());
         let (_agent, builtin) = ways::builtin(&lab, PLAIN, &sidecar());
         let (_haproxy, haproxy) = ways::haproxy(&lab, PLAIN);
         let envoy = ways::envoy(&lab, PLAIN);
@@ -61,7 +61,7 @@ pub(crate) fn run() {
 fn small(rounds: &Rounds<'_>, ways: &[Way]) {
     let ways: Vec<Way> = ways
         .iter()
-        .filter(|it| it.name != "haproxy splice")
+        .filter(|way| way.name != "haproxy splice")
         .cloned()
         .collect();
     let taken = rounds.run(&ways, SMALL);
@@ -74,7 +74,7 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
     for (way, figures) in ways.iter().zip(&all) {
         let proxy = figures
             .proxy
-            .map_or_else(|| "–".to_owned(), |it| format!("{:.0}", 1.0 / it));
+            .map_or_else(|| "–".to_owned(), |seconds| format!("{:.0}", 1.0 / seconds));
         println!(
             "| {} | {:.0} | {:.2} ms | {:.2} ms | {proxy} | {:.0} |",
             way.name,
@@ -86,7 +86,7 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
     }
     let all: BTreeMap<&str, (Figures, &Vec<Figures>)> = ways
         .iter()
-        .map(|it| it.name)
+        .map(|way| way.name)
         .zip(all.into_iter().zip(&taken))
         .collect();
     println!("\nRatios of the medians; in brackets the least and the largest of a round.\n");
@@ -120,7 +120,7 @@ fn small(rounds: &Rounds<'_>, ways: &[Way]) {
 fn connections(rounds: &Rounds<'_>, ways: &[Way]) {
     let ways: Vec<Way> = ways
         .iter()
-        .filter(|it| !it.name.contains("http") && it.name != "haproxy splice")
+        .filter(|way| !way.name.contains("http") && way.name != "haproxy splice")
         .cloned()
         .collect();
     let taken = rounds.run(&ways, CONNECTIONS);
@@ -144,9 +144,10 @@ fn large(rounds: &Rounds<'_>, ways: &[Way]) {
     println!("| way | MB/s | MB/CPU s of proxy | of client, proxy and backend |");
     println!("|---|---|---|---|");
     for (way, figures) in ways.iter().zip(&all) {
-        let proxy = figures
-            .proxy
-            .map_or_else(|| "–".to_owned(), |it| format!("{:.0}", LARGE_MB / it));
+        let proxy = figures.proxy.map_or_else(
+            || "–".to_owned(),
+            |seconds| format!("{:.0}", LARGE_MB / seconds),
+        );
         println!(
             "| {} | {:.0} | {proxy} | {:.0} |",
             way.name,
@@ -154,7 +155,7 @@ fn large(rounds: &Rounds<'_>, ways: &[Way]) {
             LARGE_MB / figures.everybody,
         );
     }
-    let all: BTreeMap<&str, Figures> = ways.iter().map(|it| it.name).zip(all).collect();
+    let all: BTreeMap<&str, Figures> = ways.iter().map(|way| way.name).zip(all).collect();
     println!("\n| ratio | MB/s | MB/CPU s of proxy | wanted |\n|---|---|---|---|");
     for (one, other) in [
         ("builtin tcp", "haproxy tcp"),

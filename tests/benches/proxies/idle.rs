@@ -66,7 +66,7 @@ fn with_lab(act: impl FnOnce(&Lab)) {
 fn connections() -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     let wanted = 2 * WANTED + SPARE_FILES;
-    if limit.maximum.is_some_and(|it| it < wanted) {
+    if limit.maximum.is_some_and(|maximum| maximum < wanted) {
         let higher = Rlimit {
             current: Some(wanted),
             maximum: Some(wanted),
@@ -91,15 +91,15 @@ fn measure(host: &Host, way: &Way, clients: Clients, count: usize) {
     let proxy = way.proxies[0];
     let before = usage::resident_kib(proxy);
     let files = usage::open_files(proxy);
-    let held: io::Result<Vec<TcpStream>> =
+    let streams: io::Result<Vec<TcpStream>> =
         host.within(|| (0..count).map(|_| connect(way.at, clients)).collect());
-    let held = held.unwrap();
+    let streams = streams.unwrap();
     // A few of the connections that were open before may be closed by now.
     let all_there = || usage::open_files(proxy) + FORMER_FILES >= files + count;
     let after = settled(proxy, all_there);
     std::thread::sleep(QUIET);
     let later = usage::resident_kib(proxy);
-    let each = |memory: u64| memory.saturating_sub(before) as f64 / held.len() as f64;
+    let each = |memory: u64| memory.saturating_sub(before) as f64 / streams.len() as f64;
     println!(
         "| {} | {} | {before} KiB | {after} KiB | {:.2} KiB | {later} KiB | {:.2} KiB |",
         way.name,
@@ -117,13 +117,13 @@ fn connect(to: SocketAddr, clients: Clients) -> io::Result<TcpStream> {
     if clients == Clients::Served {
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: it\r\n\r\n")?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // Read to the end of the body, which is six bytes long.
-        while !answer.ends_with(b"hello\n") {
+        while !response.ends_with(b"hello\n") {
             let mut piece = [0; 1024];
             let count = stream.read(&mut piece)?;
-            assert_ne!(count, 0, "the answer ends early");
-            answer.extend_from_slice(&piece[..count]);
+            assert_ne!(count, 0, "truncated response");
+            response.extend_from_slice(&piece[..count]);
         }
     }
     Ok(stream)

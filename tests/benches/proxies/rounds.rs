@@ -91,8 +91,8 @@ impl<'lab> Rounds<'lab> {
         Self {
             lab,
             backends,
-            count: variable("ROUNDS").map_or(5, |text| text.parse().unwrap()),
-            seconds: variable("SECONDS").map_or(4, |text| text.parse().unwrap()),
+            count: variable("ROUNDS").map_or(5, |number| number.parse().unwrap()),
+            seconds: variable("SECONDS").map_or(4, |number| number.parse().unwrap()),
             counter: None,
         }
     }

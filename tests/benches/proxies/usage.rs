@@ -21,15 +21,15 @@ pub(crate) fn ended_children() -> Duration {
 fn ticks(path: &str, skip: usize) -> Duration {
     let stat = fs::read_to_string(path).unwrap();
     let (_, rest) = stat.rsplit_once(") ").unwrap();
-    let words = rest.split_whitespace().skip(skip).take(2);
-    let ticks: u64 = words.map(|it| it.parse::<u64>().unwrap()).sum();
+    let fields = rest.split_whitespace().skip(skip).take(2);
+    let ticks: u64 = fields.map(|field| field.parse::<u64>().unwrap()).sum();
     Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
 pub(crate) fn resident_kib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"));
-    let number = line.and_then(|it| it.trim().strip_suffix(" kB"));
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
     number.unwrap().parse().unwrap()
 }
 

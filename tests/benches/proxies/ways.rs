@@ -54,10 +54,10 @@ pub(crate) fn direct(lab: &Lab, host: usize) -> Way {
 
 pub(crate) fn serves(host: &Host, at: SocketAddr) {
     eventually(&format!("{at} answers"), STARTED, || {
-        let answer = host.get(at, "/").map_err(|error| error.to_string())?;
-        (answer.body.trim_end() == BODY)
+        let response = host.get(at, "/").map_err(|error| error.to_string())?;
+        (response.body.trim_end() == BODY)
             .then_some(())
-            .ok_or(answer.body)
+            .ok_or(response.body)
     });
 }
 
@@ -84,15 +84,14 @@ fn targets() -> Vec<Value> {
 /// Socket load balancing: the kernel replaces the address when a client connects.
 pub(crate) fn sockets(lab: &Lab, host: usize) -> (Agent, Way) {
     let at = SocketAddr::from((PROXY_IP, TCP));
-    let group = lab.host(host).control_group().display().to_string();
-    let agent = builder(lab, host, "kernel")
-        .env("SIDECAR_CGROUP", &group)
-        .start();
+    let agent = builder(lab, host, "kernel").kernel().start();
     serves(lab.host(host), at);
     eventually("the kernel has its programs", STARTED, || {
-        let answer = agent.api("/api/v2/local").map_err(|it| it.to_string())?;
-        let is_attached = answer.body.contains("\"mechanism\": \"sockets\"");
-        is_attached.then_some(()).ok_or(answer.body)
+        let response = agent
+            .api("/api/v2/local")
+            .map_err(|error| error.to_string())?;
+        let is_attached = response.body.contains("\"mechanism\": \"sockets\"");
+        is_attached.then_some(()).ok_or(response.body)
     });
     let way = Way {
         name: "kernel sockets",
@@ -144,19 +143,19 @@ pub(crate) fn haproxy(lab: &Lab, host: usize) -> (Process, [Way; 3]) {
         ("haproxy http", "http", HTTP, ""),
         ("haproxy splice", "tcp", SPLICE, "  option splice-auto\n"),
     ];
-    let mut text = format!(
+    let mut config = format!(
         "global\n  nbthread 1\n  maxconn {HAPROXY_CONNECTIONS}\n  maxpipes 64\n\
          defaults\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  \
          maxconn {HAPROXY_CONNECTIONS}\n"
     );
     for (_, mode, port, options) in ways {
-        text += &format!(
+        config += &format!(
             "listen {mode}-{port}\n  mode {mode}\n  bind 127.0.0.1:{port}\n{options}  \
              server it {}:{BACKEND_PORT}\n",
             lab.host(host).ip
         );
     }
-    let file = lab.write("haproxy.cfg", &text).display().to_string();
+    let file = lab.write("haproxy.cfg", &config).display().to_string();
     let process = lab.program(host, "haproxy", &["haproxy", "-db", "-f", &file]);
     let ways = ways.map(|(name, _, port, _)| started(lab, host, name, port, &process));
     (process, ways)

@@ -30,7 +30,7 @@ pub(crate) fn run_with(
 ) -> Report {
     // `wrk` expects kept connections, and counts their end as an error after the response.
     let closes = header == Some("Connection: close");
-    let header = header.map(|it| format!("--header={it}"));
+    let header = header.map(|header| format!("--header={header}"));
     let (connections, secs) = (
         format!("--connections={connections}"),
         format!("--duration={secs}s"),
@@ -41,25 +41,25 @@ pub(crate) fn run_with(
     command.extend(header.as_deref());
     command.push(&url);
     let output = host.run(&command);
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "wrk: {text}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "wrk: {report}");
     // `wrk` prints these lines only after errors.
-    let mut errors = text.lines().filter(|it| it.contains("Socket errors"));
+    let mut errors = report.lines().filter(|line| line.contains("Socket errors"));
     let are_ends =
-        |it: &str| closes && it.contains("connect 0,") && it.contains("write 0, timeout 0");
+        |line: &str| closes && line.contains("connect 0,") && line.contains("write 0, timeout 0");
     assert!(
-        !text.contains("Non-2xx") && errors.all(are_ends),
-        "requests to {to} failed: {text}"
+        !report.contains("Non-2xx") && errors.all(are_ends),
+        "requests to {to} failed: {report}"
     );
-    parse(&text).unwrap_or_else(|| panic!("not a report of wrk: {text}"))
+    parse(&report).unwrap_or_else(|| panic!("not a report of wrk: {report}"))
 }
 
 fn parse(text: &str) -> Option<Report> {
     let after = |name: &str| {
-        let line = text.lines().find_map(|it| it.trim().strip_prefix(name));
+        let line = text.lines().find_map(|line| line.trim().strip_prefix(name));
         line.map(str::trim)
     };
-    let requests = text.lines().find(|it| it.contains(" requests in "))?;
+    let requests = text.lines().find(|line| line.contains(" requests in "))?;
     Some(Report {
         requests: requests.split_whitespace().next()?.parse().ok()?,
         per_second: after("Requests/sec:")?.parse().ok()?,

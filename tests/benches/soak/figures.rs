@@ -101,7 +101,7 @@ fn print_table(services: &Services, tally: &Tally, time: Duration) {
     );
     println!("|---|---|---|---|---|---|---|---|");
     let start = Instant::now();
-    let (mut from, mut old, mut known) = (start, services.usage(), 0);
+    let (mut from, mut old, mut counted) = (start, services.usage(), 0);
     for number in 1..=LINES {
         thread::sleep((time * number / LINES).saturating_sub(start.elapsed()));
         let (new, requests) = (services.usage(), tally.requests.load(Ordering::Relaxed));
@@ -110,15 +110,15 @@ fn print_table(services: &Services, tally: &Tally, time: Duration) {
         println!(
             "| {} s | {} | {} | {:.2} % | {:.2} % | {:.0} µs | {} KiB | {} KiB |",
             start.elapsed().as_secs(),
-            requests - known,
+            requests - counted,
             tally.failures.lock().unwrap().len(),
             spent[0] / elapsed * 100.0,
             spent[1] / elapsed * 100.0,
-            spent[1] / f64::from((requests - known).max(1)) * 1e6,
+            spent[1] / f64::from((requests - counted).max(1)) * 1e6,
             new[0].1,
             new[1].1,
         );
-        (from, old, known) = (Instant::now(), new, requests);
+        (from, old, counted) = (Instant::now(), new, requests);
     }
 }
 

@@ -21,8 +21,8 @@ pub(crate) const RECEIVER: usize = 1;
 
 /// Whether a variable is unset, or one of its comma-separated texts is part of the name.
 pub(crate) fn is_selected(variable: &str, name: &str) -> bool {
-    let texts = std::env::var(variable).unwrap_or_default();
-    texts.split(',').any(|text| name.contains(text))
+    let parts = std::env::var(variable).unwrap_or_default();
+    parts.split(',').any(|part| name.contains(part))
 }
 
 /// Pins a process to the core of its host.
@@ -98,7 +98,7 @@ pub(crate) fn haproxies(lab: &Lab, ways: &mut Vec<Way>) -> Option<[Process; 2]> 
                ssl-min-ver TLSv1.3 ciphersuites TLS_AES_128_GCM_SHA256";
     let backend = ways::direct(lab, RECEIVER).at;
     let processes = [SENDER, RECEIVER].map(|host| {
-        let mut text = "global\n  nbthread 1\n  maxconn 2000\n\
+        let mut config = "global\n  nbthread 1\n  maxconn 2000\n\
                         defaults\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  \
                         default-server pool-low-conn 128 pool-purge-delay 10m\n"
             .to_owned();
@@ -109,13 +109,13 @@ pub(crate) fn haproxies(lab: &Lab, ways: &mut Vec<Way>) -> Option<[Process; 2]> 
                 SENDER => (entrance(*port).to_string(), between),
                 _ => (between, backend.to_string()),
             };
-            text +=
+            config +=
                 &format!("listen {port}\n  mode {mode}\n  bind {bind}\n  server next {server}\n");
             if mode == "http" {
-                text += "  http-reuse always\n";
+                config += "  http-reuse always\n";
             }
         }
-        let file = lab.write(&format!("haproxy-{host}.cfg"), &text);
+        let file = lab.write(&format!("haproxy-{host}.cfg"), &config);
         let file = file.display().to_string();
         lab.program(host, "haproxy", &["haproxy", "-db", "-f", &file])
     });
