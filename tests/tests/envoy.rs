@@ -1,111 +1,41 @@
 //! A real Envoy that an agent configures.
 
 use std::{
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Bootstrap, Envoy, GOSSIP_PORT, Host, Lab, LegacyPeer, LegacyPort,
-    Network, PROXY_IP, Request, Responder, Route, Status, Timing, echo, envoy_status, eventually,
-    haproxy_target, sidecar, upgrade, websocket_echo,
+    AgentBuilder, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Network, Status,
+    Timing, echo, envoy_status, eventually, under_load, websocket_echo,
 };
-use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-/// Timeout for Envoy, which takes a second or two to start. The machine may be busy.
-const SOON: Duration = Duration::from_secs(20);
+use crate::plane_fixtures::*;
+
 const HOST: &str = "solo";
-const FILE: &str = "static-solo.json";
 const WEB: u16 = 10001;
 const DB: u16 = 10002;
 const CHAT: u16 = 10003;
+const LATE: u16 = 10004;
+const WARMING: &str = "cluster_manager.warming_clusters";
 
-fn at(host: &Host, port: u16) -> SocketAddr {
-    (host.ip, port).into()
-}
-
-fn web(host: &Arc<Host>, port: u16, text: &str) -> Responder {
-    let responder = Responder::start(host, at(host, port));
-    responder.set("/", Answer::ok(text));
-    responder
-}
-
-/// Echoes a few bytes.
-fn echoed(stream: &mut TcpStream) -> Result<(), String> {
-    let said = b"are you there?";
-    let mut heard = [0; 14];
-    stream
-        .write_all(said)
-        .and_then(|()| stream.read_exact(&mut heard))
-        .map_err(|error| error.to_string())?;
-    (heard == *said)
-        .then_some(())
-        .ok_or_else(|| "something else".to_owned())
-}
-
-fn connected(host: &Host, port: u16) -> Result<TcpStream, String> {
-    let stream = host.connect((PROXY_IP, port).into());
-    let mut stream = stream.map_err(|error| error.to_string())?;
-    echoed(&mut stream)?;
-    Ok(stream)
-}
-
-/// A client that requests `web` continuously.
-struct Asking {
-    stop: Arc<AtomicBool>,
-    thread: thread::JoinHandle<(usize, Vec<String>)>,
-}
-
-impl Asking {
-    fn start(host: &Arc<Host>) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let (host, stopped) = (Arc::clone(host), Arc::clone(&stop));
-        let thread = thread::spawn(move || {
-            let answer = Route::Answer("web".to_owned());
-            let (mut asked, mut failures) = (0, Vec::new());
-            while !stopped.load(Ordering::SeqCst) {
-                asked += 1;
-                failures.extend(host.expect_route(WEB, &answer).err());
-                thread::sleep(blackbox::POLL);
-            }
-            (asked, failures)
-        });
-        Self { stop, thread }
-    }
-
-    /// Number of requests, and the errors.
-    fn stop(self) -> (usize, Vec<String>) {
-        self.stop.store(true, Ordering::SeqCst);
-        self.thread.join().expect("it does not panic")
-    }
-}
-
-fn fed<'lab>(lab: &'lab Lab, targets: &[Value]) -> AgentBuilder<'lab> {
+fn agent<'lab>(lab: &'lab Lab, services: &[Value]) -> AgentBuilder<'lab> {
     let agent = AgentBuilder::new(lab, 0).without("SIDECAR_SEEDS");
-    agent.services(targets).env("SIDECAR_PROXY", "envoy")
+    agent.services(services).env("SIDECAR_PROXY", "envoy")
 }
 
-fn change(lab: &Lab, agent: &mut Agent, targets: &[Value]) {
-    lab.write(FILE, &Value::from(targets.to_vec()).to_string());
-    agent.signal(Signal::HUP);
+fn web() -> Value {
+    target("web", "http", 8001, WEB)
 }
 
-/// Output of `sidecar doctor`.
-fn examined(host: &Host) -> String {
-    let program = sidecar().display().to_string();
-    let output = host.run(&[&program, "doctor"]);
-    String::from_utf8_lossy(&output.stdout).into_owned()
+fn db() -> Value {
+    target("db", "tcp", 8002, DB)
 }
 
 #[test]
-fn services_of_every_mode_are_reached_whichever_bootstrap_envoy_has() {
+fn serves_every_mode_with_every_bootstrap() {
     for (bootstrap, protocol) in [
         (Bootstrap::ours(), "delta"),
         (Bootstrap::ours_sotw(), "sotw"),
@@ -113,116 +43,69 @@ fn services_of_every_mode_are_reached_whichever_bootstrap_envoy_has() {
     ] {
         let lab = Lab::new(&[HOST]);
         let host = lab.host(0);
-        let _web = web(host, 8001, "web");
-        let _late = web(host, 8004, "late");
-        echo(host, at(host, 8002));
-        websocket_echo(host, at(host, 8003));
-        let targets = [
-            haproxy_target("web", "http", 8001, WEB),
-            haproxy_target("db", "tcp", 8002, DB),
-            haproxy_target("chat", "ws", 8003, CHAT),
-        ];
-        // Even without services, Envoy must start at once instead of waiting 15 s for a first response.
-        let mut agent = fed(&lab, &[]).start();
-        let told = examined(host);
-        assert!(
-            told.contains("connected Envoys: 0") || told.contains("no Envoy has connected"),
-            "{told}"
-        );
+        let _servers = [respond(host, 8001, "web"), respond(host, 8004, "late")];
+        echo(host, any(8002));
+        websocket_echo(host, any(8003));
+        let mut agent = agent(&lab, &[]).start();
+        let report = cli(host, "doctor").1;
+        let absent = contains(&report, "no Envoy has connected");
+        absent
+            .or_else(|_| contains(&report, "connected Envoys: 0"))
+            .unwrap();
         let envoy = Envoy::start(&lab, 0, &bootstrap);
+        // Even without services, Envoy must start at once instead of waiting 15 s for a first response.
         eventually("Envoy is up", Duration::from_secs(10), || {
-            let state = Envoy::admin(host, "/ready")?;
-            state.starts_with("LIVE").then_some(()).ok_or(state)
+            contains(Envoy::admin(host, "/ready")?, "LIVE")
         });
-        change(&lab, &mut agent, &targets);
-        let answer = Route::Answer("web".to_owned());
-        eventually("http is reached", SOON, || host.expect_route(WEB, &answer));
-        eventually("tcp is reached", SOON, || connected(host, DB).map(drop));
-        let mut chat = eventually("ws is reached", SOON, || {
-            host.connect((PROXY_IP, CHAT).into())
-                .map_err(|error| error.to_string())
-        });
-        upgrade(&mut chat);
-        echoed(&mut chat).expect("a WebSocket carries bytes");
+        let chat = target("chat", "ws", 8003, CHAT);
+        announce(&lab, &mut agent, &[web(), db(), chat.clone()]);
+        wait_served(host, WEB, "web");
+        let stream = wait("tcp is routed", || connect_echo(host, DB));
+        let websocket = connect_websocket(host, proxied(CHAT));
 
-        let mut stream = connected(host, DB).expect("tcp is reached");
-        let late = haproxy_target("late", "http", 8004, 10004);
-        change(
-            &lab,
-            &mut agent,
-            &[targets[1].clone(), targets[2].clone(), late],
-        );
-        let answer = Route::Answer("late".to_owned());
-        eventually("a new service is reached", SOON, || {
-            host.expect_route(10004, &answer)
-        });
-        eventually("one that is gone is not", SOON, || {
-            host.expect_route(WEB, &Route::Closed)
-        });
-        echoed(&mut stream).expect("changes of others do not concern a connection");
-        echoed(&mut chat).expect("changes of others do not concern a WebSocket");
+        let late = target("late", "http", 8004, LATE);
+        announce(&lab, &mut agent, &[db(), chat, late]);
+        wait_served(host, LATE, "late");
+        wait_closed(host, WEB);
+        ping(&stream).and_then(|()| ping(&websocket)).unwrap();
 
-        let status = envoy_status(&agent).expect("it answers");
+        let status = envoy_status(&agent).unwrap();
         assert_eq!(status["streams"][0]["protocol"], protocol, "{status}");
-        assert_eq!(status["nacks"], serde_json::json!({}), "{}", envoy.log());
-        let late = Envoy::statistic(host, "cluster_manager.warming_clusters");
-        assert_eq!(late, Ok(0));
-        eventually("doctor counts it", SOON, || {
-            let report = examined(host);
-            report
-                .contains("connected Envoys: 1")
-                .then_some(())
-                .ok_or(report)
+        assert_eq!(status["nacks"], json!({}), "{}", envoy.log());
+        assert_eq!(Envoy::statistic(host, WARMING), Ok(0));
+        wait("doctor counts Envoy", || {
+            contains(cli(host, "doctor").1, "connected Envoys: 1")
         });
     }
 }
 
 #[test]
-fn envoy_goes_on_while_its_agent_is_away_and_hears_of_it_when_it_is_back() {
+fn serves_through_an_agent_restart_and_gets_only_changes() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
-    let _web = web(host, 8001, "web");
-    let _late = web(host, 8004, "late");
-    let targets = [haproxy_target("web", "http", 8001, WEB)];
-    let mut agent = fed(&lab, &targets).start();
+    let _servers = [respond(host, 8001, "web"), respond(host, 8004, "late")];
+    let mut agent = agent(&lab, &[web()]).start();
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
-    let answer = Route::Answer("web".to_owned());
-    eventually("the service is reached", SOON, || {
-        host.expect_route(WEB, &answer)
+    wait_served(host, WEB, "web");
+    let updates = || Envoy::statistic(host, "cluster_manager.cluster_modified").unwrap();
+    let before = updates();
+    under_load(host, &[WEB], || {
+        agent.kill();
+        write_services(&lab, host, &[web(), target("late", "http", 8004, LATE)]);
+        agent.restart();
+        wait_served(host, LATE, "late");
     });
-    let updates = || Envoy::statistic(host, "cluster_manager.cluster_modified");
-    let before = updates().expect("it answers");
-
-    let asking = Asking::start(host);
-    agent.kill();
-    let late = haproxy_target("late", "http", 8004, 10004);
-    lab.write(
-        FILE,
-        &Value::from(vec![targets[0].clone(), late]).to_string(),
-    );
-    agent.restart();
-    let answer = Route::Answer("late".to_owned());
-    eventually("Envoy hears of what is new", SOON, || {
-        host.expect_route(10004, &answer)
-    });
-    let (asked, failures) = asking.stop();
-    assert!(asked > 0 && failures.is_empty(), "{failures:?} of {asked}");
-    assert_eq!(updates(), Ok(before), "what did not change was told again");
-    assert_eq!(
-        Envoy::statistic(host, "cluster_manager.warming_clusters"),
-        Ok(0)
-    );
+    serves(host, WEB, "web").unwrap();
+    assert_eq!(updates(), before, "unchanged clusters were sent again");
+    assert_eq!(Envoy::statistic(host, WARMING), Ok(0));
 }
 
 #[test]
-fn a_poisoned_record_costs_its_own_service_alone() {
+fn bad_record_affects_only_its_own_service() {
     let lab = Lab::new(&[HOST, "legacy"]);
-    let host = lab.host(0);
-    let legacy = lab.host(1);
-    let _web = web(host, 8001, "web");
-    let _odd = web(legacy, 8005, "odd");
-    // Another program uses a service port.
-    let _squatter = host.listen((std::net::Ipv4Addr::UNSPECIFIED, 10077).into());
+    let (host, legacy) = (lab.host(0), lab.host(1));
+    let _servers = [respond(host, 8001, "web"), respond(legacy, 8005, "odd")];
+    let _squatter = host.listen(any(10077));
     let mut peer = LegacyPeer::start(Network::Host(Arc::clone(legacy)), "lab", Timing::GO);
     let odd = "we\"ird'{}<script>$(id) %n ../ü\u{202e}:80,web:10001";
     for (id, service, mode, service_port) in [
@@ -241,104 +124,64 @@ fn a_poisoned_record_costs_its_own_service_alone() {
             }]);
         });
     }
-    let agent = fed(&lab, &[haproxy_target("web", "http", 8001, WEB)]).start();
-    let envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
-    eventually("the legacy peer joins", SOON, || {
-        peer.join((host.ip, GOSSIP_PORT).into())
-    });
-    for (port, text) in [(WEB, "web"), (10006, "odd"), (10007, "odd")] {
-        let answer = Route::Answer(text.to_owned());
-        eventually("good services are reached", SOON, || {
-            host.expect_route(port, &answer)
-        });
+    let agent = agent(&lab, &[web()]).start();
+    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
+    let seed = (host.ip, GOSSIP_PORT).into();
+    wait("the legacy peer joins", || peer.join(seed));
+    for (port, body) in [(WEB, "web"), (10006, "odd"), (10007, "odd")] {
+        wait_served(host, port, body);
     }
-    eventually("a service without a known mode is not", SOON, || {
-        host.expect_route(10005, &Route::Closed)
-    });
-    let status = eventually("what Envoy refuses is shown", SOON, || {
+    wait_closed(host, 10005);
+    let rejected = wait("the rejected listener is reported", || {
         let status = envoy_status(&agent)?;
-        let rejected = &status["rejected"];
-        (rejected[0]["name"] == "squatted:10077" && status["streams"][0]["settled"] == true)
-            .then(|| status.clone())
-            .ok_or_else(|| status.to_string())
+        equals(&status["streams"][0]["settled"], true)?;
+        equals(&status["rejected"][0]["name"], "squatted:10077")?;
+        Ok(status["rejected"].clone())
     });
-    assert_eq!(
-        status["rejected"].as_array().map(Vec::len),
-        Some(1),
-        "{status}"
-    );
-    let words = status["rejected"][0]["words"].as_str().unwrap_or_default();
-    assert!(words.contains("10077"), "{words}");
-    let told = examined(host);
-    assert!(told.contains("listener squatted:10077"), "{told}");
-    let metrics = agent.metrics("sidecar_envoy_rejected").expect("it answers");
-    assert_eq!(metrics["sidecar_envoy_rejected{kind=\"listener\"}"], 1.0);
-    assert_eq!(
-        agent.mentions("Envoy rejected a resource"),
-        1,
-        "{}",
-        envoy.log()
-    );
+    assert!(rejected[1].is_null(), "{rejected}");
+    contains(&rejected[0]["words"], "10077").unwrap();
+    contains(cli(host, "doctor").1, "listener squatted:10077").unwrap();
+    let series = "sidecar_envoy_rejected{kind=\"listener\"}";
+    assert_eq!(metric(&agent, series), Ok(1.0));
+    assert_eq!(agent.mentions("Envoy rejected a resource"), 1);
 }
 
 #[test]
-fn an_instance_that_drains_keeps_its_connections_and_gets_no_new_ones() {
+fn draining_instance_keeps_connections_and_gets_no_new_ones() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
-    for port in [8002, 8003] {
-        echo(host, at(host, port));
-    }
-    let mut other = haproxy_target("db", "tcp", 8003, DB);
-    other["Service"]["Hostname"] = "elsewhere".into();
-    let agent = fed(&lab, &[haproxy_target("db", "tcp", 8002, DB), other]).start();
+    echo(host, any(8002));
+    echo(host, any(8003));
+    let other = with(target("db", "tcp", 8003, DB), "Hostname", "elsewhere");
+    let agent = agent(&lab, &[db(), other]).start();
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
-    eventually("the service is reached", SOON, || {
-        connected(host, DB).map(drop)
-    });
-    let mut streams: Vec<_> = (0..10)
-        .map(|_| connected(host, DB).expect("it is reached"))
-        .collect();
-    let instances = agent.instances("db").expect("it answers");
-    let own = instances
-        .iter()
-        .find(|it| it.host == HOST)
-        .expect("it is listed");
-    let path = format!("/api/services/{}/drain", own.id);
-    let answer = host
-        .request(agent.api_address(), &Request::post(&path))
-        .expect("it answers");
-    assert_eq!(answer.status, 202);
-    let endpoint = format!("db:{DB}::{}:8002::", host.ip);
-    let field = |name: &str| -> Result<String, String> {
+    wait("the service is routed", || connect_echo(host, DB));
+    let connect = || [(); 10].map(|()| connect_echo(host, DB).unwrap());
+    let earlier = connect();
+    drain(&agent, "db");
+    let field = |name: &str| {
         let clusters = Envoy::admin(host, "/clusters")?;
-        let prefix = format!("{endpoint}{name}::");
+        let prefix = format!("db:{DB}::{}:8002::{name}::", host.ip);
         let value = clusters.lines().find_map(|line| line.strip_prefix(&prefix));
         value.map(str::to_owned).ok_or(clusters)
     };
-    eventually("Envoy knows that it drains", SOON, || {
-        let flags = field("health_flags")?;
-        flags.contains("eds").then_some(()).ok_or(flags)
+    wait("Envoy has the drain", || {
+        contains(field("health_flags")?, "eds")
     });
-    let before = field("cx_total").expect("it is there");
-    streams.extend((0..10).map(|_| connected(host, DB).expect("it is reached")));
-    assert_eq!(field("cx_total"), Ok(before), "it gets no new connections");
-    for stream in &mut streams {
-        echoed(stream).expect("it keeps those it has");
-    }
+    let before = field("cx_total").unwrap();
+    let later = connect();
+    assert_eq!(field("cx_total"), Ok(before));
+    earlier.iter().chain(&later).try_for_each(ping).unwrap();
 }
 
 #[test]
-fn settings_of_services_reach_envoy_and_are_read_again() {
+fn service_settings_reach_envoy_and_are_reloaded() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
-    let _web = web(host, 8001, "web");
-    echo(host, at(host, 8002));
-    let targets = [
-        haproxy_target("web", "http", 8001, WEB),
-        haproxy_target("db", "tcp", 8002, DB),
-    ];
-    let all = |connections: u32| {
-        serde_json::json!({ "*": {
+    let _web = respond(host, 8001, "web");
+    echo(host, any(8002));
+    let write_settings = |connections: u32| {
+        let settings = json!({ "*": {
             "connect_timeout": "1s", "request_timeout": "30s", "idle_timeout": "10m",
             "max_connections": connections, "max_pending_requests": 5, "max_requests": 6,
             "max_retries": 2, "max_requests_per_connection": 100,
@@ -346,67 +189,50 @@ fn settings_of_services_reach_envoy_and_are_read_again() {
                 "consecutive_5xx": 5, "consecutive_gateway_failure": 4, "interval": "10s",
                 "base_ejection_time": "30s", "max_ejection_percent": 50,
             },
-        } })
+        } });
+        lab.write("settings.json", &settings.to_string())
     };
-    let file = lab.write("settings.json", &all(7001).to_string());
-    let file = file.display().to_string();
-    let agent = fed(&lab, &targets).env("SIDECAR_ENVOY_SETTINGS_FILE", &file);
-    let agent = agent.start();
+    let file = write_settings(7001).display().to_string();
+    let agent = agent(&lab, &[web(), db()]);
+    let agent = agent.env("SIDECAR_ENVOY_SETTINGS_FILE", &file).start();
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
-    let answer = Route::Answer("web".to_owned());
     for connections in [7001, 7002] {
-        lab.write("settings.json", &all(connections).to_string());
-        eventually("Envoy has the settings", SOON, || {
+        write_settings(connections);
+        wait("Envoy serves with the settings", || {
             let clusters = Envoy::admin(host, "/clusters")?;
-            let is_so = |service: &str, port: u16| {
-                let line =
-                    format!("{service}:{port}::default_priority::max_connections::{connections}");
-                clusters.contains(&line)
-            };
-            (is_so("web", WEB) && is_so("db", DB))
-                .then_some(())
-                .ok_or_else(|| clusters.clone())
+            let limit = format!("default_priority::max_connections::{connections}");
+            contains(&clusters, &format!("web:{WEB}::{limit}"))?;
+            contains(&clusters, &format!("db:{DB}::{limit}"))?;
+            serves(host, WEB, "web")?;
+            connect_echo(host, DB)
         });
-        eventually("http is reached", SOON, || host.expect_route(WEB, &answer));
-        eventually("tcp is reached", SOON, || connected(host, DB).map(drop));
     }
-    let status = envoy_status(&agent).expect("it answers");
-    assert_eq!(status["nacks"], serde_json::json!({}), "{status}");
+    assert_eq!(envoy_status(&agent).unwrap()["nacks"], json!({}));
 }
 
 #[test]
-fn envoy_is_served_where_the_environment_says_and_not_at_all_when_it_says_so() {
+fn go_sidecar_variables_move_or_disable_the_xds_server() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
-    let _web = web(host, 8001, "web");
-    let targets = [haproxy_target("web", "http", 8001, WEB)];
-    let bind = "192.168.168.170";
-    let agent = AgentBuilder::new(&lab, 0)
-        .without("SIDECAR_SEEDS")
-        .services(&targets)
+    let _web = respond(host, 8001, "web");
+    let address = SocketAddr::from(([192, 168, 168, 170], WEB));
+    let moved = agent(&lab, &[web()])
+        .without("SIDECAR_PROXY")
         .env("HAPROXY_DISABLE", "true")
         .env("ENVOY_GRPC_PORT", "7790")
-        .env("ENVOY_BIND_IP", bind)
+        .env("ENVOY_BIND_IP", &address.ip().to_string())
         .env("ENVOY_USE_HOSTNAMES", "true")
         .start();
     let _envoy = Envoy::start(&lab, 0, &Bootstrap::as_users_have_it(HOST).at_port(7790));
-    let address: SocketAddr = format!("{bind}:{WEB}").parse().expect("an address");
-    eventually("the service is reached at Envoy's address", SOON, || {
-        let answer = host.get(address, "/").map_err(|error| error.to_string())?;
-        (answer.body.trim_end() == "web")
-            .then_some(())
-            .ok_or(answer.body)
+    wait("the service is routed at Envoy's address", || {
+        equals(host.get(address, "/").map_err(describe)?.body, "web")
     });
-    let is_closed = |port: u16| {
-        host.connect((std::net::Ipv4Addr::LOCALHOST, port).into())
-            .is_err()
-    };
-    assert!(is_closed(7776) && !is_closed(7790));
-    drop(agent);
+    let is_open = |port: u16| host.connect((Ipv4Addr::LOCALHOST, port).into()).is_ok();
+    assert_eq!([7776, 7790].map(is_open), [false, true]);
+    drop(moved);
 
-    let agent = fed(&lab, &targets)
-        .env("ENVOY_USE_GRPC_API", "false")
-        .start();
-    assert!(is_closed(7776));
-    assert_eq!(envoy_status(&agent), Ok(Value::Null));
+    let disabled = agent(&lab, &[web()]).env("ENVOY_USE_GRPC_API", "false");
+    let disabled = disabled.start();
+    assert!(!is_open(7776));
+    assert_eq!(envoy_status(&disabled), Ok(Value::Null));
 }

@@ -2,184 +2,111 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr, TcpStream as StdTcpStream},
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-use blackbox::{
-    AgentBuilder, Answer, Host, Lab, PROXY_IP, Responder, Route, Status, eventually, throughout,
-};
-use serde_json::{Value, json};
+use blackbox::{API_PORT, Agent, AgentBuilder, GOSSIP_PORT, Lab, Status, throughout};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinSet,
-    time::{Instant, timeout_at},
+    time::timeout,
 };
 
-const SEEN: Duration = Duration::from_secs(30);
+use crate::plane_fixtures::*;
+
 const SERVICE_PORT: u16 = 9801;
 /// Clients of the proxy, each with a connection that it keeps.
 const CLIENTS: usize = 1500;
-/// Time for every client to get an answer.
+/// Time for every client to get a response.
 const TURNS: Duration = Duration::from_secs(180);
+const BODY: &str = "served";
 
-fn service(port: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": "web", "Image": "web:1", "ProxyMode": "http",
-            "Ports": [{ "Type": "tcp", "Port": port, "ServicePort": SERVICE_PORT }],
-        },
-        "Check": { "Type": "HttpGet", "Args": format!("http://127.0.0.1:{port}/health") },
-    })
+/// Starts an agent that may open so many files, and so may its proxy.
+fn limited(lab: &Lab, files: usize) -> Agent {
+    let web = target("web", "http", 8301, SERVICE_PORT);
+    let web = checked(web, "http://127.0.0.1:8301/health");
+    with_file_limit(AgentBuilder::new(lab, 0).services(&[web]), files).start()
 }
 
-/// An agent that may open so many files, and so may its proxy.
-fn limited(builder: AgentBuilder<'_>, files: usize) -> AgentBuilder<'_> {
-    let program = blackbox::sidecar().display().to_string();
-    let script = format!("ulimit -n {files} && exec \"$0\"");
-    builder
-        .program("/bin/sh".as_ref())
-        .args(&["-c", &script, &program])
-}
-
-#[derive(Debug, Default)]
-struct Counts {
-    answers: AtomicUsize,
-    errors: AtomicUsize,
-    /// Clients with an answer.
-    served: AtomicUsize,
-}
-
-/// Reads one response. Returns whether it is 200, and whether the connection stays open.
-async fn response(stream: &mut TcpStream) -> io::Result<(bool, bool)> {
-    let mut text = String::new();
-    loop {
-        let mut bytes = [0; 1024];
-        let count = stream.read(&mut bytes).await?;
-        if count == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        text.push_str(&String::from_utf8_lossy(&bytes[..count]));
-        let Some((head, body)) = text.split_once("\r\n\r\n") else {
-            continue;
-        };
-        let head = head.to_ascii_lowercase();
-        let length = head.split_once("content-length: ").map(|(_, rest)| rest);
-        let length = length.and_then(|it| it.lines().next()?.parse().ok());
-        if length.is_none_or(|length: usize| body.len() >= length) {
-            let is_kept = !head.contains("connection: close");
-            return Ok((head.starts_with("http/1.1 200"), is_kept));
-        }
+/// Sends a request that must succeed. Returns whether the connection stays open.
+async fn request(stream: &mut TcpStream) -> io::Result<bool> {
+    let head = b"GET / HTTP/1.1\r\nHost: web\r\n\r\n";
+    stream.write_all(head).await?;
+    let mut response = Vec::new();
+    while !response.ends_with(BODY.as_bytes()) {
+        let is_closed = stream.read_buf(&mut response).await? == 0;
+        let is_ok = response
+            .iter()
+            .zip(b"HTTP/1.1 200")
+            .all(|(byte, expected)| byte == expected);
+        assert!(is_ok && !is_closed, "{}", response.escape_ascii());
     }
+    let response = String::from_utf8_lossy(&response).to_ascii_lowercase();
+    Ok(!response.contains("connection: close"))
 }
 
 /// Sends one request after the other until all clients have been served.
-async fn ask(to: SocketAddr, counts: &Counts) -> io::Result<()> {
-    let mut is_served = false;
-    loop {
-        let mut stream = TcpStream::connect(to).await?;
-        loop {
-            stream
-                .write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")
-                .await?;
-            let (is_good, is_kept) = response(&mut stream).await?;
-            let counter = if is_good {
-                &counts.answers
-            } else {
-                &counts.errors
-            };
-            counter.fetch_add(1, Relaxed);
-            if !std::mem::replace(&mut is_served, true) {
-                counts.served.fetch_add(1, Relaxed);
-            }
-            if counts.served.load(Relaxed) == CLIENTS {
-                return Ok(());
-            }
-            if !is_kept {
-                break;
-            }
+async fn client(served: Arc<AtomicUsize>) -> io::Result<()> {
+    let mut stream = TcpStream::connect(proxied(SERVICE_PORT)).await?;
+    let mut is_kept = request(&mut stream).await?;
+    served.fetch_add(1, Relaxed);
+    while served.load(Relaxed) < CLIENTS {
+        if !is_kept {
+            drop(stream);
+            stream = TcpStream::connect(proxied(SERVICE_PORT)).await?;
         }
+        is_kept = request(&mut stream).await?;
     }
-}
-
-/// Runs all clients on `host`, until each has an answer.
-fn crowd(host: &Host, to: SocketAddr) -> Counts {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime");
-    let counts: &'static Counts = Box::leak(Box::default());
-    host.within(|| {
-        runtime.block_on(async {
-            let end = Instant::now() + TURNS;
-            let mut clients = JoinSet::new();
-            for _ in 0..CLIENTS {
-                clients.spawn(async move {
-                    // A client that still waits at the end has no error.
-                    if let Ok(Err(_)) = timeout_at(end, ask(to, counts)).await {
-                        counts.errors.fetch_add(1, Relaxed);
-                    }
-                });
-            }
-            while clients.join_next().await.is_some() {}
-        });
-    });
-    Counts {
-        answers: counts.answers.load(Relaxed).into(),
-        errors: counts.errors.load(Relaxed).into(),
-        served: counts.served.load(Relaxed).into(),
-    }
+    Ok(())
 }
 
 #[test]
 fn more_clients_than_descriptors_take_turns_without_errors() {
     let lab = Lab::new(&["solo"]);
-    let host = lab.host(0);
-    let web = Responder::start(host, (Ipv4Addr::UNSPECIFIED, 8301).into());
-    web.set("/", Answer::ok("served"));
-    let agent = limited(AgentBuilder::new(&lab, 0), 1024)
-        .services(&[service(8301)])
-        .start();
-    eventually("it is routed", SEEN, || {
-        host.expect_route(SERVICE_PORT, &Route::Answer("served".to_owned()))
-    });
-    let counts = crowd(host, (PROXY_IP, SERVICE_PORT).into());
-    eprintln!("{counts:?}");
-    let log = agent.log();
-    assert_eq!(counts.errors.into_inner(), 0, "{log}");
-    assert_eq!(counts.served.into_inner(), CLIENTS, "{log}");
+    let (host, _web) = (lab.host(0), respond(lab.host(0), 8301, BODY));
+    let agent = limited(&lab, 1024);
+    wait_served(host, SERVICE_PORT, BODY);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().unwrap();
+    let crowd = async {
+        let served = Arc::default();
+        let clients = JoinSet::from_iter((0..CLIENTS).map(|_| client(Arc::clone(&served))));
+        timeout(TURNS, clients.join_all()).await
+    };
+    let outcomes = host.within(|| runtime.block_on(crowd));
+    for outcome in outcomes.expect("all clients are served") {
+        outcome.unwrap();
+    }
     let warnings = agent.mentions("connections of the proxy are in use");
-    assert!((1..5).contains(&warnings), "{log}");
-    assert_eq!(agent.mentions("only 1024 files may be open"), 1, "{log}");
+    assert!((1..5).contains(&warnings), "{warnings} warnings");
+    assert_eq!(agent.mentions("only 1024 files may be open"), 1);
 }
 
 #[test]
-fn clients_of_the_agent_leave_descriptors_for_checks_and_gossip() {
-    let lab = Lab::new(&["node-a", "node-b"]);
-    let host = lab.host(0);
-    let web = Responder::start(host, (Ipv4Addr::LOCALHOST, 8302).into());
-    let a = limited(AgentBuilder::new(&lab, 0), 128)
-        .services(&[service(8302)])
-        .start();
-    let b = AgentBuilder::new(&lab, 1).start();
-    let is_healthy = || b.expect_instances("web", &[("node-a", Status::Alive)]);
-    eventually("the service is known", SEEN, is_healthy);
-    let lines = a.log().lines().count();
-    // Connections beyond the limits wait in the listen queue or are closed.
-    let held: Vec<StdTcpStream> = [7777, 7946]
-        .into_iter()
-        .flat_map(|port| std::iter::repeat_n(port, 200))
-        .filter_map(|port| lab.host(1).connect((host.address, port).into()).ok())
-        .collect();
-    assert!(held.len() > 128, "{}", held.len());
+fn api_and_gossip_clients_leave_descriptors_for_checks() {
+    let lab = Lab::new(&["limited", "peer"]);
+    let (host, web) = (lab.host(0), respond(lab.host(0), 8301, BODY));
+    let (agent, peer) = (limited(&lab, 128), AgentBuilder::new(&lab, 1).start());
+    let is_healthy = || peer.expect_instances("web", &[("limited", Status::Alive)]);
+    wait("the peer has the service", is_healthy);
+    let lines = agent.log().lines().count();
+    // Connections beyond the limits wait in the listen queue or are closed. A full queue takes no more.
+    let flood = |port: u16| {
+        let attempts = (0..200).map(|_| lab.host(1).connect((host.address, port).into()));
+        Vec::from_iter(attempts.map_while(Result::ok))
+    };
+    let connections = [API_PORT, GOSSIP_PORT].map(flood);
+    assert!(connections.iter().flatten().count() > 128);
     let checks = web.asked("/health").len();
     throughout("the service is healthy", Duration::from_secs(8), is_healthy);
-    assert!(web.asked("/health").len() > checks, "checks go on");
-    b.expect_members(&["node-a", "node-b"]).unwrap();
-    let log = a.log();
-    assert!(log.lines().count() < lines + 10, "{log}");
-    drop(held);
-    eventually("its API answers", SEEN, || a.expect_ready());
+    assert!(web.asked("/health").len() > checks, "checks have stopped");
+    peer.expect_members(&["limited", "peer"]).unwrap();
+    assert!(agent.log().lines().count() < lines + 10);
+    drop(connections);
+    wait_ready(&agent);
 }

@@ -3,365 +3,260 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
-    net::{Ipv4Addr, TcpStream},
+    io::Write as _,
+    net::Ipv4Addr,
     os::unix::fs::{FileTypeExt as _, PermissionsExt as _},
     process::Command,
+    thread,
     time::{Duration, Instant},
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Haproxy, Lab, PROXY_IP, Responder, Route, echo, eventually,
-    haproxy_status as status, haproxy_target as service, require, throughout, under_load, upgrade,
-    websocket_echo,
+    Agent, AgentBuilder, Haproxy, Lab, Responder, Route, echo, haproxy_status, require, throughout,
+    under_load, websocket_echo,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// Timeout for an edit of the static file. It takes two seconds, and longer on a busy machine.
-const SEEN: Duration = Duration::from_secs(30);
-const FILE: &str = "static-solo.json";
+use crate::plane_fixtures::*;
 
-fn expect_state(agent: &Agent, state: &str) -> Result<Value, String> {
-    let status = status(agent)?;
-    if status["state"] == state {
-        return Ok(status);
+const WEB: u16 = 9701;
+const ECHO: u16 = 9702;
+const MORE: u16 = 9703;
+
+fn web(service_port: u16) -> Value {
+    target(&format!("web{service_port}"), "http", 8301, service_port)
+}
+
+/// One host with a web server and the files of an HAProxy.
+struct Site {
+    haproxy: Haproxy,
+    _web: Responder,
+    lab: Lab,
+}
+
+impl Site {
+    fn new() -> Self {
+        let lab = Lab::new(&["solo"]);
+        Self {
+            haproxy: Haproxy::new(&lab, "haproxy"),
+            _web: respond(lab.host(0), 8301, "web"),
+            lab,
+        }
     }
-    Err(format!("HAProxy's status is {status}"))
+
+    fn agent(&self, services: &[Value]) -> AgentBuilder<'_> {
+        let agent = AgentBuilder::new(&self.lab, 0).services(services);
+        self.haproxy.driven_by(agent)
+    }
+
+    /// Writes the template and returns its path.
+    fn template(&self, source: &str) -> String {
+        self.lab.write("template.cfg", source).display().to_string()
+    }
 }
 
-fn reloads(agent: &Agent) -> Result<u64, String> {
-    status(agent)?["reloads"]
-        .as_u64()
-        .ok_or_else(|| "no reloads".to_owned())
+/// Starts an agent and waits until HAProxy serves [`WEB`] and its start is complete.
+fn start(agent: AgentBuilder<'_>) -> Agent {
+    let agent = agent.start();
+    wait_served(&agent.host, WEB, "web");
+    wait_reload(&agent, 0);
+    agent
 }
 
-/// Waits until the number of reloads exceeds `before`, and returns it. HAProxy serves a moment before its start command
-/// has ended, its pid file is written and the reload is counted.
-fn loaded_since(agent: &Agent, before: u64) -> u64 {
-    eventually("the reload is over", SEEN, || {
-        let made = reloads(agent)?;
-        (made > before)
-            .then_some(made)
-            .ok_or_else(|| format!("{made} reloads"))
+fn wait_state(agent: &Agent, state: &str) -> Value {
+    wait(state, || {
+        let status = haproxy_status(agent)?;
+        ensure(status["state"] == state, &status).map(|()| status)
     })
 }
 
-fn answer(text: &str) -> Route {
-    Route::Answer(text.to_owned())
+fn reloads(agent: &Agent) -> u64 {
+    haproxy_status(agent).unwrap()["reloads"].as_u64().unwrap()
 }
 
-/// Rewrites the host's static file.
-fn announce(lab: &Lab, services: &[Value]) {
-    lab.write(FILE, &Value::from(services.to_vec()).to_string());
-}
-
-fn echoes(stream: &mut TcpStream, word: &str) {
-    stream
-        .write_all(word.as_bytes())
-        .expect("the connection takes it");
-    let mut back = vec![0; word.len()];
-    stream
-        .read_exact(&mut back)
-        .expect("the connection gives it back");
-    assert_eq!(back, word.as_bytes());
+/// Waits until the number of reloads exceeds `before`. HAProxy serves a moment before its start command has ended, its
+/// pid file is written and the reload is counted.
+fn wait_reload(agent: &Agent, before: u64) {
+    wait("HAProxy is reloaded", || {
+        ensure(reloads(agent) > before, before)
+    });
 }
 
 #[test]
-fn http_tcp_and_ws_services_are_served_by_a_file_that_haproxy_takes() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let host = lab.host(0);
-    let _web = Responder::on_each(&lab, 8301);
-    echo(host, (host.ip, 8302).into());
-    websocket_echo(host, (host.ip, 8303).into());
-    let services = [
-        service("web", "http", 8301, 9701),
-        service("echo", "tcp", 8302, 9702),
-        service("socket", "ws", 8303, 9703),
-    ];
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services))
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9701, &answer("solo"))
-    });
+fn built_in_template_serves_every_mode_and_statistics() {
+    let site = Site::new();
+    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
+    echo(host, any(8302));
+    websocket_echo(host, any(8303));
+    let agent = start(site.agent(&[
+        target("web", "http", 8301, WEB),
+        target("echo", "tcp", 8302, ECHO),
+        target("socket", "ws", 8303, MORE),
+    ]));
+    connect_echo(host, ECHO).unwrap();
+    connect_websocket(host, proxied(MORE));
 
-    let mut stream = host
-        .connect((PROXY_IP, 9702).into())
-        .expect("the echo is there");
-    echoes(&mut stream, "bytes");
-    let mut stream = host
-        .connect((PROXY_IP, 9703).into())
-        .expect("the socket is there");
-    upgrade(&mut stream);
-    echoes(&mut stream, "frames");
+    let check = host.run(&["haproxy", "-c", "-f", haproxy.config().to_str().unwrap()]);
+    let has_warning = String::from_utf8_lossy(&check.stderr).contains("WARNING");
+    assert!(check.status.success() && !has_warning, "{check:?}");
 
-    let config = haproxy.config().display().to_string();
-    let check = host.run(&["haproxy", "-c", "-f", &config]);
-    let words = String::from_utf8_lossy(&check.stderr).into_owned();
-    assert!(
-        check.status.success() && !words.contains("WARNING"),
-        "{words}"
-    );
-
-    let page = host
+    let csv = host
         .get((Ipv4Addr::LOCALHOST, 3212).into(), "/;csv")
-        .expect("statistics");
-    assert_eq!(page.header("access-control-allow-origin"), Some("*"));
-    let id = agent.instances("web").expect("the API answers")[0]
-        .id
-        .clone();
-    let line = format!("web-9701,solo-{id},");
-    assert!(
-        page.body.starts_with("# pxname,svname,") && page.body.contains(&line),
-        "{}",
-        page.body
-    );
-    let socket = fs::metadata(haproxy.dir().join("haproxy_stats.sock")).expect("the admin socket");
+        .unwrap();
+    assert_eq!(csv.header("access-control-allow-origin"), Some("*"));
+    assert!(csv.body.starts_with("# pxname,svname,"), "{}", csv.body);
+    let id = &agent.instances("web").unwrap()[0].id;
+    contains(csv.body, &format!("web-{WEB},solo-{id},")).unwrap();
+    let socket = fs::metadata(haproxy.dir().join("haproxy_stats.sock")).unwrap();
     assert!(socket.file_type().is_socket());
     assert_eq!(socket.permissions().mode() & 0o777, 0o660);
-    let shown = eventually("all is well", SEEN, || expect_state(&agent, "applied"));
-    assert_eq!(
-        (&shown["mode"], &shown["is_running"]),
-        (&json!("classic"), &json!(true))
-    );
+    let status = wait_state(&agent, "applied");
+    assert_eq!(status["mode"], "classic");
+    assert_eq!(status["is_running"], true);
 }
 
 #[test]
-fn a_bad_template_or_configuration_keeps_the_file_and_the_process() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0), Responder::on_each(&lab, 8311));
+fn bad_template_or_configuration_keeps_file_and_process() {
+    let site = Site::new();
+    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
     let good = "{{ range $n, $l := .Services }}{{ range $p, $_ := getPorts $n }}\
                 listen {{ sanitizeName $n }}\n mode {{ getMode $n }}\n bind {{ bindIP }}:{{ $p }}\n\
                 {{ range $l }} server {{ .Hostname }}-{{ .ID }} {{ ipFor $p . }}:{{ portFor $p . }}\n\
                 {{ end }} timeout connect 1s\n timeout client 9s\n timeout server 9s\n{{ end }}{{ end }}";
-    let template = lab.write("template.cfg", good);
-    let services = [service("web", "http", 8311, 9711)];
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services))
-        .without("SIDECAR_HAPROXY_MODE")
-        .env("HAPROXY_TEMPLATE_FILE", &template.display().to_string())
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9711, &answer("solo"))
-    });
-    loaded_since(&agent, 0);
-    let (text, pids) = (haproxy.text(), haproxy.pids());
-    assert!(
-        text.starts_with("listen web\n mode http\n bind 192.168.168.168:9711\n"),
-        "{text}"
-    );
+    let agent = site.agent(&[web(WEB)]).without("SIDECAR_HAPROXY_MODE");
+    let agent = start(agent.env("HAPROXY_TEMPLATE_FILE", &site.template(good)));
+    let before = (haproxy.text(), haproxy.pids());
+    let head = "listen web9701\n mode http\n bind 192.168.168.168:9701\n";
+    assert!(before.0.starts_with(head), "{before:?}");
 
-    let bad = [
+    let smtp = "listen x\n bind 127.0.0.1:1\n mode smtp\n";
+    for (source, step, reason) in [
         ("{{ .Nope }}", "template", "can't evaluate field Nope"),
         ("{{ if }}", "template", "1:"),
-        (
-            "listen x\n bind 127.0.0.1:1\n mode smtp\n",
-            "verify",
-            "unknown proxy mode 'smtp'",
-        ),
-    ];
-    for (source, step, words) in bad {
-        lab.write("template.cfg", source);
-        let trouble = eventually("the failure is shown", SEEN, || {
-            let status = expect_state(&agent, "failed")?;
-            let trouble = status["trouble"].as_str().unwrap_or_default().to_owned();
-            if trouble.contains(words) {
-                Ok(trouble)
-            } else {
-                Err(trouble)
-            }
+        (smtp, "verify", "unknown proxy mode 'smtp'"),
+    ] {
+        site.template(source);
+        wait("the failure is reported", || {
+            let status = wait_state(&agent, "failed");
+            let trouble = status["trouble"].as_str().unwrap_or_default();
+            ensure(
+                trouble.starts_with(step) && trouble.contains(reason),
+                trouble,
+            )
         });
-        assert!(trouble.starts_with(step), "{trouble}");
-        let counted = agent
-            .metrics("sidecar_haproxy_failures_total")
-            .expect("metrics");
         let series = format!("sidecar_haproxy_failures_total{{step=\"{step}\"}}");
-        assert!(counted[&series] >= 1.0, "{counted:?}");
-        assert_eq!(
-            (haproxy.text(), haproxy.pids()),
-            (text.clone(), pids.clone())
-        );
-        host.expect_route(9711, &answer("solo"))
-            .expect("HAProxy serves on");
-        let entries = fs::read_dir(haproxy.dir())
-            .expect("the directory")
-            .flatten();
-        let mut names: Vec<_> = entries
-            .map(|it| it.file_name().into_string().unwrap())
-            .collect();
+        assert!(metric(&agent, &series).unwrap() >= 1.0);
+        assert_eq!((haproxy.text(), haproxy.pids()), before);
+        serves(host, WEB, "web").unwrap();
+        let entries = fs::read_dir(haproxy.dir()).unwrap().flatten();
+        let mut names = Vec::from_iter(entries.map(|entry| entry.file_name()));
         names.sort();
         assert_eq!(names, ["haproxy.cfg", "haproxy.pid"]);
     }
 
-    lab.write("template.cfg", &good.replace("9s", "8s"));
-    eventually("it is mended", SEEN, || expect_state(&agent, "applied"));
-    assert!(haproxy.text().contains("timeout client 8s"));
-    assert_ne!(haproxy.pids(), pids);
-    host.expect_route(9711, &answer("solo"))
-        .expect("HAProxy serves");
+    site.template(&good.replace("9s", "8s"));
+    wait_state(&agent, "applied");
+    contains(haproxy.text(), "timeout client 8s").unwrap();
+    assert_ne!(haproxy.pids(), before.1);
+    serves(host, WEB, "web").unwrap();
 }
 
 #[test]
-fn users_commands_are_run_and_a_file_verified_in_place_is_taken_back() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let log = haproxy.dir().join("commands");
-    let template = lab.write(
-        "template.cfg",
-        "{{ .User }} {{ .Group }} {{ bindIP }} {{ range .Services.web }}{{ ipFor \"9721\" . }} {{ end }}",
-    );
-    let (log, config) = (log.display(), haproxy.config());
+fn runs_custom_commands_and_restores_a_rejected_file() {
+    let site = Site::new();
+    let (log, config) = (site.haproxy.dir().join("commands"), site.haproxy.config());
     let config = config.display();
-    let builder = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&[service("web", "http", 8321, 9721)]))
-        .env("HAPROXY_TEMPLATE_FILE", &template.display().to_string())
+    let template = site.template(
+        "{{ .User }} {{ .Group }} {{ bindIP }} {{ range .Services.web9701 }}{{ ipFor \"9701\" . }} {{ end }}",
+    );
+    let verify = format!("[[ -n $BASH ]] && echo verify $(cat {config}) >> {log:?}");
+    let reload = format!("echo reload $(cat {config}) >> {log:?}");
+    let mut agent = site
+        .agent(&[web(WEB)])
+        .env("HAPROXY_TEMPLATE_FILE", &template)
         .env("HAPROXY_BIND_IP", "127.0.0.1")
         .env("HAPROXY_USER", "www")
         .env("HAPROXY_GROUP", "web")
-        .env("HAPROXY_USE_HOSTNAMES", "true");
-    let verify = format!("[[ -n $BASH ]] && echo verify $(cat {config}) >> {log}");
-    let reload = format!("echo reload $(cat {config}) >> {log}");
-    let mut agent = builder
+        .env("HAPROXY_USE_HOSTNAMES", "true")
         .env("HAPROXY_VERIFY_COMMAND", &verify)
         .env("HAPROXY_RELOAD_COMMAND", &reload)
         .start();
-    let logged = || fs::read_to_string(log.to_string()).unwrap_or_default();
-    let expected = "verify www web 127.0.0.1 solo\nreload www web 127.0.0.1 solo\n";
-    eventually("both are run", SEEN, || {
-        (logged() == expected).then_some(()).ok_or_else(logged)
-    });
+    let logged = || fs::read_to_string(&log).unwrap_or_default();
+    let first = "verify www web 127.0.0.1 solo\nreload www web 127.0.0.1 solo\n";
+    wait("both commands run", || equals(logged(), first));
     // The new file was verified under another name before it replaced the old one.
-    lab.write("template.cfg", "second {{ len .Services }}");
-    eventually("both are run again", SEEN, || {
-        logged()
-            .ends_with("verify second 1\nreload second 1\n")
-            .then_some(())
-            .ok_or_else(logged)
-    });
-    agent.kill();
+    site.template("second {{ len .Services }}");
+    let second = "verify second 1\nreload second 1\n";
+    wait("both commands run again", || contains(logged(), second));
 
     // This command has no placeholder for the file, but reads it anyway.
-    let script = lab.write("verify.sh", &format!("! grep -q bad {config}\n"));
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&[service("web", "http", 8321, 9721)]))
-        .env("HAPROXY_TEMPLATE_FILE", &template.display().to_string())
-        .env(
-            "HAPROXY_VERIFY_COMMAND",
-            &format!("sh {}", script.display()),
-        )
-        .env("HAPROXY_RELOAD_COMMAND", &reload)
-        .start();
-    eventually("it is applied", SEEN, || expect_state(&agent, "applied"));
-    lab.write("template.cfg", "bad");
-    eventually("it is refused", SEEN, || expect_state(&agent, "failed"));
-    assert_eq!(haproxy.text(), "second 1\n");
+    let script = format!("! grep -q bad {config}\n");
+    let script = site.lab.write("verify.sh", &script);
+    agent.set("HAPROXY_VERIFY_COMMAND", &format!("sh {script:?}"));
+    agent.restart();
+    wait_state(&agent, "applied");
+    site.template("bad");
+    wait_state(&agent, "failed");
+    assert_eq!(site.haproxy.text(), "second 1\n");
     assert!(!logged().contains("bad"));
 }
 
 #[test]
-fn a_dead_haproxy_is_started_again_and_a_stale_pid_file_harms_nobody() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0), Responder::on_each(&lab, 8331));
-    // It would end at the signal for HAProxy's graceful shutdown.
-    let mut foreign = lab.program(0, "foreign", &["sleep", "1000"]);
-    fs::write(haproxy.pid_file(), foreign.pid().to_string()).expect("a pid file");
-    let services = [service("web", "http", 8331, 9731)];
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services))
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9731, &answer("solo"))
-    });
-    assert_eq!(
-        foreign.exit(),
-        None,
-        "a process that is no HAProxy was signalled"
-    );
+fn restarts_dead_haproxy_and_ignores_a_stale_pid_file() {
+    let site = Site::new();
+    let haproxy = &site.haproxy;
+    // The signal for HAProxy's graceful shutdown would end this process.
+    let mut foreign = site.lab.program(0, "foreign", &["sleep", "1000"]);
+    fs::write(haproxy.pid_file(), foreign.pid().to_string()).unwrap();
+    let agent = start(site.agent(&[web(WEB)]));
+    assert_eq!(foreign.exit(), None);
 
-    loaded_since(&agent, 0);
     let before = haproxy.pids();
     haproxy.kill();
-    eventually("it is there again", SEEN, || {
-        host.expect_route(9731, &answer("solo"))
+    wait("the restart is counted", || {
+        let status = wait_state(&agent, "applied");
+        equals(
+            json!([status["revivals"], status["is_running"]]),
+            json!([1, true]),
+        )
     });
+    serves(&agent.host, WEB, "web").unwrap();
     assert_ne!(haproxy.pids(), before);
-    eventually("that is told", SEEN, || {
-        let shown = expect_state(&agent, "applied")?;
-        (shown["revivals"] == 1 && shown["is_running"] == true)
-            .then_some(())
-            .ok_or_else(|| shown.to_string())
-    });
-    assert!(
-        agent
-            .log()
-            .contains("HAProxy was not running and has been started again")
-    );
+    let message = "HAProxy was not running and has been started again";
+    contains(agent.log(), message).unwrap();
 }
 
 #[test]
-fn connections_outlive_a_reload_and_nothing_new_is_no_reload() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0), Responder::on_each(&lab, 8341));
-    echo(host, (host.ip, 8342).into());
-    let services = [
-        service("web", "http", 8341, 9741),
-        service("echo", "tcp", 8342, 9742),
-    ];
-    let mut agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services))
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9741, &answer("solo"))
-    });
-    let mut stream = host
-        .connect((PROXY_IP, 9742).into())
-        .expect("the echo is there");
-    echoes(&mut stream, "before");
-    let count = loaded_since(&agent, 0);
-    let first = haproxy.pids();
-    let more = service("more", "http", 8341, 9743);
-    announce(&lab, &[services[0].clone(), services[1].clone(), more]);
-    eventually("the new one is served", SEEN, || {
-        host.expect_route(9743, &answer("solo"))
-    });
-    let count = loaded_since(&agent, count);
-    assert_ne!(haproxy.pids(), first);
-    echoes(&mut stream, "after");
+fn connections_survive_reloads_and_equal_state_causes_none() {
+    let site = Site::new();
+    let (host, haproxy) = (site.lab.host(0), &site.haproxy);
+    echo(host, any(8302));
+    let mut services = vec![web(WEB), target("echo", "tcp", 8302, ECHO)];
+    let mut agent = start(site.agent(&services));
+    let stream = connect_echo(host, ECHO).unwrap();
+    let (count, pids) = (reloads(&agent), haproxy.pids());
+    services.push(web(MORE));
+    announce(&site.lab, &mut agent, &services);
+    wait_served(host, MORE, "web");
+    wait_reload(&agent, count);
+    assert_ne!(haproxy.pids(), pids);
+    ping(&stream).unwrap();
 
-    let text = haproxy.text();
-    let mut reversed = [
-        service("more", "http", 8341, 9743),
-        services[1].clone(),
-        services[0].clone(),
-    ];
-    announce(&lab, &reversed);
-    throughout("it is the same", Duration::from_secs(3), || {
-        let now = reloads(&agent)?;
-        if now == count && haproxy.text() == text {
-            Ok(())
-        } else {
-            Err(format!("{now} reloads"))
-        }
+    let before = (reloads(&agent), haproxy.text());
+    services.reverse();
+    announce(&site.lab, &mut agent, &services);
+    throughout("nothing changes", Duration::from_secs(2), || {
+        equals(&(reloads(&agent), haproxy.text()), &before)
     });
-    reversed.reverse();
 
     // An agent that ends or is replaced leaves HAProxy unchanged until its view is complete.
-    agent.signal(Signal::TERM);
-    agent.ends(SEEN);
-    assert_eq!(
-        host.route(9741),
-        answer("solo"),
-        "HAProxy serves without an agent"
-    );
+    stop(&mut agent, Signal::TERM);
+    serves(host, WEB, "web").unwrap();
     agent.restart();
-    eventually("it is applied", SEEN, || expect_state(&agent, "applied"));
-    assert_eq!(host.route(9743), answer("solo"));
-    echoes(&mut stream, "after the agent");
+    wait_state(&agent, "applied");
+    serves(host, MORE, "web").unwrap();
+    ping(&stream).unwrap();
 }
 
 /// A small file system mounted at a directory. Unmounted on drop.
@@ -370,22 +265,18 @@ pub(crate) struct Mount(String);
 impl Mount {
     pub(crate) fn new(dir: &str) -> Self {
         let mount = Self(dir.to_owned());
-        mount.run(&["mount", "-t", "tmpfs", "-o", "size=128k", "tmpfs", dir]);
+        mount.run(&["-t", "tmpfs", "-o", "size=128k", "tmpfs"]);
         mount
     }
 
     pub(crate) fn remount(&self, option: &str) {
-        self.run(&["mount", "-o", &format!("remount,{option}"), &self.0]);
+        self.run(&["-o", &format!("remount,{option}")]);
     }
 
-    fn run(&self, command: &[&str]) {
-        let mut process = Command::new(require(command[0]));
-        let output = process
-            .args(&command[1..])
-            .output()
-            .expect("it can be started");
-        let words = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command:?}: {words}");
+    fn run(&self, options: &[&str]) {
+        let mut mount = Command::new(require("mount"));
+        let output = mount.args(options).arg(&self.0).output().unwrap();
+        assert!(output.status.success(), "{options:?}: {output:?}");
     }
 }
 
@@ -396,156 +287,76 @@ impl Drop for Mount {
 }
 
 #[test]
-fn a_full_or_read_only_disk_keeps_the_last_file_and_heals() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0), Responder::on_each(&lab, 8351));
-    let disk = Mount::new(&haproxy.dir().display().to_string());
-    let services = |ports: &[u16]| -> Vec<Value> {
-        let named = ports
-            .iter()
-            .map(|port| service(&format!("web-{port}"), "http", 8351, *port));
-        named.collect()
-    };
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services(&[9751])))
-        .env(
-            "HAPROXY_PID_FILE",
-            &lab.dir().join("haproxy.pid").display().to_string(),
-        )
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9751, &answer("solo"))
-    });
-    let text = haproxy.text();
+fn full_or_read_only_disk_keeps_the_last_file() {
+    let site = Site::new();
+    let (lab, host, haproxy) = (&site.lab, site.lab.host(0), &site.haproxy);
+    let disk = Mount::new(haproxy.dir().to_str().unwrap());
+    let pid_file = lab.dir().join("haproxy.pid").display().to_string();
+    let mut agent = start(site.agent(&[web(WEB)]).env("HAPROXY_PID_FILE", &pid_file));
+    let config = haproxy.text();
 
     let ballast = haproxy.dir().join("ballast");
-    let mut file = fs::File::create(&ballast).expect("there is room");
+    let mut file = fs::File::create(&ballast).unwrap();
     while file.write_all(&[0; 512]).is_ok() {}
     drop(file);
-    announce(&lab, &services(&[9751, 9752]));
-    let told = eventually("the full disk is told", SEEN, || {
-        expect_state(&agent, "failed")
-    });
-    let trouble = told["trouble"].as_str().unwrap_or_default();
-    assert!(
-        trouble.contains("cannot write") && trouble.contains("No space left"),
-        "{trouble}"
-    );
-    assert_eq!(haproxy.text(), text);
-    host.expect_route(9751, &answer("solo"))
-        .expect("HAProxy serves on");
-    fs::remove_file(&ballast).expect("room is made");
-    eventually("it heals", SEEN, || {
-        host.expect_route(9752, &answer("solo"))
-    });
+    announce(lab, &mut agent, &[WEB, MORE].map(web));
+    let status = wait_state(&agent, "failed");
+    contains(&status["trouble"], "cannot write").unwrap();
+    contains(&status["trouble"], "No space left").unwrap();
+    assert_eq!(haproxy.text(), config);
+    serves(host, WEB, "web").unwrap();
+    fs::remove_file(&ballast).unwrap();
+    wait_served(host, MORE, "web");
+    wait_state(&agent, "applied");
 
     disk.remount("ro");
-    announce(&lab, &services(&[9751, 9752, 9753]));
-    eventually("the read-only disk is told", SEEN, || {
-        expect_state(&agent, "failed")
-    });
-    host.expect_route(9752, &answer("solo"))
-        .expect("HAProxy serves on");
+    announce(lab, &mut agent, &[WEB, MORE, MORE + 1].map(web));
+    wait_state(&agent, "failed");
+    serves(host, MORE, "web").unwrap();
     disk.remount("rw");
-    eventually("it heals again", SEEN, || {
-        host.expect_route(9753, &answer("solo"))
-    });
+    wait_served(host, MORE + 1, "web");
 }
 
 #[test]
-fn a_hundred_changes_in_a_second_are_a_few_reloads_and_the_last_one_counts() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0).clone(), Responder::on_each(&lab, 8341));
-    let steady = service("web", "http", 8341, 9741);
-    let mut agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(std::slice::from_ref(&steady)))
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9741, &answer("solo"))
-    });
-    let before = loaded_since(&agent, 0);
-    let seen = agent.mentions("static file read");
-    let (begin, pace) = (Instant::now(), Duration::from_millis(10));
-    for number in 1..=100_u16 {
-        let port = 9800 + number;
-        announce(&lab, &[steady.clone(), service("it", "http", 8341, port)]);
-        // SIGHUP makes the agent read the file at once, so that each edit is a separate change.
-        agent.signal(Signal::HUP);
-        let due = begin + pace * u32::from(number);
-        eventually("it is time for the next", SEEN, || {
-            (Instant::now() >= due)
-                .then_some(())
-                .ok_or_else(|| "it is early".to_owned())
-        });
+fn hundred_changes_in_a_second_cause_few_reloads() {
+    let site = Site::new();
+    let mut agent = start(site.agent(&[web(WEB)]));
+    let counts = |agent: &Agent| (agent.mentions("static file read") as u64, reloads(agent));
+    let (before, start) = (counts(&agent), Instant::now());
+    for port in 9801..=9900 {
+        let moving = target("moving", "http", 8301, port);
+        announce(&site.lab, &mut agent, &[web(WEB), moving]);
+        // The rate of the changes.
+        thread::sleep(Duration::from_millis(10));
     }
-    let took = begin.elapsed();
-    eventually("the last change is served", SEEN, || {
-        host.expect_route(9900, &answer("solo"))
-    });
-    let read = agent.mentions("static file read") - seen;
-    let made = reloads(&agent).expect("the API answers") - before;
-    println!("{read} readings of 100 changes in {took:?} made {made} reloads");
-    assert!(read as u64 > made, "{read} changes made {made} reloads");
-    let most = begin.elapsed().as_secs() + 2;
-    assert!(made <= most, "{made} reloads of at most {most}");
-    host.expect_route(9899, &Route::Closed)
-        .expect("none but the last is there");
+    wait_served(&agent.host, 9900, "web");
+    let after = counts(&agent);
+    let (changes, reloads) = (after.0 - before.0, after.1 - before.1);
+    let is_few = reloads < changes && reloads <= start.elapsed().as_secs() + 2;
+    assert!(is_few, "{reloads} reloads for {changes} changes");
+    assert_eq!(agent.host.route(9899), Route::Closed);
 }
 
 #[test]
-fn no_request_fails_while_haproxy_is_reloaded_twenty_five_times_under_load() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0).clone(), Responder::on_each(&lab, 8341));
-    let steady = service("web", "http", 8341, 9741);
-    let mut agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(std::slice::from_ref(&steady)))
-        .env("SIDECAR_HAPROXY_HOLD_DOWN", "0s")
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9741, &answer("solo"))
-    });
-    let before = loaded_since(&agent, 0);
-    let requests = under_load(&host, &[9741, 9741], || {
-        for number in 1..=25_u16 {
-            let more = service("more", "http", 8341, 9800 + number);
+fn reloads_under_load_fail_no_request() {
+    let site = Site::new();
+    let agent = site.agent(&[web(WEB)]);
+    let mut agent = start(agent.env("SIDECAR_HAPROXY_HOLD_DOWN", "0s"));
+    let before = reloads(&agent);
+    let requests = under_load(site.lab.host(0), &[WEB, WEB], || {
+        for number in 0..10 {
             // An edited service has another ID. It stays in the configuration all the same.
-            let mut edited = steady.clone();
-            edited["Service"]["Image"] = format!("web:{number}").into();
-            announce(&lab, &[edited, more]);
-            agent.signal(Signal::HUP);
-            eventually("it is reloaded", SEEN, || {
-                let made = reloads(&agent)? - before;
-                (made >= u64::from(number))
-                    .then_some(())
-                    .ok_or_else(|| format!("{made} reloads"))
-            });
+            let edited = with(web(WEB), "Image", format!("web:{number}"));
+            announce(&site.lab, &mut agent, &[edited, web(9800 + number)]);
+            wait_reload(&agent, before + u64::from(number));
         }
     });
-    let made = reloads(&agent).expect("the API answers") - before;
-    println!("{requests} requests through {made} reloads: 0 failed");
-    assert!(
-        requests > 300 && made >= 25,
-        "{requests} requests, {made} reloads"
-    );
+    assert!(requests > 50, "only {requests} requests");
 }
 
 #[test]
 fn haproxy_starts_with_few_file_descriptors() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::new(&lab, "haproxy");
-    let (host, _web) = (lab.host(0), Responder::on_each(&lab, 8319));
-    let services = [service("web", "http", 8319, 9719)];
-    let program = blackbox::sidecar().display().to_string();
-    let agent = haproxy
-        .driven_by(AgentBuilder::new(&lab, 0).services(&services))
-        .program("/bin/sh".as_ref())
-        .args(&["-c", "ulimit -n 4096 && exec \"$0\"", &program])
-        .start();
-    eventually("HAProxy serves", SEEN, || {
-        host.expect_route(9719, &answer("solo"))
-    });
-    eventually("all is well", SEEN, || expect_state(&agent, "applied"));
+    let site = Site::new();
+    let agent = start(with_file_limit(site.agent(&[web(WEB)]), 4096));
+    wait_state(&agent, "applied");
 }

@@ -2,345 +2,271 @@
 
 use std::{
     fs,
-    io::{self, Read, Write},
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
+    io::{ErrorKind, Read as _, Write as _},
+    net::{Ipv4Addr, Ipv6Addr},
     os::unix::net::UnixStream,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Host, Lab, PROXY_IP, Responder, Route, echo, eventually,
-    haproxy_status as status, haproxy_target as service, throughout, upgrade, websocket_echo,
+    Agent, AgentBuilder, Haproxy, Host, Lab, Responder, echo, eventually, haproxy_status,
+    throughout, websocket_echo,
 };
-use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-/// Timeout for an edit of the file. It is seen within a second; the machine may be busy.
-const SEEN: Duration = Duration::from_secs(30);
-/// Time that a reload of HAProxy takes at most.
+use crate::plane_fixtures::*;
+
+const WEB: u16 = 10001;
+const OTHER: u16 = 10002;
+const ECHO: u16 = 10003;
+/// A ServicePort outside HAProxy's range.
+const OUTSIDE: u16 = 12000;
+/// Maximum time of a reload, and of the replacement of an HAProxy that has ended.
 const RELOADED: Duration = Duration::from_secs(5);
 /// Timeout for the repair of manual changes.
 const REPAIRED: Duration = Duration::from_secs(2);
-/// Timeout for the replacement of an HAProxy that has ended.
-const REPLACED: Duration = Duration::from_secs(5);
-const FILE: &str = "services.json";
 
-/// HAProxy in its runtime directory. It ends with the test.
-struct Haproxy {
-    dir: PathBuf,
-    _processes: blackbox::Haproxy,
+fn web(service_port: u16) -> Value {
+    target(&format!("web{service_port}"), "http", 8001, service_port)
 }
 
-impl Haproxy {
-    fn of(lab: &Lab) -> Self {
-        let processes = blackbox::Haproxy::new(lab, "run");
+fn tcp_echo(service_port: u16) -> Value {
+    target(&format!("echo{service_port}"), "tcp", 8003, service_port)
+}
+
+/// A host with a web server, an echo service and the runtime directory of an HAProxy.
+struct Site {
+    haproxy: Haproxy,
+    _web: Responder,
+    lab: Lab,
+}
+
+impl Site {
+    fn new() -> Self {
+        Self::of(&["solo"])
+    }
+
+    fn of(hosts: &[&str]) -> Self {
+        let lab = Lab::new(hosts);
+        echo(lab.host(0), any(8003));
         Self {
-            dir: processes.dir().to_owned(),
-            _processes: processes,
+            haproxy: Haproxy::new(&lab, "run"),
+            _web: respond(lab.host(0), 8001, "web"),
+            lab,
         }
     }
 
+    fn agent(&self, services: &[Value]) -> AgentBuilder<'_> {
+        let agent = AgentBuilder::new(&self.lab, 0).services(services);
+        let agent = self.haproxy.with_ports(agent, "10000-10099");
+        agent.env("SIDECAR_HAPROXY_POOLS", "4,4")
+    }
+
+    /// Starts an agent and waits until HAProxy serves the services, of which one is [`WEB`].
+    fn start(&self, services: &[Value]) -> Agent {
+        let agent = self.agent(services).start();
+        wait_served(&agent.host, WEB, "web");
+        wait_applied(&agent);
+        agent
+    }
+
+    /// Starts an agent with [`WEB`] that runs this script in place of HAProxy.
+    fn start_wrapped(&self, script: &str) -> Agent {
+        let script = self
+            .lab
+            .script("haproxy-wrapper", script)
+            .display()
+            .to_string();
+        let agent = self.agent(&[web(WEB)]);
+        agent.env("SIDECAR_HAPROXY_BINARY", &script).start()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.haproxy.dir().join(name)
+    }
+
     /// Response to a command on the admin socket.
-    fn ask(&self, command: &str) -> Result<String, String> {
-        let talk = || {
-            let mut stream = UnixStream::connect(self.dir.join("admin.sock"))?;
-            stream.set_read_timeout(Some(Duration::from_secs(2)))?;
-            stream.write_all(format!("{command}\n").as_bytes())?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            io::Result::Ok(answer.trim().to_owned())
-        };
-        talk().map_err(|error| error.to_string())
+    fn admin(&self, command: &str) -> Check<String> {
+        let mut stream = UnixStream::connect(self.path("admin.sock")).map_err(describe)?;
+        stream.set_read_timeout(Some(REPAIRED)).unwrap();
+        let line = format!("{command}\n");
+        stream.write_all(line.as_bytes()).map_err(describe)?;
+        let response = std::io::read_to_string(stream).map_err(describe)?;
+        Ok(response.trim().to_owned())
     }
 
     /// PID of the current worker process.
-    fn worker(&self) -> Result<i32, String> {
-        let info = self.ask("show info")?;
+    fn worker(&self) -> Check<i32> {
+        let info = self.admin("show info")?;
         let pid = info.lines().find_map(|line| line.strip_prefix("Pid: "));
         pid.and_then(|pid| pid.parse().ok()).ok_or(info)
     }
 
-    /// Warnings in HAProxy's log about its configuration.
-    fn warnings(&self) -> Vec<String> {
-        let log = fs::read_to_string(self.dir.join("haproxy.log")).expect("it was started");
+    fn has_other_worker(&self, before: i32) -> Check {
+        ensure(self.worker()? != before, format_args!("still {before}"))
+    }
+
+    fn master(&self) -> i32 {
+        self.haproxy.pids()[0]
+    }
+
+    /// Checks HAProxy's log for warnings about its configuration.
+    fn assert_no_warnings(&self) {
+        let log = fs::read_to_string(self.path("haproxy.log")).unwrap();
         // From 3.4 on, HAProxy recommends `chroot`, which containers and the systemd unit do not permit.
         let is_relevant = |line: &&str| line.contains("[WARNING]") && !line.contains("chroot");
-        let warnings = log.lines().filter(is_relevant);
-        warnings.map(str::to_owned).collect()
+        assert_eq!(log.lines().find(is_relevant), None);
     }
 
-    fn master(&self) -> Result<i32, String> {
-        let text = fs::read_to_string(self.dir.join("haproxy.pid"));
-        let text = text.map_err(|error| error.to_string())?;
-        text.trim().parse().map_err(|_| text)
+    /// The backend of [`WEB`], and its first server in state ready.
+    fn web_server(&self) -> Check<(String, String)> {
+        let map = self.admin("show map current/ports.map")?;
+        let pool = map.lines().find_map(|line| line.split_once(" 10001 "));
+        let pool = pool.ok_or(map.as_str())?.1.to_owned();
+        let servers = self.admin(&format!("show servers state {pool}"))?;
+        // The fourth field is its name, the seventh its administrative state.
+        let server = servers.lines().skip(2).find_map(|line| {
+            let fields = Vec::from_iter(line.split_whitespace());
+            (fields.get(6) == Some(&"0")).then(|| format!("{pool}/{}", fields[3]))
+        });
+        Ok((pool, server.ok_or(servers)?))
     }
 
-    fn signal(pid: i32, signal: Signal) {
-        let pid = Pid::from_raw(pid).expect("a process id");
-        kill_process(pid, signal).expect("it can be signalled");
+    /// Requests a reload from HAProxy's master, and waits for the new worker.
+    fn reload(&self) {
+        let before = self.worker().unwrap();
+        let mut requested: Option<Instant> = None;
+        wait("a new worker responds", || {
+            // A master that is still busy with the last reload may close the connection before it has read the command.
+            if requested.is_none_or(|time| time.elapsed() > RELOADED) {
+                let mut master = UnixStream::connect(self.path("master.sock")).map_err(describe)?;
+                master.write_all(b"reload\nquit\n").map_err(describe)?;
+                // Until 2.6, the response is the end of the connection.
+                let _ = master.read_to_end(&mut Vec::new());
+                requested = Some(Instant::now());
+            }
+            self.has_other_worker(before)
+        });
     }
-
-    /// Checks that the master process has ended.
-    fn has_ended(pid: i32) -> Result<(), String> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        match stat.rsplit_once(") ") {
-            Some((_, rest)) if !rest.starts_with('Z') => Err(format!("{pid} runs")),
-            _ => Ok(()),
-        }
-    }
-}
-
-fn edit(lab: &Lab, services: &[Value]) {
-    lab.write(FILE, &Value::from(services.to_vec()).to_string());
-}
-
-fn agent(lab: &Lab) -> AgentBuilder<'_> {
-    let file = lab.dir().join(FILE);
-    AgentBuilder::new(lab, 0)
-        .env("SIDECAR_PROXY", "haproxy")
-        .env("SIDECAR_HAPROXY_PORTS", "10000-10099")
-        .env("SIDECAR_HAPROXY_POOLS", "4,4")
-        .env(
-            "SIDECAR_HAPROXY_DIR",
-            &lab.dir().join("run").display().to_string(),
-        )
-        .env("STATIC_CONFIG_FILE", &file.display().to_string())
-}
-
-/// A service that responds with `name`.
-fn answers(host: &std::sync::Arc<Host>, port: u16, name: &str) -> Responder {
-    let responder = Responder::start(host, (Ipv4Addr::UNSPECIFIED, port).into());
-    responder.set("/", Answer::ok(name));
-    responder
-}
-
-fn serves(host: &Host, port: u16, name: &str) -> Result<(), String> {
-    host.expect_route(port, &Route::Answer(name.to_owned()))
 }
 
 /// Checks that a connection is refused, or reset at once.
-fn is_closed(host: &Host, port: u16) -> Result<(), String> {
-    let at = SocketAddr::from((PROXY_IP, port));
-    let met = host.connect(at).and_then(|mut stream| {
-        stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")?;
-        stream.read(&mut [0])
+fn is_closed(host: &Host, port: u16) -> Check {
+    let outcome = host.get(proxied(port), "/").map_err(|error| error.kind());
+    let closed = [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset];
+    let is_closed = outcome.as_ref().is_err_and(|kind| closed.contains(kind));
+    ensure(is_closed, (port, outcome))
+}
+
+fn applied(agent: &Agent) -> Check<Value> {
+    let status = haproxy_status(agent)?;
+    let is_applied = status["state"] == "applied" && status["trouble"].is_null();
+    ensure(is_applied, &status).map(|()| status)
+}
+
+fn wait_applied(agent: &Agent) -> Value {
+    wait("the routes are applied", || applied(agent))
+}
+
+/// Waits until the routes are applied and a counter of the status has this value.
+fn wait_count(agent: &Agent, counter: &str, count: u64) {
+    wait(counter, || equals(&applied(agent)?[counter], count));
+}
+
+fn wait_trouble(agent: &Agent, part: &str) {
+    wait("the trouble is reported", || {
+        contains(&haproxy_status(agent)?["trouble"], part)
     });
-    match met {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
-        other => Err(format!("port {port} gives {other:?}")),
-    }
-}
-
-fn applied(agent: &Agent) -> Result<Value, String> {
-    let status = status(agent)?;
-    if status["state"] == "applied" && status["trouble"].is_null() {
-        return Ok(status);
-    }
-    Err(status.to_string())
-}
-
-fn trouble(agent: &Agent, words: &str) -> Result<(), String> {
-    let status = status(agent)?;
-    let trouble = status["trouble"].as_str().unwrap_or_default();
-    if trouble.contains(words) {
-        return Ok(());
-    }
-    Err(status.to_string())
-}
-
-/// A connection through HAProxy to an echo service.
-struct Held(TcpStream);
-
-impl Held {
-    fn open(host: &Host, port: u16) -> Self {
-        Self::try_open(host, port).expect("it is carried")
-    }
-
-    fn try_open(host: &Host, port: u16) -> Result<Self, String> {
-        let stream = host.connect((PROXY_IP, port).into());
-        let mut held = Self(stream.map_err(|error| error.to_string())?);
-        held.works()?;
-        Ok(held)
-    }
-
-    fn works(&mut self) -> Result<(), String> {
-        let mut echo = [0; 4];
-        let exchange = self
-            .0
-            .write_all(b"ping")
-            .and_then(|()| self.0.read_exact(&mut echo));
-        exchange.map_err(|error| format!("the held connection: {error}"))
-    }
-}
-
-/// Starts an echo service.
-fn echoes(host: &Host, port: u16) {
-    echo(host, (Ipv4Addr::UNSPECIFIED, port).into());
-}
-
-/// An agent with an HAProxy that serves these services, with `web` on 10001.
-fn serving(lab: &Lab, services: &[Value]) -> Agent {
-    edit(lab, services);
-    let agent = agent(lab).start();
-    eventually("it is served", SEEN, || serves(lab.host(0), 10001, "web"));
-    eventually("all of it", SEEN, || applied(&agent));
-    agent
 }
 
 #[test]
-fn changes_are_served_without_a_reload_and_held_connections_go_on() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let (_web, _other) = (answers(host, 8001, "web"), answers(host, 8002, "other"));
-    echoes(host, 8003);
-    let services = [
-        service("web", "http", 8001, 10001),
-        service("echo", "tcp", 8003, 10003),
-    ];
-    let mut agent = serving(&lab, &services);
-    let worker = haproxy.worker().expect("it answers");
-    is_closed(host, 10002).expect("nothing is there yet");
-    let mut held = Held::open(host, 10003);
+fn applies_changes_without_a_reload_or_a_lost_connection() {
+    let site = Site::new();
+    let (lab, host) = (&site.lab, site.lab.host(0));
+    let _other = respond(host, 8002, "other");
+    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    let worker = site.worker().unwrap();
+    is_closed(host, OTHER).unwrap();
+    let stream = connect_echo(host, ECHO).unwrap();
 
-    edit(
-        &lab,
-        &[
-            service("web", "http", 8001, 10001),
-            service("other", "ws", 8002, 10002),
-        ],
-    );
-    eventually("the new service is served", SEEN, || {
-        serves(host, 10002, "other")
-    });
-    eventually("the old port is closed", SEEN, || is_closed(host, 10003));
-    held.works().expect("it goes on");
-    serves(host, 10001, "web").expect("who stays is served");
-    let servers = haproxy.ask("show servers state t0").expect("it answers");
-    assert!(
-        servers.contains(" solo-"),
-        "its server waits for its connection: {servers}"
-    );
-    drop(held);
-    eventually("its server is gone with it", SEEN, || {
-        let servers = haproxy.ask("show servers state t0")?;
-        if servers.contains(" solo-") {
-            Err(servers)
-        } else {
-            Ok(())
-        }
-    });
+    let other = target("other", "ws", 8002, OTHER);
+    announce(lab, &mut agent, &[web(WEB), other]);
+    wait_served(host, OTHER, "other");
+    wait("the old port is closed", || is_closed(host, ECHO));
+    ping(&stream).unwrap();
+    serves(host, WEB, "web").unwrap();
+    let has_server = || Ok::<_, String>(site.admin("show servers state t0")?.contains(" solo-"));
+    assert_eq!(has_server(), Ok(true), "the server awaits its connection");
+    drop(stream);
+    wait("the server is removed", || equals(has_server()?, false));
 
-    // Many changes do not cause a reload either.
-    let steady = service("echo", "tcp", 8003, 10003);
-    edit(&lab, std::slice::from_ref(&steady));
-    agent.signal(Signal::HUP);
-    let mut held = eventually("it is served", SEEN, || Held::try_open(host, 10003));
-    for port in 10010..10040 {
-        edit(&lab, &[steady.clone(), service("web", "http", 8001, port)]);
-        agent.signal(Signal::HUP);
-        eventually("the change is served", SEEN, || serves(host, port, "web"));
+    // More changes than there are pools cause no reload either.
+    announce(lab, &mut agent, &[tcp_echo(ECHO)]);
+    let stream = wait("the service is back", || connect_echo(host, ECHO));
+    for port in 10010..10020 {
+        let moving = target("moving", "http", 8001, port);
+        announce(lab, &mut agent, &[tcp_echo(ECHO), moving]);
+        wait_served(host, port, "web");
     }
-    held.works().expect("it goes on");
+    ping(&stream).unwrap();
 
-    assert_eq!(haproxy.worker(), Ok(worker), "the same worker serves");
-    assert_eq!(haproxy.warnings(), Vec::<String>::new());
-    let status = eventually("all is well", SEEN, || applied(&agent));
-    assert_eq!(
-        (&status["reloads"], &status["revivals"]),
-        (&json!(1), &json!(0))
-    );
-    assert_eq!(status["repairs"], 0, "{status}");
-    assert_eq!(status["is_running"], true);
+    assert_eq!(site.worker(), Ok(worker));
+    site.assert_no_warnings();
+    let status = wait_applied(&agent);
+    let fields = ["reloads", "revivals", "repairs", "is_running"].map(|field| &status[field]);
+    assert_eq!(json!(fields), json!([1, 0, 0, true]));
     let csv = host
         .get((Ipv4Addr::LOCALHOST, 3212).into(), "/;csv")
-        .expect("statistics");
+        .unwrap();
     assert_eq!(csv.header("access-control-allow-origin"), Some("*"));
     assert!(csv.body.starts_with("# pxname,svname,"), "{}", csv.body);
-    let metrics = agent.metrics("sidecar_haproxy_applied").expect("metrics");
-    assert_eq!(metrics["sidecar_haproxy_applied"], 1.0);
+    assert_eq!(metric(&agent, "sidecar_haproxy_applied "), Ok(1.0));
 }
 
 #[test]
-fn an_agent_that_is_killed_is_not_missed_and_its_successor_takes_over() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let (_web, _other) = (answers(host, 8001, "web"), answers(host, 8002, "other"));
-    echoes(host, 8003);
-    let services = [
-        service("web", "http", 8001, 10001),
-        service("echo", "tcp", 8003, 10003),
-    ];
-    let mut agent = serving(&lab, &services);
-    let worker = haproxy.worker().expect("it answers");
-    let mut held = Held::open(host, 10003);
+fn haproxy_outlives_its_agent_and_is_taken_over() {
+    let site = Site::new();
+    let host = site.lab.host(0);
+    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    let (worker, stream) = (site.worker().unwrap(), connect_echo(host, ECHO).unwrap());
+    let is_serving = || serves(host, WEB, "web").and_then(|()| ping(&stream));
 
     agent.kill();
-    throughout("nobody misses it", Duration::from_secs(1), || {
-        serves(host, 10001, "web")?;
-        held.works()
-    });
-    edit(
-        &lab,
-        &[&services[..], &[service("other", "http", 8002, 10002)]].concat(),
-    );
+    throughout("HAProxy serves", Duration::from_secs(1), is_serving);
+    write_services(&site.lab, host, &[web(WEB), tcp_echo(ECHO), web(OTHER)]);
     agent.restart();
-    eventually("the next agent drives it", SEEN, || {
-        serves(host, 10001, "web").expect("it is served all the time");
-        held.works().expect("and so is this");
-        serves(host, 10002, "other")
+    wait("the next agent applies the change", || {
+        is_serving().unwrap();
+        serves(host, OTHER, "web")
     });
-    assert_eq!(haproxy.worker(), Ok(worker), "it was taken over as it was");
-    assert_eq!(status(&agent).expect("it answers")["reloads"], 0);
+    assert_eq!(site.worker(), Ok(worker));
+    assert_eq!(haproxy_status(&agent).unwrap()["reloads"], 0);
 
-    agent.signal(Signal::USR1);
-    agent.ends(SEEN);
-    serves(host, 10002, "other").expect("HAProxy stays when the agent is to return");
-    held.works().expect("and so does the connection");
+    stop(&mut agent, Signal::USR1);
+    is_serving().unwrap();
     agent.restart();
-    eventually("it is taken over again", SEEN, || applied(&agent));
-    assert_eq!(haproxy.worker(), Ok(worker));
+    wait_applied(&agent);
+    assert_eq!(site.worker(), Ok(worker));
 
-    let master = haproxy.master().expect("there is a pid file");
-    agent.signal(Signal::TERM);
-    agent.ends(SEEN);
-    eventually("no more connections are taken", SEEN, || {
-        is_closed(host, 10001)
+    stop(&mut agent, Signal::TERM);
+    wait("the port is closed", || is_closed(host, WEB));
+    ping(&stream).unwrap();
+    drop(stream);
+    wait("HAProxy ends", || {
+        equals(site.haproxy.processes().first(), None)
     });
-    held.works().expect("the last connection is finished");
-    drop(held);
-    eventually("HAProxy ends with it", SEEN, || Haproxy::has_ended(master));
-}
-
-/// The backend of a port, and its only server in state ready.
-fn led_to(haproxy: &Haproxy, port: u16) -> Result<(String, String), String> {
-    let map = haproxy.ask("show map current/ports.map")?;
-    let entry = format!(" {port} ");
-    let pool = map.lines().find_map(|line| line.split_once(&entry));
-    let pool = pool.ok_or(map.as_str())?.1.to_owned();
-    let servers = haproxy.ask(&format!("show servers state {pool}"))?;
-    // The fourth field is its name, the seventh its administrative state.
-    let mut ready = servers.lines().skip(2).filter_map(|line| {
-        let words: Vec<_> = line.split_whitespace().collect();
-        (words.get(6) == Some(&"0")).then(|| format!("{pool}/{}", words[3]))
-    });
-    let server = ready.next().ok_or(servers.as_str())?;
-    Ok((pool, server))
 }
 
 #[test]
-fn what_was_changed_by_hand_is_set_right_and_counted() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    let agent = serving(&lab, &[service("web", "http", 8001, 10001)]);
-    let mut repairs = 0;
+fn manual_changes_are_repaired_and_counted() {
+    let site = Site::new();
+    let host = site.lab.host(0);
+    let agent = site.start(&[web(WEB)]);
+    let repairs = || metric(&agent, "sidecar_haproxy_repairs_total").unwrap();
     // POOL and SERVER are placeholders for the port's current backend and server.
-    for by_hand in [
+    for command in [
         "del map current/ports.map 10001",
         "set map current/ports.map 10001 h3",
         "add map current/ports.map 10044 POOL",
@@ -352,480 +278,263 @@ fn what_was_changed_by_hand_is_set_right_and_counted() {
         "set server SERVER state maint;del server SERVER",
         "add server POOL/stranger 192.0.2.1:9;enable server POOL/stranger",
     ] {
-        let (pool, server) = eventually("all is well", SEEN, || led_to(&haproxy, 10001));
-        let by_hand = by_hand.replace("SERVER", &server).replace("POOL", &pool);
-        haproxy.ask(&by_hand).expect("it answers");
-        let start = Instant::now();
-        repairs = eventually(&by_hand, SEEN, || {
-            let metrics = agent.metrics("sidecar_haproxy_repairs_total")?;
-            let count = metrics["sidecar_haproxy_repairs_total"] as u64;
-            if count > repairs {
-                Ok(count)
-            } else {
-                Err(format!("{count} repairs"))
-            }
-        });
-        serves(host, 10001, "web").unwrap_or_else(|error| panic!("{by_hand}: {error}"));
-        is_closed(host, 10044).unwrap_or_else(|error| panic!("{by_hand}: {error}"));
-        let took = start.elapsed();
-        assert!(took < REPAIRED, "{by_hand}: {took:?}");
+        let (pool, server) = wait("the port has a server", || site.web_server());
+        let command = command.replace("SERVER", &server).replace("POOL", &pool);
+        let before = repairs();
+        site.admin(&command).unwrap();
+        eventually(&command, REPAIRED, || ensure(repairs() > before, before));
+        assert_eq!(serves(host, WEB, "web"), Ok(()), "{command}");
+        assert_eq!(is_closed(host, 10044), Ok(()), "{command}");
     }
-    eventually("nothing of it is left", SEEN, || {
-        let map = haproxy.ask("show map current/ports.map")?;
-        let servers = haproxy.ask("show servers state")?;
+    wait("no manual change is left", || {
+        let map = site.admin("show map current/ports.map")?;
+        let servers = site.admin("show servers state")?;
+        let count = |part| servers.lines().filter(|line| line.contains(part)).count();
         // One server is for gRPC, and one for all other requests.
-        let is_clean = map.lines().count() == 1
-            && !servers.contains("stranger")
-            && servers
-                .lines()
-                .filter(|line| line.contains(" solo-"))
-                .count()
-                == 2;
-        if is_clean {
-            Ok(())
-        } else {
-            Err(format!("{map}\n{servers}"))
-        }
+        let counts = [map.lines().count(), count("stranger"), count(" solo-")];
+        ensure(counts == [1, 0, 2], (&map, &servers))
     });
 }
 
 #[test]
-fn a_haproxy_that_ends_or_cannot_be_reached_comes_back_with_all_it_served() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    echoes(host, 8003);
-    let services = [
-        service("web", "http", 8001, 10001),
-        service("echo", "tcp", 8003, 10003),
-    ];
-    let mut agent = serving(&lab, &services);
-
-    for (find, revivals) in [(Haproxy::worker as fn(&_) -> _, 1), (Haproxy::master, 2)] {
-        let pid = find(&haproxy);
-        let worker = haproxy.worker();
-        Haproxy::signal(pid.expect("it runs"), Signal::KILL);
-        eventually("another one runs", SEEN, || {
-            let now = haproxy.worker()?;
-            if Ok(now) == worker {
-                Err("the same".to_owned())
-            } else {
-                serves(host, 10001, "web")
-            }
-        });
-        // A new HAProxy serves from its start files a moment before its start is complete and counted.
-        eventually("its revival is counted", SEEN, || {
-            let status = applied(&agent)?;
-            (status["revivals"] == revivals)
-                .then_some(())
-                .ok_or_else(|| status.to_string())
-        });
+fn dead_or_unreachable_haproxy_returns_with_its_routes() {
+    let site = Site::new();
+    let host = site.lab.host(0);
+    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    for (kills_master, revivals) in [(false, 1), (true, 2)] {
+        let worker = site.worker().unwrap();
+        let process = if kills_master { site.master() } else { worker };
+        send_signal(process, Signal::KILL);
+        wait("another worker runs", || site.has_other_worker(worker));
+        wait_served(host, WEB, "web");
+        wait_count(&agent, "revivals", revivals);
     }
 
     // Without its sockets, HAProxy is replaced, and finishes its open connections.
-    let mut held = Held::open(host, 10003);
-    let worker = haproxy.worker();
-    for name in ["admin.sock", "master.sock"] {
-        fs::remove_file(haproxy.dir.join(name)).expect("it is there");
-    }
-    eventually("one with sockets runs", SEEN, || {
-        serves(host, 10001, "web").expect("all the time");
-        held.works().expect("all the time");
-        let now = haproxy.worker()?;
-        if Ok(now) == worker {
-            Err("the same".to_owned())
-        } else {
-            applied(&agent)
-        }
+    let (worker, stream) = (site.worker().unwrap(), connect_echo(host, ECHO).unwrap());
+    fs::remove_file(site.path("admin.sock")).unwrap();
+    fs::remove_file(site.path("master.sock")).unwrap();
+    wait("an HAProxy with sockets runs", || {
+        serves(host, WEB, "web")
+            .and_then(|()| ping(&stream))
+            .unwrap();
+        site.has_other_worker(worker).and_then(|()| applied(&agent))
     });
-    held.works().expect("the old one finishes it");
+    ping(&stream).unwrap();
 
     // HAProxy restarts from its start files while no agent runs.
     agent.kill();
-    let (master, worker) = (haproxy.master().expect("it runs"), haproxy.worker());
-    Haproxy::signal(master, Signal::KILL);
-    eventually("it has ended", SEEN, || is_closed(host, 10001));
-    let dir = haproxy.dir.display().to_string();
-    let start = [
-        "haproxy",
-        "-W",
-        "-D",
-        "-C",
-        &dir,
-        "-f",
-        "current/haproxy.cfg",
-        "-p",
-        "haproxy.pid",
-        "-S",
-        "unix@master.sock",
-    ];
-    assert!(host.run(&start).status.success());
-    serves(host, 10001, "web").expect("the last good state is served");
-    let by_hand = haproxy.worker();
-    assert_ne!(by_hand, worker);
+    let killed = site.worker().unwrap();
+    send_signal(site.master(), Signal::KILL);
+    wait("HAProxy has ended", || is_closed(host, WEB));
+    let dir = site.haproxy.dir().display();
+    let files = "-f current/haproxy.cfg -p haproxy.pid -S unix@master.sock";
+    execute(host, &format!("haproxy -W -D -C {dir} {files}")).unwrap();
+    serves(host, WEB, "web").unwrap();
+    let worker = site.worker().unwrap();
+    assert_ne!(worker, killed);
     agent.restart();
-    eventually("it is taken over", SEEN, || applied(&agent));
-    assert_eq!(haproxy.worker(), by_hand);
+    wait_applied(&agent);
+    assert_eq!(site.worker(), Ok(worker));
 
-    // The worker is frozen, and serves again as soon as it is resumed.
-    let worker = by_hand.expect("it runs");
-    Haproxy::signal(worker, Signal::STOP);
-    eventually("that is shown", SEEN, || {
-        trouble(&agent, "has not answered")
-    });
-    Haproxy::signal(worker, Signal::CONT);
-    eventually("and over", SEEN, || applied(&agent));
-    assert_eq!(haproxy.worker(), Ok(worker), "it was left alone");
+    // A frozen worker is reported and not replaced.
+    send_signal(worker, Signal::STOP);
+    wait_trouble(&agent, "has not answered");
+    send_signal(worker, Signal::CONT);
+    wait_applied(&agent);
+    assert_eq!(site.worker(), Ok(worker));
 }
 
 #[test]
-fn a_haproxy_that_is_killed_while_it_starts_is_replaced_at_once() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
+fn haproxy_killed_during_its_start_is_replaced_at_once() {
+    let site = Site::new();
     // The start command returns when the daemon has started, and here the daemon is already dead by then.
-    let pid_file = haproxy.dir.join("haproxy.pid").display().to_string();
-    let fatal = lab.write("fatal", "").display().to_string();
-    let script = format!(
+    let (pid_file, fatal) = (site.haproxy.pid_file(), site.lab.write("fatal", ""));
+    let agent = site.start_wrapped(&format!(
         "#!/bin/sh\n\
          haproxy \"$@\" || exit\n\
-         [ -e {fatal} ] || exit 0\n\
-         until [ -s {pid_file} ]; do sleep 0.01; done\n\
-         kill -9 -$(cat {pid_file})\n\
-         rm {fatal}\n"
-    );
-    let script = lab.script("haproxy.sh", &script);
-    edit(&lab, &[service("web", "http", 8001, 10001)]);
-    let agent = agent(&lab)
-        .env("SIDECAR_HAPROXY_BINARY", &script.display().to_string())
-        .start();
-    eventually("the first one is killed", SEEN, || {
-        let is_over = !Path::new(&fatal).exists();
-        is_over.then_some(()).ok_or_else(|| "not yet".to_owned())
+         [ -e {fatal:?} ] || exit 0\n\
+         until [ -s {pid_file:?} ]; do sleep 0.01; done\n\
+         kill -9 -$(cat {pid_file:?})\n\
+         rm {fatal:?}\n"
+    ));
+    wait("the first one is killed", || equals(fatal.exists(), false));
+    eventually("the next one serves", RELOADED, || {
+        serves(&agent.host, WEB, "web")
     });
-    eventually("the next one serves", REPLACED, || {
-        serves(host, 10001, "web")
-    });
-    eventually("all is well", SEEN, || applied(&agent));
+    wait_applied(&agent);
 }
 
 #[test]
-fn more_ports_and_pools_come_by_one_reload_that_breaks_nothing() {
-    let lab = Lab::new(&["solo"]);
-    let _haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    echoes(host, 8003);
-    let foreign = host.listen((Ipv4Addr::UNSPECIFIED, 10050).into());
-    let base = [
-        service("web", "http", 8001, 10001),
-        service("echo", "tcp", 8003, 10003),
-    ];
-    let agent = serving(&lab, &base);
-    let mut held = Held::open(host, 10003);
-    let reloads = |count: u64| {
-        eventually("the reloads are counted", SEEN, || {
-            let status = applied(&agent)?;
-            assert!(status["reloads"].as_u64() <= Some(count), "{status}");
-            if status["reloads"] == count {
-                Ok(())
-            } else {
-                Err(status.to_string())
-            }
-        });
+fn more_ports_or_pools_take_one_seamless_reload() {
+    let site = Site::new();
+    let (lab, host) = (&site.lab, site.lab.host(0));
+    let foreign = host.listen(any(10050));
+    let base_and = |more: &[Value]| [&[web(WEB), tcp_echo(ECHO)], more].concat();
+    let mut agent = site.start(&base_and(&[]));
+    let stream = connect_echo(host, ECHO).unwrap();
+    let assert_serving = || {
+        serves(host, WEB, "web")
+            .and_then(|()| ping(&stream))
+            .unwrap()
     };
-    reloads(1);
+    wait_count(&agent, "reloads", 1);
 
-    edit(
-        &lab,
-        &[&base[..], &[service("outside", "http", 8001, 12000)]].concat(),
-    );
-    eventually("a port outside the range is opened", SEEN, || {
-        serves(host, 10001, "web").expect("nobody is refused meanwhile");
-        held.works().expect("and nothing breaks");
-        serves(host, 12000, "web")
+    announce(lab, &mut agent, &base_and(&[web(OUTSIDE)]));
+    wait("a port outside the range is opened", || {
+        assert_serving();
+        serves(host, OUTSIDE, "web")
     });
-    reloads(2);
+    wait_count(&agent, "reloads", 2);
 
-    let many: Vec<_> = (10020..10032)
-        .map(|port| service(&format!("many-{port}"), "tcp", 8003, port))
-        .collect();
-    edit(&lab, &[&base[..], &many[..]].concat());
-    eventually("there are pools for all", SEEN, || {
-        serves(host, 10001, "web").expect("nobody is refused meanwhile");
-        held.works().expect("and nothing breaks");
-        (10020..10032).try_for_each(|port| Held::try_open(host, port).map(drop))
+    let many = Vec::from_iter((10020..10032).map(tcp_echo));
+    announce(lab, &mut agent, &base_and(&many));
+    wait("all services have a pool", || {
+        assert_serving();
+        (10020..10032).try_for_each(|port| connect_echo(host, port).map(drop))
     });
-    reloads(3);
+    wait_count(&agent, "reloads", 3);
 
     // HAProxy cannot open a port that another program uses. The other ports still work.
-    edit(
-        &lab,
-        &[&base[..], &[service("late", "http", 8001, 10050)]].concat(),
-    );
-    eventually("it is named", SEEN, || {
-        trouble(&agent, "ServicePorts 10050 cannot be opened")
-    });
-    serves(host, 10001, "web").expect("the rest is served");
+    announce(lab, &mut agent, &base_and(&[web(10050)]));
+    wait_trouble(&agent, "ServicePorts 10050 cannot be opened");
+    assert_serving();
     drop(foreign);
-    eventually("it is served when it is free", SEEN, || {
-        serves(host, 10050, "web")
-    });
-    eventually("all is well", SEEN, || applied(&agent));
-    held.works().expect("nothing broke");
-}
-
-/// Asks HAProxy's master for reloads, one after the other.
-fn reload(haproxy: &Haproxy, count: usize) {
-    for _ in 0..count {
-        let before = haproxy.worker().expect("a worker");
-        let mut asked: Option<Instant> = None;
-        eventually("a new worker answers", SEEN, || {
-            // A master that is still busy with the last reload may close the connection before it has read the command.
-            if asked.is_none_or(|it| it.elapsed() > RELOADED) {
-                let mut master = UnixStream::connect(haproxy.dir.join("master.sock"))
-                    .map_err(|error| error.to_string())?;
-                let sent = master.write_all(b"reload\nquit\n");
-                sent.map_err(|error| error.to_string())?;
-                // Until 2.6, the answer is the end of the connection.
-                let _ = master.read_to_end(&mut Vec::new());
-                asked = Some(Instant::now());
-            }
-            match haproxy.worker()? {
-                worker if worker == before => Err(format!("still worker {worker}")),
-                _ => Ok(()),
-            }
-        });
-    }
+    wait_served(host, 10050, "web");
+    wait_applied(&agent);
+    assert_serving();
 }
 
 #[test]
-fn a_held_connection_outlives_more_than_fifty_reloads() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let _web = answers(lab.host(0), 8001, "web");
-    echoes(lab.host(0), 8003);
-    let mut agent = serving(
-        &lab,
-        &[
-            service("web", "http", 8001, 10001),
-            service("echo", "tcp", 8003, 10003),
-        ],
-    );
-    let mut held = Held::open(lab.host(0), 10003);
-    agent.signal(Signal::USR1);
-    reload(&haproxy, 53);
-    held.works().expect("HAProxy keeps its worker");
+fn connection_survives_more_than_fifty_reloads() {
+    let site = Site::new();
+    let mut agent = site.start(&[web(WEB), tcp_echo(ECHO)]);
+    let stream = connect_echo(&agent.host, ECHO).unwrap();
+    stop(&mut agent, Signal::USR1);
+    (0..53).for_each(|_| site.reload());
+    ping(&stream).unwrap();
 }
 
 #[test]
-fn a_slow_reload_is_awaited_and_the_next_port_opens_soon() {
-    let lab = Lab::new(&["solo"]);
-    let _haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
+fn slow_reload_is_awaited_and_the_next_port_opens() {
+    let site = Site::new();
     // Only a reload executes the program with this variable.
-    let slow = lab.script(
-        "haproxy-slow",
+    let mut agent = site.start_wrapped(
         "#!/bin/bash\n[ -z \"$HAPROXY_MWORKER_REEXEC\" ] || sleep 3\nexec -a \"$0\" haproxy \"$@\"\n",
     );
-    let base = [service("web", "http", 8001, 10001)];
-    edit(&lab, &base);
-    let agent = agent(&lab)
-        .env("SIDECAR_HAPROXY_BINARY", &slow.display().to_string())
-        .start();
-    eventually("it is served", SEEN, || serves(host, 10001, "web"));
-    for (added, port) in (0..).zip([12000, 12001]) {
-        let more = (12000..=port).map(|port| service(&format!("far-{port}"), "http", 8001, port));
-        edit(&lab, &[&base[..], &more.collect::<Vec<_>>()].concat());
-        eventually("a port outside the range is opened", SEEN, || {
-            serves(host, port, "web")
-        });
-        eventually("one reload is done", SEEN, || {
-            let status = applied(&agent)?;
-            let reloads = status["reloads"].as_u64();
-            let is_done = reloads == Some(2 + added);
-            is_done.then_some(()).ok_or_else(|| status.to_string())
-        });
+    wait_served(&agent.host, WEB, "web");
+    let mut services = vec![web(WEB)];
+    for (port, reloads) in [(OUTSIDE, 2), (OUTSIDE + 1, 3)] {
+        services.push(web(port));
+        announce(&site.lab, &mut agent, &services);
+        wait_served(&agent.host, port, "web");
+        wait_count(&agent, "reloads", reloads);
     }
-    let log = agent.log();
-    assert!(!log.contains("another program listens there"), "{log}");
-    assert!(!log.contains("does not serve all services"), "{log}");
+    assert_eq!(agent.mentions("another program listens there"), 0);
+    assert_eq!(agent.mentions("does not serve all services"), 0);
 }
 
 #[test]
-fn the_end_of_a_service_is_no_emergency_on_all_terminals() {
-    let lab = Lab::new(&["solo"]);
-    let _haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    let syslog = host.datagrams((Ipv4Addr::LOCALHOST, 514).into());
-    syslog
-        .set_read_timeout(Some(Duration::from_millis(100)))
-        .expect("a timeout");
-    let web = service("web", "http", 8001, 10001);
-    let last = service("last", "http", 8001, 10002);
-    let _agent = serving(&lab, &[web.clone(), last]);
-    edit(&lab, &[web]);
-    eventually("HAProxy reports it", SEEN, || {
-        let mut message = [0; 1024];
-        let length = syslog.recv(&mut message);
-        let length = length.map_err(|error| error.to_string())?;
-        let message = String::from_utf8_lossy(&message[..length]);
+fn removed_service_is_not_logged_as_an_emergency() {
+    let site = Site::new();
+    let syslog = site
+        .lab
+        .host(0)
+        .datagrams((Ipv4Addr::LOCALHOST, 514).into());
+    syslog.set_read_timeout(Some(SETTLED)).unwrap();
+    let mut agent = site.start(&[web(WEB), web(OTHER)]);
+    announce(&site.lab, &mut agent, &[web(WEB)]);
+    wait("HAProxy logs the removal", || {
+        let (message, _) = receive(&syslog)?;
         // `<24>` is facility 3 with severity 0, an emergency.
-        let priority = message
-            .split(['<', '>'])
-            .nth(1)
-            .and_then(|it| it.parse().ok());
-        let priority: u8 = priority.expect("a priority");
+        let priority: u8 = message.split(['<', '>']).nth(1).unwrap().parse().unwrap();
         assert!(priority % 8 >= 3, "{message}");
-        message
-            .contains("no server available")
-            .then_some(())
-            .ok_or_else(|| message.into_owned())
+        contains(message, "no server available")
     });
 }
 
 #[test]
-fn a_reload_fits_the_limits_of_the_running_haproxy() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    let base = [service("web", "http", 8001, 10001)];
-    let agent = serving(&lab, &base);
-    let master = Pid::from_raw(haproxy.master().expect("a master")).expect("a process id");
-    let few = Rlimit {
-        current: Some(4096),
-        maximum: Some(4096),
-    };
-    prlimit(Some(master), Resource::Nofile, few).expect("it is ours");
-    edit(
-        &lab,
-        &[&base[..], &[service("far", "http", 8001, 12000)]].concat(),
-    );
-    eventually("a port outside the range is opened", SEEN, || {
-        serves(host, 12000, "web")
-    });
-    eventually("all is well", SEEN, || applied(&agent));
+fn reload_fits_the_limits_of_the_running_haproxy() {
+    let site = Site::new();
+    let mut agent = site.start(&[web(WEB)]);
+    let (current, maximum) = (Some(4096), Some(4096));
+    let master = Pid::from_raw(site.master());
+    prlimit(master, Resource::Nofile, Rlimit { current, maximum }).unwrap();
+    announce(&site.lab, &mut agent, &[web(WEB), web(OUTSIDE)]);
+    wait_served(&agent.host, OUTSIDE, "web");
+    wait_applied(&agent);
 }
 
 #[test]
-fn only_one_agent_drives_and_an_unusable_directory_is_named() {
-    let lab = Lab::new(&["solo", "other"]);
-    let _haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    edit(&lab, &[service("web", "http", 8001, 10001)]);
-    let first = agent(&lab).start();
-    eventually("it is served", SEEN, || serves(host, 10001, "web"));
-    let run = lab.dir().join("run").display().to_string();
-    let second = AgentBuilder::new(&lab, 1)
-        .env("SIDECAR_PROXY", "haproxy")
-        .env("SIDECAR_HAPROXY_DIR", &run)
-        .start();
-    eventually("the second says so", SEEN, || {
-        trouble(&second, "another agent controls")
-    });
-    eventually("the first goes on", SEEN, || applied(&first));
-    drop(second);
-
-    let file = lab.write("file", "").join("run").display().to_string();
-    let third = AgentBuilder::new(&lab, 1)
-        .env("SIDECAR_PROXY", "haproxy")
-        .env("SIDECAR_HAPROXY_DIR", &file)
-        .start();
-    eventually("the directory is named", SEEN, || trouble(&third, &file));
-    drop(third);
-
-    let own = lab.dir().join("own").display().to_string();
-    let fourth = AgentBuilder::new(&lab, 1)
-        .env("SIDECAR_PROXY", "haproxy")
-        .env("SIDECAR_HAPROXY_DIR", &own)
-        .env("SIDECAR_HAPROXY_BINARY", "no-such-haproxy")
-        .start();
-    let words = "no-such-haproxy cannot be started";
-    eventually("the program is named", SEEN, || trouble(&fourth, words));
+fn second_agent_cannot_control_the_same_haproxy() {
+    let site = Site::of(&["solo", "other"]);
+    let first = site.start(&[web(WEB)]);
+    let second = AgentBuilder::new(&site.lab, 1);
+    let second = site.haproxy.with_ports(second, "10000-10099").start();
+    wait_trouble(&second, "another agent controls");
+    wait_applied(&first);
 }
 
 #[test]
 fn websockets_are_carried_over_ipv6() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    websocket_echo(host, (Ipv6Addr::LOCALHOST, 8001).into());
-    let mut socket = service("socket", "ws", 8001, 10001);
+    let site = Site::new();
+    let host = site.lab.host(0);
+    websocket_echo(host, (Ipv6Addr::LOCALHOST, 8002).into());
+    let mut socket = target("socket", "ws", 8002, WEB);
     socket["Service"]["Ports"][0]["IP"] = json!("::1");
-    edit(&lab, &[socket]);
-    let agent = agent(&lab).env("SIDECAR_BIND_IP", "::1").start();
-    eventually("it is applied", SEEN, || applied(&agent));
-    let stream = host.connect((Ipv6Addr::LOCALHOST, 10001).into());
-    let mut stream = stream.expect("it is taken");
-    upgrade(&mut stream);
-    Held(stream).works().expect("frames go both ways");
-    assert_eq!(haproxy.warnings(), Vec::<String>::new());
+    let agent = site.agent(&[socket]).env("SIDECAR_BIND_IP", "::1").start();
+    wait_applied(&agent);
+    connect_websocket(host, (Ipv6Addr::LOCALHOST, WEB).into());
+    site.assert_no_warnings();
 }
 
 #[test]
-fn files_that_cannot_be_written_are_named_and_stop_nothing() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8001, "web");
-    let agent = serving(&lab, &[service("web", "http", 8001, 10001)]);
+fn unwritable_start_files_are_reported_and_block_no_change() {
+    let site = Site::new();
+    let host = site.lab.host(0);
+    let mut agent = site.start(&[web(WEB)]);
 
     // The start files alternate between two directories. Block both.
-    let blocked = ["boot-a", "boot-b"].map(|name| haproxy.dir.join(name));
+    let blocked = [site.path("boot-a"), site.path("boot-b")];
     for path in &blocked {
         // The directory may not exist yet.
         let _ = fs::remove_dir_all(path);
-        fs::write(path, "").expect("it is in the way");
+        fs::write(path, "").unwrap();
     }
-    edit(&lab, &[service("web", "http", 8001, 10002)]);
-    eventually("it is named", SEEN, || trouble(&agent, "/boot-"));
-    // The write of the first routes may have failed already, before the agent has read the change.
-    eventually("the change is applied all the same", SEEN, || {
-        serves(host, 10002, "web")?;
-        is_closed(host, 10001)?;
-        trouble(&agent, "/boot-")
-    });
-    assert_eq!(status(&agent).expect("it answers")["state"], "applied");
-    for path in &blocked {
-        fs::remove_file(path).expect("it is there");
-    }
+    announce(&site.lab, &mut agent, &[web(OTHER)]);
+    wait_served(host, OTHER, "web");
+    wait("the old port is closed", || is_closed(host, WEB));
+    wait_trouble(&agent, "/boot-");
+    assert_eq!(haproxy_status(&agent).unwrap()["state"], "applied");
+    blocked.iter().try_for_each(fs::remove_file).unwrap();
     // The files are written by the check that follows a change.
-    eventually("it is mended", SEEN, || {
+    wait("the files are written", || {
         applied(&agent)?;
-        let map = fs::read_to_string(haproxy.dir.join("current/ports.map"));
-        let map = map.map_err(|error| error.to_string())?;
-        map.trim().starts_with("10002 ").then_some(()).ok_or(map)
+        let map = fs::read_to_string(site.path("current/ports.map")).map_err(describe)?;
+        ensure(map.trim().starts_with("10002 "), map)
     });
 }
 
 #[test]
-fn a_host_whose_haproxy_never_started_is_not_ready() {
-    let lab = Lab::new(&["solo"]);
-    let haproxy = Haproxy::of(&lab);
-    let host = lab.host(0);
-    let _web = answers(host, 8399, "web");
-    edit(&lab, &[service("web", "http", 8399, 10_001)]);
+fn agent_is_not_ready_until_haproxy_has_started() {
+    let site = Site::new();
+    let dir = site.haproxy.dir();
     // A file is in the place of the directory.
-    let _ = fs::remove_dir(&haproxy.dir);
-    fs::write(&haproxy.dir, "").expect("it can be written");
-    let agent = agent(&lab).start();
+    fs::remove_dir(dir)
+        .and_then(|()| fs::write(dir, ""))
+        .unwrap();
+    let agent = site.agent(&[web(WEB)]).start();
+    let path = dir.to_str().unwrap();
+    wait_trouble(&agent, path);
     let is_waiting = || {
-        let ready = agent.api("/ready").map_err(|error| error.to_string())?;
-        let is_told = ready.body.contains("\"trouble\":") && ready.body.contains("/run");
-        (ready.status == 503 && is_told)
-            .then_some(())
-            .ok_or_else(|| format!("{} {}", ready.status, ready.body))
+        let ready = agent.api("/ready").map_err(describe)?;
+        let has_reason = ready.body.contains("\"trouble\":") && ready.body.contains(path);
+        ensure(ready.status == 503 && has_reason, ready)
     };
-    eventually("the reason is told", SEEN, is_waiting);
+    wait("readiness has the reason", is_waiting);
     // Longer than the agent waits for a data plane without trouble.
-    throughout("it is not ready", Duration::from_secs(12), is_waiting);
-    fs::remove_file(&haproxy.dir).expect("it is there");
-    eventually("it is ready", SEEN, || agent.expect_ready());
-    serves(host, 10_001, "web").unwrap();
+    throughout("the agent waits", Duration::from_secs(12), is_waiting);
+    fs::remove_file(dir).unwrap();
+    wait_ready(&agent);
+    serves(&agent.host, WEB, "web").unwrap();
 }

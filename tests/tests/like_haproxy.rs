@@ -2,20 +2,17 @@
 
 mod cases;
 mod client;
+mod message;
 mod origin;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fs};
 
-use blackbox::{AgentBuilder, Haproxy, Lab, haproxy_target};
+use blackbox::Lab;
 
-use self::{
-    cases::{Case, all},
-    client::ask,
-};
+use crate::plane_fixtures::*;
 
 const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;
-const SEEN: Duration = Duration::from_secs(20);
 
 /// Differences by their reason in `docs/haproxy.md`, with the affected cases.
 const REASONS: &[(&str, &[&str])] = &[
@@ -91,73 +88,39 @@ const REASONS: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn requests_fare_as_with_haproxy_but_for_known_differences() {
+fn built_in_proxy_differs_from_haproxy_only_as_documented() {
     let lab = Lab::new(&["builtin", "haproxy"]);
-    let haproxy = Haproxy::new(&lab, "run");
-    let service = [haproxy_target("origin", "http", ORIGIN, PORT)];
-    let agents = [0, 1].map(|host| {
+    let proxies = [Plane::Builtin.on(&lab, 0), Plane::Runtime.on(&lab, 1)];
+    let _agents = [0, 1].map(|host| {
         origin::start(lab.host(host), ORIGIN);
-        let agent = AgentBuilder::new(&lab, host)
-            .without("SIDECAR_SEEDS")
-            .services(&service);
-        let agent = match host {
-            0 => agent,
-            _ => agent
-                .env("SIDECAR_PROXY", "haproxy")
-                .env("SIDECAR_HAPROXY_PORTS", "10000-10010")
-                .env("SIDECAR_HAPROXY_DIR", &haproxy.dir().display().to_string()),
-        };
-        agent.start()
+        let agent = proxies[host].agent(&[target("origin", "http", ORIGIN, PORT)]);
+        let agent = agent.without("SIDECAR_SEEDS").start();
+        wait("the origin is served", || agent.host.answers(PORT, 1));
+        agent
     });
-    for agent in &agents {
-        blackbox::eventually("the origin is served", SEEN, || {
-            let answer = ask(
-                &agent.host,
-                PORT,
-                "GET",
-                b"GET / HTTP/1.1\r\nHost: w\r\n\r\n",
-            );
-            answer.starts_with("200").then_some(()).ok_or(answer)
-        });
-    }
+    let cases = cases::all();
+    assert!(cases.len() > 200, "only {} requests", cases.len());
     let mut differences = BTreeMap::new();
-    let cases = all();
-    for Case {
-        name,
-        method,
-        request,
-    } in &cases
-    {
-        let [ours, theirs] = [0, 1].map(|host| ask(lab.host(host), PORT, method, request));
-        if ours != theirs {
-            differences.insert(
-                name.as_str(),
-                format!("\n  built-in {ours}\n  HAProxy  {theirs}"),
+    for (name, request) in &cases {
+        let [built_in, haproxy] = [0, 1].map(|host| client::send(lab.host(host), PORT, request));
+        if built_in != haproxy {
+            differences.insert(name.as_str(), [built_in, haproxy]);
+        }
+    }
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/haproxy.md");
+    let manual = fs::read_to_string(manual).unwrap();
+    for (reason, names) in REASONS {
+        assert!(manual.contains(reason), "docs/haproxy.md lacks {reason:?}");
+        for name in *names {
+            let differs = differences.remove(name).is_some();
+            assert!(
+                differs,
+                "{name} is the same now; check {reason:?} in docs/haproxy.md"
             );
         }
     }
-    assert!(cases.len() > 200, "only {} requests", cases.len());
-    let known = REASONS.iter().flat_map(|(_, names)| *names);
-    for name in known {
-        assert!(
-            differences.remove(name).is_some(),
-            "{name}: the difference is gone; its reason in docs/haproxy.md may be, too"
-        );
-    }
-    let unknown: String = differences
-        .iter()
-        .map(|(name, difference)| format!("{name}{difference}\n"))
-        .collect();
     assert!(
-        unknown.is_empty(),
-        "{} of {} differ:\n{unknown}",
-        differences.len(),
-        cases.len()
+        differences.is_empty(),
+        "built-in proxy and HAProxy: {differences:#?}"
     );
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/haproxy.md");
-    let manual = std::fs::read_to_string(manual);
-    let manual = manual.expect("the manual is there");
-    for (reason, _) in REASONS {
-        assert!(manual.contains(reason), "docs/haproxy.md lacks {reason:?}");
-    }
 }

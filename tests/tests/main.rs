@@ -60,6 +60,7 @@ mod open_connections;
 mod package;
 mod page;
 mod pauses;
+mod plane_fixtures;
 mod planes_agree;
 mod private_traffic;
 mod proxy_outlives_agents;

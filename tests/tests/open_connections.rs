@@ -2,209 +2,141 @@
 
 use std::{
     io::{self, ErrorKind, Read as _, Write as _},
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    net::{Shutdown, TcpStream},
     thread,
     time::Duration,
 };
 
-use blackbox::{
-    Agent, AgentBuilder, Bootstrap, Envoy, Haproxy, Host, Lab, PROXY_IP, echo, eventually, upgrade,
-    websocket_echo,
-};
-use serde_json::{Value, json};
+use blackbox::{AgentBuilder, Host, Lab, echo, websocket_echo};
 
-const BYTES: u16 = 8301;
-const SOCKET: u16 = 8302;
-const DEAF: u16 = 8303;
-const SETTLED: Duration = Duration::from_secs(30);
+use crate::plane_fixtures::*;
+
 /// The promise is 30 s. The machine may be busy.
 const ENDED: Duration = Duration::from_secs(45);
 /// Time without progress after which an instance that does not read has stopped its client.
 const STUCK: Duration = Duration::from_secs(1);
+/// First ServicePorts of the two hosts with instances: an echo, a WebSocket, and an instance that does not read.
+const LOST: u16 = 10_010;
+const RUNS: u16 = 10_020;
 
-/// ServicePorts of the services that only one host has.
-const LOST: u16 = 9610;
-const RUNS: u16 = 9620;
-
-fn targets(first: u16) -> Vec<Value> {
-    let target = |mode: &str, port: u16| {
-        json!({
-            "Service": {
-                "Name": format!("s{}", first + port - BYTES),
-                "ProxyMode": mode,
-                "Ports": [{ "Type": "tcp", "Port": port, "ServicePort": first + port - BYTES }],
-            },
-            "Check": { "Type": "AlwaysSuccessful" },
-        })
-    };
-    vec![
-        target("tcp", BYTES),
-        target("ws", SOCKET),
-        target("tcp", DEAF),
-    ]
-}
-
-fn exchange(stream: &mut TcpStream) -> io::Result<()> {
-    stream.write_all(b"hello")?;
-    stream.read_exact(&mut [0; 5])
-}
-
-/// Opens a connection and a WebSocket to the services of a host.
-fn open(client: &Host, first: u16) -> [TcpStream; 2] {
-    [first, first + 1].map(|port| {
-        let mut stream = client
-            .connect((PROXY_IP, port).into())
-            .expect("a connection");
-        if port > first {
-            upgrade(&mut stream);
-        }
-        exchange(&mut stream).expect("an echo");
-        stream
-    })
+fn is_open(mut stream: &TcpStream, period: Duration) -> bool {
+    stream.set_read_timeout(Some(period)).unwrap();
+    let read = stream.read(&mut [0]).map_err(|error| error.kind());
+    matches!(read, Ok(1..) | Err(ErrorKind::WouldBlock))
 }
 
 /// Sends until the instance, which does not read, accepts no more. Returns the number of bytes.
-fn fill(stream: &mut TcpStream) -> usize {
-    stream.set_write_timeout(Some(STUCK)).expect("a timeout");
+fn fill(mut stream: &TcpStream) -> u64 {
+    stream.set_write_timeout(Some(STUCK)).unwrap();
     let mut sent = 0;
     loop {
         match stream.write(&[0; 65_536]) {
-            Ok(count) => sent += count,
+            Ok(count) => sent += count as u64,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return sent,
             Err(error) => panic!("after {sent} bytes: {error}"),
         }
     }
 }
 
-/// Waits for the end of a connection.
-fn ends(mut stream: TcpStream) {
-    stream.set_read_timeout(Some(ENDED)).expect("a timeout");
-    let read = stream.read(&mut [0]);
-    let is_open =
-        matches!(&read, Ok(1..)) || matches!(&read, Err(it) if it.kind() == ErrorKind::WouldBlock);
-    assert!(!is_open, "still open after {ENDED:?}: {read:?}");
+/// The connections of one client host.
+struct Connections {
+    plane: Plane,
+    idle: [TcpStream; 2],
+    busy: [TcpStream; 2],
+    kept: [TcpStream; 2],
+    /// A connection to an instance that does not read, and the bytes sent. Envoy and HAProxy's classic mode cannot tell
+    /// that from a lost host, and end both after some time.
+    stuck: Option<(TcpStream, u64)>,
 }
 
-/// Whether a data plane distinguishes a lost host from an instance that does not read. Otherwise connections to both end
-/// after some time.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Detection {
-    Exact,
-    ByTime,
+impl Connections {
+    fn open(client: &Host, plane: Plane) -> Self {
+        for port in [LOST, LOST + 1, RUNS, RUNS + 1, RUNS + 2] {
+            wait("the service is routed", || {
+                let stream = client.connect(proxied(port)).map_err(describe)?;
+                // An instance that cannot be reached ends the connection at once.
+                ensure(is_open(&stream, Duration::from_millis(200)), (plane, port))
+            });
+        }
+        let pair = |port| {
+            let websocket = connect_websocket(client, proxied(port + 1));
+            [connect_echo(client, port).unwrap(), websocket]
+        };
+        Self {
+            plane,
+            idle: pair(LOST),
+            busy: pair(LOST),
+            kept: pair(RUNS),
+            stuck: (!matches!(plane, Plane::Envoy | Plane::Classic)).then(|| {
+                let stream = client.connect(proxied(RUNS + 2)).unwrap();
+                let sent = fill(&stream);
+                (stream, sent)
+            }),
+        }
+    }
 }
 
 /// Connections to a lost host end, idle ones and those with data in flight. Those to a running host without an agent go
 /// on.
-fn connections_end_with_their_host(lab: &Lab, client: AgentBuilder<'_>, detection: Detection) {
-    let mut agents: Vec<Agent> = Vec::new();
-    let mut deaf: Vec<TcpListener> = Vec::new();
-    for (number, services) in [(1, targets(LOST)), (2, targets(RUNS)), (3, Vec::new())] {
+#[test]
+fn connections_end_with_their_host_on_every_data_plane() {
+    let names = [&["lost", "runs"][..], &Plane::HOSTS].concat();
+    let lab = Lab::new(&names);
+    let [_lost, (mut runs, deaf)] = [(0, LOST), (1, RUNS)].map(|(number, first)| {
         let host = lab.host(number);
-        echo(host, (Ipv4Addr::UNSPECIFIED, BYTES).into());
-        websocket_echo(host, (Ipv4Addr::UNSPECIFIED, SOCKET).into());
-        deaf.push(host.listen((Ipv4Addr::UNSPECIFIED, DEAF).into()));
-        agents.push(AgentBuilder::new(lab, number).services(&services).start());
+        echo(host, any(8300));
+        websocket_echo(host, any(8301));
+        let services = [("tcp", 0), ("ws", 1), ("tcp", 2)].map(|(mode, offset)| {
+            target(
+                &format!("s{}", first + offset),
+                mode,
+                8300 + offset,
+                first + offset,
+            )
+        });
+        let agent = AgentBuilder::new(&lab, number).services(&services);
+        (agent.start(), host.listen(any(8302)))
+    });
+    let planes = || Plane::ALL.into_iter().zip(2..);
+    let proxies = Vec::from_iter(planes().map(|(plane, host)| plane.on(&lab, host)));
+    let agents = Vec::from_iter(proxies.iter().map(|proxy| proxy.agent(&[]).start()));
+    for agent in &agents {
+        wait("all hosts are members", || agent.expect_members(&names));
     }
-    let client = client.start();
-    let names = ["client", "lost", "runs", "other"];
-    eventually("all services are reached", SETTLED, || {
-        client.expect_members(&names)?;
-        [LOST, LOST + 1, RUNS, RUNS + 1, RUNS + 2]
-            .into_iter()
-            .try_for_each(|port| {
-                let stream = client.host.connect((PROXY_IP, port).into());
-                let mut stream = stream.map_err(|error| error.to_string())?;
-                // An instance that cannot be reached ends the connection at once.
-                stream
-                    .set_read_timeout(Some(Duration::from_millis(200)))
-                    .expect("a timeout");
-                match stream.read(&mut [0]) {
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
-                    other => Err(format!("{port}: {other:?}")),
-                }
-            })
+    let clients = thread::scope(|scope| {
+        let hosts = planes().map(|(plane, host)| (plane, lab.host(host)));
+        let opening =
+            hosts.map(|(plane, host)| scope.spawn(move || Connections::open(host, plane)));
+        let opening = Vec::from_iter(opening).into_iter();
+        Vec::from_iter(opening.map(|client| client.join().unwrap()))
     });
 
-    let host = &client.host;
-    let idle = open(host, LOST);
-    let mut busy = open(host, LOST);
-    let mut kept = open(host, RUNS);
-    let mut stuck = host
-        .connect((PROXY_IP, RUNS + 2).into())
-        .expect("a connection");
-    let sent = fill(&mut stuck);
-
-    lab.cable(1, false);
-    agents[1].kill();
-    for stream in &mut busy {
-        stream.write_all(b"query").expect("the proxy takes it");
-    }
+    lab.cable(0, false);
+    runs.kill();
     thread::scope(|scope| {
-        for stream in idle.into_iter().chain(busy) {
-            scope.spawn(move || ends(stream));
+        for client in &clients {
+            for mut stream in &client.busy {
+                stream.write_all(b"query").unwrap();
+            }
+            for stream in client.idle.iter().chain(&client.busy) {
+                scope.spawn(|| assert!(!is_open(stream, ENDED), "{:?}", client.plane));
+            }
         }
     });
-    for stream in &mut kept {
-        exchange(stream).expect("the connection goes on");
-    }
-    if detection == Detection::ByTime {
-        return;
-    }
-    // Those from the beginning sent nothing.
-    let read = thread::spawn({
-        let deaf = deaf.remove(1);
-        move || {
-            let mut accepted = deaf.incoming().flatten();
-            accepted.find_map(|mut it| {
-                io::copy(&mut it, &mut io::sink())
-                    .ok()
-                    .filter(|count| *count > 0)
-            })
+    let mut sent = Vec::new();
+    for client in &clients {
+        let kept = client.kept.iter().try_for_each(ping);
+        assert_eq!(kept, Ok(()), "{:?}", client.plane);
+        if let Some((stream, bytes)) = &client.stuck {
+            stream.shutdown(Shutdown::Write).unwrap();
+            sent.push(*bytes);
         }
-    });
-    stuck
-        .shutdown(std::net::Shutdown::Write)
-        .expect("it is open");
-    let read = read.join().expect("it only reads");
-    assert_eq!(read, Some(sent as u64), "of an instance that did not read");
-}
-
-#[test]
-fn connections_through_the_built_in_proxy_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    connections_end_with_their_host(&lab, AgentBuilder::new(&lab, 0), Detection::Exact);
-}
-
-#[test]
-fn connections_through_the_kernel_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    let group = lab.host(0).control_group().display().to_string();
-    let client = AgentBuilder::new(&lab, 0)
-        .env("SIDECAR_PROXY", "kernel")
-        .env("SIDECAR_CGROUP", &group);
-    connections_end_with_their_host(&lab, client, Detection::Exact);
-}
-
-#[test]
-fn connections_through_haproxy_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    let files = Haproxy::new(&lab, "run");
-    let client = files.with_ports(AgentBuilder::new(&lab, 0), "9600-9699");
-    connections_end_with_their_host(&lab, client, Detection::Exact);
-}
-
-#[test]
-fn connections_through_envoy_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    let _envoy = Envoy::start(&lab, 0, &Bootstrap::ours());
-    let client = AgentBuilder::new(&lab, 0).env("SIDECAR_PROXY", "envoy");
-    connections_end_with_their_host(&lab, client, Detection::ByTime);
-}
-
-#[test]
-fn connections_through_a_configured_haproxy_end_with_their_host() {
-    let lab = Lab::new(&["client", "lost", "runs", "other"]);
-    let files = Haproxy::new(&lab, "classic");
-    let client = files.driven_by(AgentBuilder::new(&lab, 0));
-    connections_end_with_their_host(&lab, client, Detection::ByTime);
+    }
+    let accepted = deaf.incoming().flatten();
+    let lengths = accepted.filter_map(|mut stream| io::copy(&mut stream, &mut io::sink()).ok());
+    // The probes from the beginning sent nothing.
+    let mut received = Vec::from_iter(lengths.filter(|length| *length > 0).take(sent.len()));
+    sent.sort();
+    received.sort();
+    assert_eq!(received, sent);
 }

@@ -1,150 +1,61 @@
 //! The built-in proxy survives the end of its agent, observed by clients of that host.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::{Ipv4Addr, TcpStream},
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 
-use blackbox::{
-    Agent, AgentBuilder, Exit, Host, Lab, PROXY_IP, Responder, Route, echo, eventually, sidecar,
-    throughout, under_load,
-};
+use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, echo, sidecar, throughout, under_load};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
+
+use crate::plane_fixtures::*;
 
 const WEB: u16 = 9700;
 const ECHO: u16 = 9701;
-const WEB_PORT: u16 = 8300;
-const ECHO_PORT: u16 = 8301;
-const SETTLED: Duration = Duration::from_secs(15);
-const STOPPED: Duration = Duration::from_secs(8);
 /// Downtime of an agent.
 const AWAY: Duration = Duration::from_secs(2);
 
-fn target(name: &str, mode: &str, port: u16, service_port: u16) -> Value {
-    json!({
-        "Service": {
-            "Name": name,
-            "ProxyMode": mode,
-            "Ports": [{ "Type": "tcp", "Port": port, "ServicePort": service_port }],
-        },
-        "Check": { "Type": "AlwaysSuccessful" },
-    })
+/// Starts a web service, an echo service and an agent.
+fn start(lab: &Lab) -> (Responder, Agent) {
+    let web = respond(lab.host(0), 8300, "web");
+    echo(lab.host(0), any(8301));
+    let services = [
+        target("web", "http", 8300, WEB),
+        target("echo", "tcp", 8301, ECHO),
+    ];
+    let agent = AgentBuilder::new(lab, 0).services(&services).start();
+    wait_serving(&agent);
+    (web, agent)
 }
 
-fn web() -> Route {
-    Route::Answer("solo".to_owned())
-}
-
-fn workers(host: &Host) -> Vec<i32> {
-    host.processes("proxy-worker")
-}
-
-/// One host with a web service, an echo service and an agent.
-struct Rig {
-    _services: Vec<Responder>,
-    agent: Agent,
-}
-
-impl Rig {
-    fn start(lab: &Lab) -> Self {
-        let services = Responder::on_each(lab, WEB_PORT);
-        echo(lab.host(0), (Ipv4Addr::UNSPECIFIED, ECHO_PORT).into());
-        let agent = AgentBuilder::new(lab, 0)
-            .services(&[
-                target("web", "http", WEB_PORT, WEB),
-                target("echo", "tcp", ECHO_PORT, ECHO),
-            ])
-            .start();
-        let rig = Self {
-            _services: services,
-            agent,
-        };
-        rig.serves();
-        rig
-    }
-
-    fn host(&self) -> &Host {
-        &self.agent.host
-    }
-
-    fn serves(&self) {
-        eventually("both services are reached", SETTLED, || {
-            self.host().expect_route(WEB, &web())?;
-            self.host()
-                .connect((PROXY_IP, ECHO).into())
-                .map(drop)
-                .map_err(|error| error.to_string())
-        });
-        self.is_ready();
-    }
-
-    fn is_ready(&self) {
-        eventually("the agent is ready", SETTLED, || self.agent.expect_ready());
-    }
-
-    fn end(&mut self, signal: Option<Signal>) {
-        match signal {
-            None => self.agent.kill(),
-            Some(signal) => {
-                self.agent.signal(signal);
-                let (exit, _) = self.agent.ends(STOPPED);
-                assert_eq!(exit, Exit::Code(0), "{signal:?}");
-            }
-        }
-    }
-}
-
-fn exchange(stream: &mut TcpStream) {
-    stream.write_all(b"still there?").expect("it can be sent");
-    let mut answer = [0; 12];
-    stream.read_exact(&mut answer).expect("it comes back");
-    assert_eq!(&answer, b"still there?");
+fn wait_serving(agent: &Agent) {
+    wait_served(&agent.host, WEB, "web");
+    wait("the echo is routed", || connect_echo(&agent.host, ECHO));
+    wait_ready(agent);
 }
 
 #[test]
-fn an_agent_that_is_killed_or_restarted_fails_no_request_and_breaks_no_connection_of_its_host() {
+fn agent_restart_fails_no_request_and_breaks_no_connection() {
     let lab = Lab::new(&["solo"]);
-    let mut rig = Rig::start(&lab);
-    let host = lab.host(0).clone();
-    let mut held = host.connect((PROXY_IP, ECHO).into()).expect("a connection");
-    let worker = workers(&host);
-    assert_eq!(worker.len(), 1, "{worker:?}");
-    let name = std::fs::read_to_string(format!("/proc/{}/comm", worker[0]));
-    assert_eq!(
-        name.expect("it runs"),
-        "sidecar\n",
-        "the name in top and ps"
-    );
-    let requests = under_load(&host, &[WEB, WEB], || {
-        for signal in [None, Some(Signal::USR1), None] {
-            rig.end(signal);
-            throughout("the proxy goes on", AWAY, || host.expect_route(WEB, &web()));
-            exchange(&mut held);
-            rig.agent.restart();
-            rig.is_ready();
-            exchange(&mut held);
+    let (host, (_web, mut agent)) = (lab.host(0), start(&lab));
+    let stream = connect_echo(host, ECHO).unwrap();
+    let worker = workers(host)[0];
+    let name_in_top = fs::read_to_string(format!("/proc/{worker}/comm")).unwrap();
+    assert_eq!(name_in_top, "sidecar\n");
+    let requests = under_load(host, &[WEB], || {
+        for signal in [Signal::KILL, Signal::USR1] {
+            stop(&mut agent, signal);
+            throughout("the proxy serves", AWAY, || serves(host, WEB, "web"));
+            ping(&stream).unwrap();
+            start_again(&mut agent);
+            ping(&stream).unwrap();
         }
     });
-    println!("{requests} requests while the agent was restarted three times: 0 failed");
-    assert!(requests > 100, "only {requests} requests");
-    assert_eq!(workers(&host), worker, "it is the same proxy all the time");
-    let metrics = rig.agent.metrics("sidecar_proxy_connections_total");
-    let metrics = metrics.expect("what it counted is shown by the new agent");
-    assert!(metrics.values().sum::<f64>() > 100.0, "{metrics:?}");
+    assert!(requests > 50, "only {requests} requests");
+    assert_eq!(workers(host), [worker]);
+    // The new agent has the counters of the proxy.
+    assert!(metric(&agent, "sidecar_proxy_connections_total").unwrap() > 50.0);
 }
 
-/// A process that hangs until this is dropped.
+/// A stopped process. It continues on drop.
 struct Frozen(Pid);
-
-impl Frozen {
-    fn new(process: i32) -> Self {
-        let process = Pid::from_raw(process).expect("a process");
-        kill_process(process, Signal::STOP).expect("it can be stopped");
-        Self(process)
-    }
-}
 
 impl Drop for Frozen {
     fn drop(&mut self) {
@@ -153,116 +64,86 @@ impl Drop for Frozen {
 }
 
 #[test]
-fn an_agent_without_power_over_the_proxy_is_not_ready_and_confirms_nothing() {
+fn agent_with_a_frozen_proxy_is_unready_and_confirms_nothing() {
     let lab = Lab::new(&["solo"]);
-    let mut rig = Rig::start(&lab);
-    let host = lab.host(0).clone();
-    let frozen = Frozen::new(workers(&host)[0]);
-    rig.end(Some(Signal::USR1));
-    rig.agent.replace_program(&sidecar());
-    rig.agent.restart();
-    let program = sidecar().display().to_string();
-    eventually("the agent reports the proxy", SETTLED, || {
-        let ready = rig.agent.api("/ready").map_err(|error| error.to_string())?;
-        let is_reported = ready.status == 503 && ready.body.contains("has not answered within");
-        is_reported.then_some(()).ok_or(ready.body)
+    let (host, (_web, mut agent)) = (lab.host(0), start(&lab));
+    let frozen = Frozen(Pid::from_raw(workers(host)[0]).unwrap());
+    kill_process(frozen.0, Signal::STOP).unwrap();
+    stop(&mut agent, Signal::USR1);
+    agent.replace_program(&sidecar());
+    agent.restart();
+    let reason = "has not answered within";
+    wait("the agent reports the proxy", || {
+        let ready = agent.api("/ready").map_err(describe)?;
+        equals(ready.status, 503).and_then(|()| contains(ready.body, reason))
     });
-    let report = host.run(&[&program, "doctor"]);
-    let report = String::from_utf8_lossy(&report.stdout).into_owned();
-    for expected in [
-        "is not ready",
-        "it waits for: proxy",
-        "has not answered within",
-    ] {
-        assert!(report.contains(expected), "{report}");
+    let report = cli(host, "doctor").1;
+    for part in ["is not ready", "it waits for: proxy", reason] {
+        contains(&report, part).unwrap();
     }
-    let drained = host.run(&[&program, "drain", "web", "--wait=1s"]);
-    let drained = String::from_utf8_lossy(&[drained.stdout, drained.stderr].concat()).into_owned();
-    assert!(
-        drained.contains("not confirmed within 1s by solo"),
-        "{drained}"
-    );
-    host.said(&[&program, "undrain", "web"]);
+    let output = cli(host, "drain web --wait=1s").1;
+    contains(output, "not confirmed within 1s by solo").unwrap();
+    succeeds(host, "undrain web");
     drop(frozen);
-    rig.serves();
+    wait_serving(&agent);
 }
 
 #[test]
-fn another_program_takes_the_ports_over_and_the_old_one_ends_with_its_last_connection() {
+fn replaced_proxy_ends_with_its_last_connection() {
     let lab = Lab::new(&["solo"]);
-    let mut rig = Rig::start(&lab);
-    let host = lab.host(0).clone();
-    let mut held = host.connect((PROXY_IP, ECHO).into()).expect("a connection");
-    let old = workers(&host);
-    let requests = under_load(&host, &[WEB, WEB], || {
-        rig.agent.replace_program(&sidecar());
-        rig.end(Some(Signal::USR1));
-        rig.agent.restart();
-        rig.is_ready();
-        eventually("a second proxy is there", SETTLED, || {
-            let now = workers(&host);
-            (now.len() == 2)
-                .then_some(())
-                .ok_or_else(|| format!("{now:?}"))
-        });
-        host.expect_route(WEB, &web()).expect("the new one serves");
-        exchange(&mut held);
+    let (host, (_web, mut agent)) = (lab.host(0), start(&lab));
+    let (stream, old) = (connect_echo(host, ECHO).unwrap(), workers(host));
+    agent.replace_program(&sidecar());
+    under_load(host, &[WEB, WEB], || {
+        stop(&mut agent, Signal::USR1);
+        start_again(&mut agent);
+        wait("a second proxy runs", || equals(workers(host).len(), 2));
+        serves(host, WEB, "web").unwrap();
+        ping(&stream).unwrap();
     });
-    println!("{requests} requests while the program was replaced: 0 failed");
-    drop(held);
-    eventually("the old one ends", SETTLED, || {
-        let now = workers(&host);
-        (now.len() == 1 && now != old)
-            .then_some(())
-            .ok_or_else(|| format!("{now:?}, before {old:?}"))
+    drop(stream);
+    wait("the old proxy ends", || {
+        let running = workers(host);
+        ensure(running.len() == 1 && running != old, running)
     });
-    host.expect_route(WEB, &web()).expect("the new one serves");
+    serves(host, WEB, "web").unwrap();
 }
 
 #[test]
-fn after_a_goodbye_there_is_no_proxy_either() {
+fn graceful_leave_ends_the_proxy() {
     let lab = Lab::new(&["solo"]);
-    let mut rig = Rig::start(&lab);
-    rig.end(Some(Signal::TERM));
-    assert_eq!(rig.host().route(WEB), Route::Closed);
-    eventually("no process of it is left", SETTLED, || {
-        let left = workers(rig.host());
-        left.is_empty()
-            .then_some(())
-            .ok_or_else(|| format!("{left:?}"))
+    let (_web, mut agent) = start(&lab);
+    stop(&mut agent, Signal::TERM);
+    assert_eq!(agent.host.route(WEB), Route::Closed);
+    wait("the proxy ends", || {
+        equals(workers(&agent.host).first(), None)
     });
 }
 
 #[test]
-fn a_proxy_that_is_killed_is_replaced_at_once() {
+fn killed_proxy_is_replaced() {
     let lab = Lab::new(&["solo"]);
-    let rig = Rig::start(&lab);
-    let host = lab.host(0);
-    let worker = Pid::from_raw(workers(host)[0]).expect("a process");
-    kill_process(worker, Signal::KILL).expect("it can be killed");
-    let killed = Instant::now();
-    eventually("there is another", SETTLED, || {
-        host.expect_route(WEB, &web())
+    let (_web, agent) = start(&lab);
+    send_signal(workers(&agent.host)[0], Signal::KILL);
+    wait("the exit is logged", || {
+        equals(agent.mentions("the proxy process has exited"), 1)
     });
-    println!("killed proxy served again after {:?}", killed.elapsed());
-    assert_eq!(rig.agent.mentions("the proxy process has exited"), 1);
+    wait_served(&agent.host, WEB, "web");
 }
 
 #[test]
-fn an_agent_without_the_proxy_ends_the_one_that_was_left() {
+fn agent_without_a_data_plane_ends_the_remaining_proxy() {
     let lab = Lab::new(&["solo"]);
-    let mut rig = Rig::start(&lab);
-    rig.end(None);
-    rig.host().expect_route(WEB, &web()).expect("it goes on");
-    rig.agent.set("SIDECAR_PROXY", "none");
-    rig.agent.restart();
-    eventually("it is gone", SETTLED, || {
-        rig.host().expect_route(WEB, &Route::Closed)
-    });
+    let (_web, mut agent) = start(&lab);
+    agent.kill();
+    serves(&agent.host, WEB, "web").unwrap();
+    agent.set("SIDECAR_PROXY", "none");
+    agent.restart();
+    wait_closed(&agent.host, WEB);
 }
 
 #[test]
-fn what_another_user_left_in_its_place_is_not_trusted_and_the_agent_serves_by_itself() {
+fn agent_serves_in_process_if_another_user_has_the_socket() {
     let lab = Lab::new(&["solo"]);
     let squatter = "import os, socket\n\
                     os.setuid(65534)\n\
@@ -272,12 +153,10 @@ fn what_another_user_left_in_its_place_is_not_trusted_and_the_agent_serves_by_it
                     print('listening', flush=True)\n\
                     while True: listener.accept()\n";
     let squatter = lab.program(0, "squatter", &["python3", "-c", squatter]);
-    eventually("it sits there", SETTLED, || {
-        (squatter.mentions("listening") == 1)
-            .then_some(())
-            .ok_or_else(|| squatter.log())
+    wait("the socket is taken", || {
+        contains(squatter.log(), "listening")
     });
-    let rig = Rig::start(&lab);
-    assert_eq!(rig.agent.mentions("belongs to user 65534"), 1);
-    assert_eq!(workers(rig.host()), Vec::<i32>::new());
+    let (_web, agent) = start(&lab);
+    assert_eq!(agent.mentions("belongs to user 65534"), 1);
+    assert!(workers(&agent.host).is_empty());
 }

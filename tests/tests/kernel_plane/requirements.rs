@@ -5,52 +5,36 @@ use std::fs;
 use super::*;
 
 /// Starts the agent by `wrapper`. The built-in proxy serves, and log, `explain` and `doctor` have cause and remedy.
-fn is_reported(wrapper: &str, texts: [&str; 2]) {
+fn is_reported(wrapper: &str, messages: [&str; 2]) {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
-    let _responder = responder(host, 8300, "web");
+    let _server = respond(host, 8300, "web");
     let program = sidecar().display().to_string();
-    let wrapped = lab.script(
-        "wrapped",
-        &format!("#!/bin/sh\nexec {wrapper} {program} \"$@\"\n"),
-    );
-    let reports = |command: &[&str]| {
-        let output = host.run(command);
+    let script = format!("#!/bin/sh\nexec {wrapper} {program} \"$@\"\n");
+    let wrapped = lab.script("wrapped", &script);
+    let reports = |command: String| {
+        let output = host.run(&Vec::from_iter(command.split(' ')));
         let report = String::from_utf8_lossy(&output.stdout);
-        let report = report.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(
-            texts.iter().all(|text| report.contains(text)),
-            "{command:?}: {report}"
-        );
+        let report = Vec::from_iter(report.split_whitespace()).join(" ");
+        for message in messages {
+            assert_eq!(contains(&report, message), Ok(()), "{command}");
+        }
         output.status.success()
     };
-    let group = format!("SIDECAR_CGROUP={}", host.control_group().display());
-    let path = wrapped.display().to_string();
-    let settings = [
-        "env",
-        "SIDECAR_DISCOVERY=static",
-        "SIDECAR_PROXY=kernel",
-        &group,
-    ];
-    reports(&[&settings[..], &[&path, "doctor"]].concat());
+    let (group, path) = (host.control_group().display(), wrapped.display());
+    let env = "env SIDECAR_DISCOVERY=static";
+    reports(format!(
+        "{env} SIDECAR_PROXY=kernel SIDECAR_CGROUP={group} {path} doctor"
+    ));
 
-    let agent = kernel(&lab, 0, &[target("web", "tcp", 8300, WEB, 1)])
-        .program(&wrapped)
-        .start();
-    is_ready(&agent);
-    throughout("the built-in proxy serves", REPAIRED, || {
-        served_by(host, WEB, &["web"])
-    });
-    assert_eq!(
-        texts.map(|text| agent.mentions(text)),
-        [1, 1],
-        "{}",
-        agent.log()
-    );
-    assert!(reports(&[&program, "explain", &WEB.to_string()]));
-    assert!(reports(&[&program, "explain", "web"]));
-    assert!(!reports(&[&settings[..2], &[&program, "doctor"]].concat()));
-    assert!(table(host).is_err());
+    let agent = kernel(&lab, 0, &[web(8300)]).program(&wrapped).start();
+    wait_ready(&agent);
+    throughout("the proxy serves", TWO_CHECKS, || serves(host, WEB, "web"));
+    assert_eq!(messages.map(|message| agent.mentions(message)), [1, 1]);
+    assert!(reports(format!("{program} explain {WEB}")));
+    assert!(reports(format!("{program} explain web")));
+    assert!(!reports(format!("{env} {program} doctor")));
+    assert!(table(host, TABLE).is_err());
 }
 
 #[test]
@@ -79,53 +63,49 @@ fn missing_control_group_is_reported() {
 }
 
 #[test]
-fn programs_are_attached_to_a_control_group_that_is_made_again() {
+fn programs_are_attached_to_a_recreated_control_group() {
     let lab = Lab::new(&["solo"]);
     let host = lab.host(0);
-    let _responder = responder(host, 8300, "web");
+    let _server = respond(host, 8300, "web");
     let group = format!("{}-clients", host.control_group().display());
     let create = || {
-        fs::create_dir(&group).expect("a group");
-        fs::write(format!("{group}/cgroup.type"), "threaded").expect("like the other groups");
+        fs::create_dir(&group).unwrap();
+        fs::write(format!("{group}/cgroup.type"), "threaded").unwrap();
     };
     let remove = || {
-        eventually("the group is removed", SETTLED, || {
-            fs::remove_dir(&group).map_err(|error| error.to_string())
-        });
+        wait("the group is removed", || {
+            fs::remove_dir(&group).map_err(describe)
+        })
     };
     // A connection to the built-in proxy has the bind address as its source.
     let client = format!(
         "echo $$ > {group}/cgroup.procs && curl -so /dev/null -w '%{{local_ip}}' http://{PROXY_IP}:{WEB}/"
     );
-    let is_direct = || {
-        eventually("the connection is a direct one", SETTLED, || {
-            let source = host.try_said(&["sh", "-c", &client])?;
-            (source == host.ip.to_string()).then_some(()).ok_or(source)
+    let wait_direct = || {
+        wait("the connection is direct", || {
+            equals(host.try_said(&["sh", "-c", &client])?, host.ip.to_string())
         });
     };
     create();
-    let mut agent = kernel(&lab, 0, &[target("web", "tcp", 8300, WEB, 1)])
+    let mut agent = kernel(&lab, 0, &[web(8300)])
         .env("SIDECAR_CGROUP", &group)
         .start();
-    is_direct();
+    wait_direct();
 
     remove();
     create();
-    is_direct();
+    wait_direct();
 
     remove();
-    is_detached(host);
+    wait_detached(host);
     create();
-    is_direct();
+    wait_direct();
 
     agent.kill();
     remove();
     create();
     agent.restart();
-    is_direct();
-    assert_eq!(
-        fs::read_dir(programs(host)).expect("the versions").count(),
-        1
-    );
+    wait_direct();
+    assert_eq!(fs::read_dir(programs(host)).unwrap().count(), 1);
     remove();
 }

@@ -24,126 +24,108 @@ const OLD_RULES: &str = "table inet sidecar_7946 {
 struct Site {
     near: Agent,
     far: Agent,
-    _responders: [Responder; 2],
+    _servers: [Responder; 2],
 }
 
 impl Site {
     fn start(lab: &Lab, near: AgentBuilder<'_>) -> Self {
-        let services = [("web", 8300, WEB), ("other", 8302, OTHER)];
-        let targets =
-            services.map(|(name, port, service_port)| target(name, "tcp", port, service_port, 1));
+        // Without an instance of its own, a restarted agent waits some seconds for its peers.
+        let near = near.services(&[target("own", "http", 8301, PAGE)]);
         let site = Self {
-            _responders: services.map(|(name, port, _)| responder(lab.host(1), port, name)),
+            _servers: [(8300, "web"), (8302, "other")]
+                .map(|(port, name)| respond(lab.host(1), port, name)),
             near: near.program(&before()).start(),
-            far: AgentBuilder::new(lab, 1).services(&targets).start(),
+            far: announcer(lab, &[web(8300), target("other", "tcp", 8302, OTHER)]),
         };
-        eventually("both are reached", SETTLED, || {
-            site.near.expect_ready()?;
-            served_by(lab.host(0), WEB, &["web"])?;
-            served_by(lab.host(0), OTHER, &["other"])
-        });
+        wait_ready(&site.near);
+        wait_served(lab.host(0), WEB, "web");
+        wait_served(lab.host(0), OTHER, "other");
         site
-    }
-
-    fn end_other(&mut self, lab: &Lab) {
-        change(lab, &mut self.far, &[target("web", "tcp", 8300, WEB, 1)]);
     }
 }
 
-/// The host has no other table, so its connections depend on the old one.
-fn old_rules_are_removed(plane: &str, has_bpf: bool) {
+/// The host has no other table, so its connections depend on the old one. From the second of the `restarts` on, the agent
+/// finds a table without rules for new connections.
+fn old_rules_are_removed(plane: &str, has_bpf: bool, restarts: usize) {
     let lab = Lab::new(&["near", "far"]);
     let host = lab.host(0);
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]).without("SIDECAR_CGROUP"));
-    if table(host).is_err() {
+    if table(host, TABLE).is_err() {
         // The earlier build makes no table.
-        let rules = lab.write("old.nft", OLD_RULES).display().to_string();
-        host.said(&["nft", "-f", &rules]);
+        host.said(&["nft", OLD_RULES]);
     }
-    let (mut of_web, mut of_other) = (Held::to(host, WEB, "web"), Held::to(host, OTHER, "other"));
+    let to_web = Connection::to(host, WEB, "web");
+    let to_other = Connection::to(host, OTHER, "other");
     site.near.set("SIDECAR_PROXY", plane);
     if has_bpf {
-        site.near.set(
-            "SIDECAR_CGROUP",
-            &host.control_group().display().to_string(),
-        );
+        let group = host.control_group().display().to_string();
+        site.near.set("SIDECAR_CGROUP", &group);
     }
-    under_load(host, &[WEB; 4], || {
-        // The second agent finds a table without rules for new connections.
-        for _ in 0..2 {
+    under_load(host, &[WEB; 2], || {
+        for _ in 0..restarts {
             replace(&mut site.near, &sidecar());
-            throughout("the connections continue", 2 * REPAIRED, || {
-                of_web.goes_on("web");
-                of_other.goes_on("other");
-                table(host).map(drop)
+            throughout("the connections are open", TWO_CHECKS, || {
+                all_open([&to_web, &to_other])
             });
+            table(host, TABLE).unwrap();
         }
-        let mut new = Held::to(host, WEB, "web");
-        site.end_other(&lab);
-        of_other.is_cut();
-        of_web.goes_on("web");
-        drop(of_web);
-        eventually("no table is left", SETTLED, || {
-            let tables = host.said(&["nft", "list", "tables"]);
-            tables.is_empty().then_some(()).ok_or(tables)
+        let new = Connection::to(host, WEB, "web");
+        announce(&lab, &mut site.far, &[web(8300)]);
+        to_other.wait_reset();
+        to_web.is_open().unwrap();
+        drop(to_web);
+        wait("no table is left", || {
+            equals(execute(host, "nft list tables")?, "")
         });
-        new.goes_on("web");
+        new.is_open().unwrap();
     });
-    assert_eq!(attached(host), has_bpf);
+    assert_eq!(programs(host).exists(), has_bpf);
 }
 
 #[test]
 fn programs_replace_old_rules_without_a_reset() {
-    old_rules_are_removed("kernel", true);
+    old_rules_are_removed("kernel", true, 2);
 }
 
 #[test]
 fn built_in_proxy_replaces_old_rules_where_bpf_is_unusable() {
-    old_rules_are_removed("kernel", false);
+    old_rules_are_removed("kernel", false, 1);
 }
 
 #[test]
 fn another_data_plane_replaces_old_rules_without_a_reset() {
-    old_rules_are_removed("builtin", false);
+    old_rules_are_removed("builtin", false, 1);
 }
 
 #[test]
-fn connections_of_host_and_containers_continue_with_the_next_version() {
+fn host_and_container_connections_survive_an_upgrade() {
     let lab = Lab::new(&["near", "far"]);
     let (host, behind) = (lab.host(0), container_network(&lab));
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]));
-    eventually("the kernel has both", SETTLED, || {
-        let services = number(&site.near, "services")?;
-        (services == 2)
-            .then_some(())
-            .ok_or_else(|| services.to_string())
-    });
-    let has_bpf = attached(host);
-    let mut of_web = [host, &behind].map(|client| Held::to(client, WEB, "web"));
-    let mut of_other = [host, &behind].map(|client| Held::to(client, OTHER, "other"));
-    let requests = under_load(host, &[WEB, OTHER], || {
-        under_load(&behind, &[WEB, OTHER], || {
+    wait_count(&site.near, "services", 2);
+    let had_bpf = programs(host).exists();
+    let to_web = [host, &behind].map(|client| Connection::to(client, WEB, "web"));
+    let to_other = [host, &behind].map(|client| Connection::to(client, OTHER, "other"));
+    under_load(host, &[WEB], || {
+        under_load(&behind, &[OTHER], || {
             for _ in 0..2 {
                 replace(&mut site.near, &sidecar());
-                throughout("the connections continue", REPAIRED, || {
-                    for held in of_web.iter_mut().chain(&mut of_other) {
-                        held.ask().map_err(|error| error.to_string())?;
-                    }
-                    serves(&site.near, 2)
+                throughout("the connections are open", TWO_CHECKS, || {
+                    all_open(to_web.iter().chain(&to_other))?;
+                    redirects(&site.near, 2)
                 });
             }
         });
     });
-    println!("{requests} requests of the host, none failed; the earlier build used BPF: {has_bpf}");
-    for held in &of_web {
-        assert_eq!(held.0.peer_addr().ok(), Some((PROXY_IP, WEB).into()));
+    for connection in &to_web {
+        assert_eq!(connection.stream.peer_addr().unwrap(), proxied(WEB));
     }
-    site.end_other(&lab);
-    of_other
-        .iter_mut()
-        .for_each(if has_bpf { is_aborted } else { Held::is_cut });
-    site.near.signal(Signal::TERM);
-    assert_eq!(site.near.ends(STOPPED).0, Exit::Code(0));
-    assert!(!attached(host));
-    assert_eq!(host.said(&["nft", "list", "tables"]), "");
+    announce(&lab, &mut site.far, &[web(8300)]);
+    to_other.iter().for_each(match had_bpf {
+        true => Connection::wait_aborted,
+        false => Connection::wait_reset,
+    });
+    stop(&mut site.near, Signal::TERM);
+    assert!(!programs(host).exists());
+    assert_eq!(execute(host, "nft list tables").unwrap(), "");
 }

@@ -1,12 +1,5 @@
 //! Test cases: more than a hundred requests with and without bodies, with different targets, headers and responses.
 
-/// A request as sent.
-pub(super) struct Case {
-    pub(super) name: String,
-    pub(super) method: &'static str,
-    pub(super) request: Vec<u8>,
-}
-
 const METHODS: [&str; 12] = [
     "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "PROPFIND", "M-SEARCH",
     "QUERY", "get",
@@ -178,7 +171,7 @@ const FIELDS: [&str; 92] = [
 ];
 
 /// Paths that select the origin's response; see `origin`.
-const ANSWERS: [&str; 24] = [
+const RESPONSES: [&str; 24] = [
     "/answer/200",
     "/answer/201",
     "/answer/204",
@@ -243,47 +236,32 @@ const OTHERS: [(&str, &str); 16] = [
     ),
 ];
 
-/// All requests.
-pub(super) fn all() -> Vec<Case> {
-    let mut cases = Vec::new();
-    let mut add = |name: String, method, request: String| {
-        cases.push(Case {
-            name,
-            method,
-            request: request.into_bytes(),
-        });
-    };
+/// Name and text of all requests.
+pub(super) fn all() -> Vec<(String, String)> {
+    let plain =
+        |method: &str, target: &str| format!("{method} {target} HTTP/1.1\r\nHost: w\r\n\r\n");
+    let mut cases = Vec::from(OTHERS.map(|(name, request)| (name.to_owned(), request.to_owned())));
+    cases.push(("OPTIONS *".to_owned(), plain("OPTIONS", "*")));
+    cases.push(("two at once".to_owned(), plain("GET", "/a").repeat(2)));
+    cases.extend(TARGETS.map(|target| (format!("target {target}"), plain("GET", target))));
     for method in METHODS {
-        for (what, body) in BODIES {
+        for (kind, body) in BODIES {
             let request = format!("{method} / HTTP/1.1\r\nHost: w\r\n{body}");
-            add(format!("{method} with {what}"), method, request);
+            cases.push((format!("{method} with {kind}"), request));
         }
-        let request = format!("{method} /answer/200 HTTP/1.1\r\nHost: w\r\n\r\n");
-        add(format!("{method}, answered plainly"), method, request);
+        cases.push((format!("{method} plain"), plain(method, "/answer/200")));
     }
-    for target in TARGETS {
-        let request = format!("GET {target} HTTP/1.1\r\nHost: w\r\n\r\n");
-        add(format!("target {target}"), "GET", request);
-    }
-    let request = "OPTIONS * HTTP/1.1\r\nHost: w\r\n\r\n".to_owned();
-    add("OPTIONS *".to_owned(), "OPTIONS", request);
     for field in FIELDS {
         let line = if field.is_empty() { "" } else { "\r\n" };
         let request = format!("GET / HTTP/1.1\r\nHost: w\r\n{field}{line}\r\n");
-        add(format!("field {}", field.escape_debug()), "GET", request);
+        cases.push((format!("field {}", field.escape_debug()), request));
     }
-    for target in ANSWERS {
+    for target in RESPONSES {
         for method in ["GET", "HEAD"] {
-            let request = format!("{method} {target} HTTP/1.1\r\nHost: w\r\n\r\n");
-            add(format!("{method} {target}"), method, request);
+            cases.push((format!("{method} {target}"), plain(method, target)));
         }
         let request = format!("GET {target} HTTP/1.0\r\nHost: w\r\n\r\n");
-        add(format!("HTTP/1.0 {target}"), "GET", request);
+        cases.push((format!("HTTP/1.0 {target}"), request));
     }
-    for (name, request) in OTHERS {
-        add(name.to_owned(), "GET", request.to_owned());
-    }
-    let twice = "GET /a HTTP/1.1\r\nHost: w\r\n\r\n".repeat(2);
-    add("two at once".to_owned(), "GET", twice);
     cases
 }

@@ -1,16 +1,13 @@
 //! An unpublished port in a cluster with an agent of another build. `tests/compatibility` runs this test with a released
 //! build. Otherwise both builds are the same.
 
-use blackbox::{AgentBuilder, Lab, Route, eventually, protocols::Protocol, sidecar};
+use blackbox::{Route, sidecar};
 
-use super::{
-    SETTLED, engines, open, run_with_both_kinds_of_port, served_by, service_port, succeeds,
-    with_docker,
-};
+use super::*;
 use crate::upgrade::{before, replace, settings};
 
 #[test]
-fn an_earlier_build_routes_the_published_port_and_passes_the_other_one_on() {
+fn earlier_build_routes_published_and_relays_private_ports() {
     let lab = Lab::new(&["dock", "earlier", "late"]);
     let (dock, late) = (lab.host(0), lab.host(2));
     let [engine] = engines(&lab);
@@ -23,17 +20,13 @@ fn an_earlier_build_routes_the_published_port_and_passes_the_other_one_on() {
     let _dock = with_docker(agent(0, 1), &engine).start();
     let mut earlier = agent(1, 0).program(&before()).start();
     run_with_both_kinds_of_port(&engine);
-    eventually("the published port is routed", SETTLED, || {
+    wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
-    let has_tunnels = settings(&before())
-        .iter()
-        .any(|(name, _)| name == "SIDECAR_PRIVATE");
-    if !has_tunnels {
-        assert_eq!(
-            earlier.host.route(service_port(0, Protocol::Database)),
-            Route::Closed
-        );
+    let settings = settings(&before());
+    if !settings.iter().any(|(name, _)| name == "SIDECAR_PRIVATE") {
+        let unpublished = service_port(0, Protocol::Database);
+        assert_eq!(earlier.host.route(unpublished), Route::Closed);
     }
 
     // The late host can get the record only from the earlier build.
@@ -43,26 +36,18 @@ fn an_earlier_build_routes_the_published_port_and_passes_the_other_one_on() {
     );
     late.said(&["nft", &apart]);
     let joined = agent(2, 1).start();
-    eventually("the late host knows the unpublished port", SETTLED, || {
-        let record = joined
-            .api("/api/services/both.json")
-            .map_err(|error| error.to_string())?;
-        record
-            .body
-            .contains("PrivatePorts")
-            .then_some(())
-            .ok_or(record.body)
+    wait("the late host knows the unpublished port", || {
+        contains(
+            document(&joined, "/api/services/both.json")?,
+            "PrivatePorts",
+        )
     });
     late.said(&["nft", "delete table inet apart"]);
-    eventually("the late host has a tunnel", SETTLED, || {
-        open(late, 0, Protocol::Database)
-    });
+    wait_session(late, 0, Protocol::Database);
 
     replace(&mut earlier, &sidecar());
-    eventually("the upgraded host has a tunnel", SETTLED, || {
-        open(&earlier.host, 0, Protocol::Database)
-    });
-    eventually("all hosts route the published port", SETTLED, || {
+    wait_session(&earlier.host, 0, Protocol::Database);
+    wait("all hosts route the published port", || {
         served_by(lab.hosts(), &["both"])
     });
 }

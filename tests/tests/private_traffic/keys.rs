@@ -2,24 +2,15 @@
 
 use std::io::{ErrorKind, Read as _};
 
-use blackbox::{
-    AgentBuilder, GOSSIP_PORT, Host, Lab, LegacyPeer, Network, Route, Timing, eventually,
-    protocols::Protocol,
-};
+use blackbox::{GOSSIP_PORT, LegacyPeer, Network, Route, Timing};
 use rustix::process::Signal;
 
-use super::{
-    HELLO, HTTP_TEXT, NO_TEXT, PLAIN_TEXTS, SETTLED, Sessions, change_key, command,
-    connections_open_at_once, engines, open, run_with_both_kinds_of_port, serve, served_by,
-    service_port, stop, targets, with_docker,
-};
-use crate::join_token::{join_token, private};
+use super::*;
+use crate::join_token::private;
 
 fn use_all_protocols(client: &Host, server: usize) {
     for protocol in Protocol::ALL {
-        eventually("a session", SETTLED, || {
-            open(client, server, protocol)?.close()
-        });
+        wait("a session", || open(client, server, protocol)?.close());
     }
 }
 
@@ -45,8 +36,8 @@ fn published_ports_use_tunnels_if_either_host_is_private() {
     // The control: between the other hosts, a recording finds every text.
     let recording = lab.record(PLAIN_TEXTS);
     use_all_protocols(lab.host(2), 1);
-    let found = recording.found();
-    assert_eq!(found.len(), PLAIN_TEXTS.len(), "{found:?}");
+    let plain = recording.found();
+    assert_eq!(plain.len(), PLAIN_TEXTS.len(), "{plain:?}");
 }
 
 #[test]
@@ -59,8 +50,7 @@ fn proxy_gets_a_new_key_before_its_restarted_agent_routes() {
         .env("SIDECAR_PRIVATE", "true")
         .start();
     let mut restarting = private(&lab, 1, &token).start();
-    let connect = || open(lab.host(1), 0, Protocol::Database)?.close();
-    eventually("a session", SETTLED, connect);
+    wait_session(lab.host(1), 0, Protocol::Database);
 
     // A host without instances waits some seconds for its peers before it routes.
     stop(&mut restarting, Signal::USR1);
@@ -85,20 +75,17 @@ fn strangers_and_expelled_hosts_get_no_connection() {
 
     let port = format!("{}:{GOSSIP_PORT}", lab.host(0).ip);
     let handshake = stranger.run(&["openssl", "s_client", "-tls1_3", "-connect", &port]);
-    let text = String::from_utf8_lossy(&[handshake.stdout, handshake.stderr].concat()).into_owned();
+    let has_no_cipher = String::from_utf8_lossy(&handshake.stdout).contains("Cipher is (NONE)");
     assert!(
-        !handshake.status.success() && text.contains("Cipher is (NONE)"),
-        "{text}"
+        !handshake.status.success() && has_no_cipher,
+        "{handshake:?}"
     );
 
-    let established = [(expelled, 0), (stays, 2)].map(|(client, server)| {
-        eventually("a session", SETTLED, || {
-            open(client, server, Protocol::Database)
-        })
-    });
+    let established = [(expelled, 0), (stays, 2)]
+        .map(|(client, server)| wait_session(client, server, Protocol::Database));
     // Without its agent, the proxy of this host keeps its routes and the old key.
     agents[2].kill();
-    eventually("the host is away", SETTLED, || {
+    wait("the host is away", || {
         agents[0].expect_members(&["server", "stays"])
     });
     let mut control = open(expelled, 0, Protocol::Database).expect("the old key is still valid");
@@ -118,7 +105,7 @@ fn strangers_and_expelled_hosts_get_no_connection() {
 }
 
 #[test]
-fn without_a_key_an_unpublished_port_serves_only_its_own_host() {
+fn unpublished_port_serves_only_its_own_host_without_a_key() {
     let lab = Lab::new(&["dock", "other", "go"]);
     let (dock, other) = (lab.host(0), lab.host(1));
     let [engine] = engines(&lab);
@@ -127,39 +114,30 @@ fn without_a_key_an_unpublished_port_serves_only_its_own_host() {
         AgentBuilder::new(&lab, 1).start(),
     ];
     let go = LegacyPeer::start(Network::Host(lab.host(2).clone()), "lab", Timing::GO);
-    eventually("Go Sidecar joins", SETTLED, || {
+    wait("Go Sidecar joins", || {
         go.join((dock.ip, GOSSIP_PORT).into())
     });
     run_with_both_kinds_of_port(&engine);
 
     let recording = lab.record(PLAIN_TEXTS);
-    eventually("the published port is routed", SETTLED, || {
+    wait("the published port is routed", || {
         served_by(&lab.hosts()[..2], &["both"])
     });
-    eventually("its own host routes the other port", SETTLED, || {
-        open(dock, 0, Protocol::Database)
-    });
+    wait_session(dock, 0, Protocol::Database);
     let unpublished = service_port(0, Protocol::Database);
     assert_eq!(other.route(unpublished), Route::Closed);
     assert_eq!(recording.found(), [HTTP_TEXT]);
-    eventually("explain names the remedy", SETTLED, || {
-        let (_, text) = command(other, &format!("explain {unpublished}"));
-        text.contains("sidecar join-token")
-            .then_some(())
-            .ok_or(text)
+    wait("explain names the remedy", || {
+        let (_, explanation) = cli(other, &format!("explain {unpublished}"));
+        contains(explanation, "sidecar join-token")
     });
 
-    let id = &agents[0].instances("both").expect("it responds")[0].id;
-    let record = eventually("Go Sidecar has the instance", SETTLED, || {
+    let id = &agents[0].instances("both").unwrap()[0].id;
+    let record = wait("Go Sidecar has the instance", || {
         go.record("dock", id).ok_or_else(|| "no record".to_owned())
     });
-    let ports = record.ports.iter().flatten();
-    let ports: Vec<_> = ports
-        .map(|port| (port.ip.clone(), port.port, port.service_port))
-        .collect();
-    let published = engine.published_port("both");
-    assert_eq!(
-        ports,
-        [(dock.ip.to_string(), published.into(), HELLO.into())]
-    );
+    let ports = record.ports.into_iter().flatten();
+    let ports = Vec::from_iter(ports.map(|port| (port.ip, port.port, port.service_port)));
+    let published = engine.published_port("both").into();
+    assert_eq!(ports, [(dock.ip.to_string(), published, HELLO.into())]);
 }
