@@ -84,10 +84,10 @@ impl Haproxy {
         let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         numbers
             .filter(|number: &i32| {
-                let read = |name: &str| fs::read(format!("/proc/{number}/{name}"));
-                let name = read("comm").unwrap_or_default();
-                let arguments = read("cmdline").unwrap_or_default();
-                name.starts_with(b"haproxy") && String::from_utf8_lossy(&arguments).contains(&dir)
+                let read = |name: &str| {
+                    fs::read_to_string(format!("/proc/{number}/{name}")).unwrap_or_default()
+                };
+                read("comm").starts_with("haproxy") && read("cmdline").contains(&dir)
             })
             .collect()
     }

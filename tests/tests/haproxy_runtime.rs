@@ -376,7 +376,7 @@ fn more_ports_or_pools_take_one_seamless_reload() {
     let assert_serving = || {
         serves(host, WEB, "web")
             .and_then(|()| ping(&stream))
-            .unwrap()
+            .unwrap();
     };
     wait_count(&agent, "reloads", 1);
 

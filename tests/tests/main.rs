@@ -3,6 +3,7 @@
 //! All modules are one test binary, so that it is linked once and its tests wait in parallel.
 
 #![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used, reason = "fixtures fail like their tests")]
 
 mod acceptance;
 mod agents_meet_through_serf;

@@ -75,7 +75,7 @@ fn programs_are_attached_to_a_recreated_control_group() {
     let remove = || {
         wait("the group is removed", || {
             fs::remove_dir(&group).map_err(describe)
-        })
+        });
     };
     // A connection to the built-in proxy has the bind address as its source.
     let client = format!(

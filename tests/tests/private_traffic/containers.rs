@@ -176,7 +176,7 @@ fn large_messages_arrive_unchanged(client: &Host) {
     let socket = udp_socket(client, 0, SETTLED);
     let to = proxied(service_port(SERVER, Protocol::Udp));
     for length in [0, 1, 1473, 60_000] {
-        socket.send_to(rows[..length].as_bytes(), to).unwrap();
+        socket.send_to(&rows.as_bytes()[..length], to).unwrap();
         let is_same = receive(&socket).map(|(echo, _)| echo == rows[..length]);
         assert_eq!(is_same, Ok(true), "{length} bytes");
     }
