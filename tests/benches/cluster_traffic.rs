@@ -96,7 +96,7 @@ mod figures {
 
     /// Bytes that a host has received and sent, from other hosts and to them.
     fn network_bytes(agent: &Agent) -> u64 {
-        let devices = agent.host.said(&["cat", "/proc/net/dev"]);
+        let devices = agent.host.output(&["cat", "/proc/net/dev"]);
         let (_, counters) = devices.split_once("eth0:").unwrap();
         let counters = counters.split_whitespace().take(9).step_by(8);
         counters.map(|bytes| bytes.parse::<u64>().unwrap()).sum()
@@ -105,7 +105,7 @@ mod figures {
     /// All namespaces share one table of neighbours, which has room for 1,024 entries apart from permanent ones.
     fn introduce_hosts(lab: &Lab) {
         let commands = String::from_iter(lab.hosts().iter().map(|host| {
-            let link = host.said(&["ip", "-brief", "link", "show", "eth0"]);
+            let link = host.output(&["ip", "-brief", "link", "show", "eth0"]);
             let address = link.split_whitespace().nth(2).unwrap();
             format!(
                 "neighbour replace {} lladdr {address} dev eth0 nud permanent\n",
@@ -114,7 +114,7 @@ mod figures {
         }));
         let file = lab.write("neighbours", &commands).display().to_string();
         for host in lab.hosts() {
-            host.said(&["ip", "-batch", &file]);
+            host.output(&["ip", "-batch", &file]);
         }
     }
 
@@ -124,7 +124,7 @@ mod figures {
         introduce_hosts(&lab);
         let shop = Shop::start(&lab, PROGRAMS, 0);
         let agent = &shop.agents[0];
-        agent.host.said(&["nft", "delete table inet firewall"]);
+        agent.host.output(&["nft", "delete table inet firewall"]);
         let browser = Browser::start(&lab, 1);
         let measure = || {
             let (began, time, bytes) =

@@ -190,7 +190,7 @@ impl Host {
     ///
     /// # Panics
     /// When it is not installed.
-    pub fn try_said(&self, command: &[&str]) -> Result<String, String> {
+    pub fn try_output(&self, command: &[&str]) -> Result<String, String> {
         let output = self.run(command);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() {
@@ -204,8 +204,8 @@ impl Host {
     ///
     /// # Panics
     /// When it fails or is not installed.
-    pub fn said(&self, command: &[&str]) -> String {
-        self.try_said(command)
+    pub fn output(&self, command: &[&str]) -> String {
+        self.try_output(command)
             .unwrap_or_else(|stderr| panic!("`{}` failed: {stderr}", command.join(" ")))
     }
 

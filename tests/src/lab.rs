@@ -223,7 +223,7 @@ impl Lab {
     pub fn change_address(&self, number: usize, to: Ipv4Addr, prefix: u8) {
         let host = self.host(number);
         // The kernel removes the route with the address.
-        let gateway = host.said(&["ip", "-4", "route", "show", "default"]);
+        let gateway = host.output(&["ip", "-4", "route", "show", "default"]);
         ip(&host.namespace, "-4 addr flush dev eth0");
         add_address(&host.namespace, "eth0", to.into(), prefix);
         if let Some((route, _)) = gateway.split_once(" dev ") {
@@ -258,7 +258,7 @@ impl Lab {
         run(&inner, &["addr", "add", &format!("{ip}/24"), "dev", "eth0"]);
         run(&inner, &["link", "set", "eth0", "up"]);
         run(&inner, &["route", "add", "default", "via", &gateway]);
-        host.said(&["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
+        host.output(&["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
         let behind = Host::new("behind", &[ip.into()], namespace);
         if let Some(group) = host.group.get() {
             // Its programs run on the host.
@@ -326,7 +326,7 @@ impl Lab {
              iifname != \"eth0\" accept; ct direction reply accept; \
              meta l4proto {{ tcp, udp }} th dport {port} accept; drop; }}; }}"
         );
-        self.host(number).said(&["nft", &rules]);
+        self.host(number).output(&["nft", &rules]);
     }
 
     /// Starts to search all packets between the hosts for these texts.

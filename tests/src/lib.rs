@@ -67,8 +67,7 @@ pub use json::Json;
 pub use kubernetes::{Backup, Cut, Fault, KubeApi, KubePod, manifest};
 pub use lab::Lab;
 pub use legacy::{
-    Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Network,
-    Timing,
+    Judgement, LegacyExecutor, LegacyPeer, LegacyPort, LegacyReceiver, LegacyRecord, Timing,
 };
 pub use load::{under_load, under_load_of};
 pub use process::{Exit, Process};

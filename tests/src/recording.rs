@@ -68,7 +68,7 @@ impl Recording {
     /// # Panics
     /// When the recording is empty or incomplete.
     pub fn found(mut self) -> Vec<&'static str> {
-        let socket = self.bridge.said(&["ss", "--packet", "--memory", "--all"]);
+        let socket = self.bridge.output(&["ss", "--packet", "--memory", "--all"]);
         assert!(socket.contains(",d0)"), "packets were dropped: {socket}");
         self.is_over.store(true, Ordering::Relaxed);
         let search = self.search.take().and_then(|search| search.join().ok());

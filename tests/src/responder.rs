@@ -105,7 +105,7 @@ impl Responder {
     }
 
     /// Times of the requests for `path`, oldest first.
-    pub fn asked(&self, path: &str) -> Vec<Instant> {
+    pub fn request_times(&self, path: &str) -> Vec<Instant> {
         let times = lock(&self.script).requests.get(path).cloned();
         times.unwrap_or_default()
     }

@@ -53,7 +53,7 @@ impl Serf {
     /// # Panics
     /// When the command fails.
     pub fn command(&self, arguments: &[&str]) {
-        self.host.said(&[&["serf"], arguments].concat());
+        self.host.output(&[&["serf"], arguments].concat());
     }
 
     /// Checks that each of these members has one of `states`: `alive`, `left` or `failed`. It reads the log, because

@@ -155,7 +155,7 @@ impl<'lab> Shop<'lab> {
                 }
                 None => {
                     let (host, command) = (self.lab.host(caller.host), [self.caller].into_iter());
-                    let output = host.said(&Vec::from_iter(command.chain(arguments.split(' '))));
+                    let output = host.output(&Vec::from_iter(command.chain(arguments.split(' '))));
                     ("host", host.name.clone(), output)
                 }
             };

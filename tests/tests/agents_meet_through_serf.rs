@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use blackbox::{Agent, Lab, Serf, Status, eventually};
 
-use crate::toolkit::{SETTLED, equal, metric, on_all, service};
+use crate::{
+    check::{SETTLED, equals, metric},
+    cluster_fixtures::{on_all, service},
+};
 
 const NAMES: [&str; 4] = ["alpha", "beta", "gamma", "serf"];
 const SERF: usize = 3;
@@ -45,7 +48,7 @@ fn agents_seeded_by_serf_exchange_services_at_once() {
     for host in 0..SERF {
         // The next agent must miss all gossip about the existing records.
         on_all("every record has been sent", &agents, |agent| {
-            equal(metric(agent, "sidecar_gossip_record_queue")?, 0.0)
+            equals(metric(agent, "sidecar_gossip_record_queue")?, 0.0)
         });
         agents.push(agent(&lab, host));
         expect_introduction(&agents);

@@ -9,8 +9,9 @@ use std::{
 use blackbox::{API_PORT, Agent, AgentBuilder, Host, Lab, Request, Response, eventually};
 use serde_json::json;
 
-use crate::toolkit::{
-    SETTLED, assert_contains, contains, document, equal, own_id, run, run_until, service,
+use crate::{
+    check::{SETTLED, equals},
+    cluster_fixtures::{assert_contains, contains, document, own_id, run, run_until, service},
 };
 
 const NAMES: [&str; 2] = ["alpha", "beta"];
@@ -63,7 +64,7 @@ fn remote_drain_needs_token_from_file() {
 
     lab.write("tokens", OTHER_TOKEN);
     eventually("the new token is accepted", FILE_SEEN, || {
-        equal(send_remote(&lab, &drain, OTHER_TOKEN).status, 202)
+        equals(send_remote(&lab, &drain, OTHER_TOKEN).status, 202)
     });
     let rejected = send_remote(&lab, &drain, TOKEN);
     assert_eq!(rejected.status, 403);
@@ -178,14 +179,14 @@ fn api_serves_tls_and_reloads_certificate() {
     });
     let url = format!("https://{}:{API_PORT}", alpha.ip);
     let curl = format!("curl -sSf --noproxy '*' --cacert {trusted} {url}/api/v2/routes");
-    let fetch = || beta.try_said(&["sh", "-c", &curl]);
+    let fetch = || beta.try_output(&["sh", "-c", &curl]);
     let issue = format!(
         "openssl req -x509 -days 2 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -subj /CN=elsewhere \
          -addext subjectAltName=IP:{} -addext basicConstraints=critical,CA:FALSE -keyout {key} -out {certificate}",
         alpha.ip
     );
     for goal in ["the certificate is loaded", "its renewal is loaded"] {
-        alpha.said(&Vec::from_iter(issue.split(' ')));
+        alpha.output(&Vec::from_iter(issue.split(' ')));
         fs::copy(&certificate, &trusted).unwrap();
         eventually(goal, FILE_SEEN, fetch);
     }

@@ -6,7 +6,10 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use blackbox::{Agent, AgentBuilder, Answer, Json, Lab, Request, Responder, Response, project};
 use serde_json::{Value, json};
 
-use crate::toolkit::{SETTLED, document, equal, items, on_all};
+use crate::{
+    check::{SETTLED, equals},
+    cluster_fixtures::{document, items, on_all},
+};
 
 const NAMES: [&str; 3] = ["web-01", "web-02", "web-03"];
 
@@ -33,7 +36,7 @@ fn recorded_cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
         agent.expect_members(&NAMES)?;
         let counts = &document(agent, "overview")?["instances"];
         let counts = json!([counts["alive"], counts["unhealthy"]]);
-        equal(counts, json!([total - 1, 1]))
+        equals(counts, json!([total - 1, 1]))
     });
     (checks, agents)
 }

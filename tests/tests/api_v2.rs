@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use blackbox::{Agent, AgentBuilder, EventStream, Lab, Status};
 use serde_json::json;
 
-use crate::toolkit::{document, items, on_all, own_id, post, service};
+use crate::cluster_fixtures::{document, items, on_all, own_id, post, service};
 
 const NAMES: [&str; 2] = ["a", "b"];
 const AT_ONCE: Duration = Duration::from_secs(2);

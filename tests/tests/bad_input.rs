@@ -9,7 +9,10 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{SETTLED, await_lines, responds};
+use crate::{
+    check::{SETTLED, serves},
+    source_fixtures::await_lines,
+};
 
 /// Time in which a log line must not repeat. It covers several checks, scans and retries.
 const WATCHED: Duration = Duration::from_secs(8);
@@ -30,7 +33,7 @@ fn good() -> Value {
 fn good_is_reached(agents: &[&Agent]) -> Result<(), String> {
     agents
         .iter()
-        .try_for_each(|agent| responds(&agent.host, 9700, "solo"))
+        .try_for_each(|agent| serves(&agent.host, 9700, "solo"))
 }
 
 #[test]

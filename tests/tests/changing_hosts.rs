@@ -9,9 +9,11 @@ use std::{
 use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, Status, eventually, require, sidecar};
 use serde_json::Value;
 
-use crate::toolkit::{
-    PORT, SETTLED, assert_contains, document, ensure, expect_endpoints, metric, on_all, run,
-    service, steadily, stop,
+use crate::{
+    check::{SETTLED, ensure, metric},
+    cluster_fixtures::{
+        PORT, assert_contains, document, expect_endpoints, on_all, run, service, steadily, stop,
+    },
 };
 
 const SERVICE_PORT: u16 = 9500;
@@ -94,7 +96,7 @@ fn member_takes_the_new_name_of_its_host() {
     for agent in &agents {
         let namespace = format!("--uts=/proc/{}/ns/uts", agent.pid());
         let rename = ["nsenter", &namespace, "busybox", "hostname", "web-7"];
-        agent.host.said(&rename);
+        agent.host.output(&rename);
     }
     let renamed = Route::Answer("image".to_owned());
     on_all("only the unconfigured name changes", &agents, |agent| {
@@ -111,7 +113,7 @@ fn hosts_without_a_path_report_and_avoid_each_other() {
     let agents = [0, 1, 2].map(|host| agent(&lab, host, 2).start());
     await_cluster(&agents);
     let (left, right) = (lab.host(0), lab.host(1).ip.to_string());
-    left.said(&["ip", "route", "add", "blackhole", &right]);
+    left.output(&["ip", "route", "add", "blackhole", &right]);
     for (agent, other) in agents.iter().zip(["right", "left"]) {
         let own = &*agent.host.name;
         eventually("the other host is avoided", SETTLED, || {
@@ -122,7 +124,7 @@ fn hosts_without_a_path_report_and_avoid_each_other() {
             assert_contains(&run(&agent.host, line).stdout, &[&problem]);
         }
     }
-    left.said(&["ip", "route", "del", "blackhole", &right]);
+    left.output(&["ip", "route", "del", "blackhole", &right]);
     await_cluster(&agents);
 }
 
@@ -130,7 +132,7 @@ fn hosts_without_a_path_report_and_avoid_each_other() {
 fn agent_counts_dropped_lines_while_the_log_reader_hangs() {
     let lab = Lab::new(&["alone"]);
     let path = lab.dir().join("pipe").display().to_string();
-    lab.host(0).said(&["mkfifo", &path]);
+    lab.host(0).output(&["mkfifo", &path]);
     let pipe = File::options().read(true).write(true).open(&path).unwrap();
     // Each service that finds its port taken is a warning.
     let names = Vec::from_iter((0..1200).map(|number| format!("{number:x>200}")));

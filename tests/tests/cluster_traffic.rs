@@ -8,7 +8,10 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::toolkit::{assert_contains, document, ensure, equal, go_sidecar, items, run, stop};
+use crate::{
+    check::{ensure, equals},
+    cluster_fixtures::{assert_contains, document, go_sidecar, items, run, stop},
+};
 
 const PROGRAMS: [&str; 2] = [
     env!("CARGO_BIN_EXE_lab-backend"),
@@ -124,13 +127,13 @@ fn lists_idle_callers_and_hosts_without_figures() {
         let explanation = run_json(&server, "explain db")?;
         let callers = &explanation["traffic"]["services"][0]["callers"];
         let pool = json!([{"kind": "host", "name": "client", "total": 0, "per_second": 0.0, "errors": 0, "open": 1}]);
-        equal(callers, &pool)
+        equals(callers, &pool)
     });
 
     let rule = format!(
         "table inet closed {{ chain input {{ type filter hook input priority 0; tcp dport {GOSSIP_PORT} drop; }}; }}"
     );
-    host.said(&["nft", &rule]);
+    host.output(&["nft", &rule]);
     let explanation = run(&server.host, "explain db").stdout;
     let notes = [
         "db: no calls at its ServicePorts in the last hour",
@@ -155,7 +158,7 @@ fn top_follows_keys_and_restores_the_terminal() {
             TERM=xterm script -qfc '{session}' {screen}",
         screen = screen.display()
     );
-    let output = lab.host(0).said(&["sh", "-c", &typing]);
+    let output = lab.host(0).output(&["sh", "-c", &typing]);
     assert_contains(&output, &["last 10m on 1 of 1 hosts, by errors"]);
     let (before, after) = output.split_once("\u{1b}[?1049l").expect(&output);
     let modes = before.lines().next().expect("the modes");

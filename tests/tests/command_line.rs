@@ -10,9 +10,12 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::toolkit::{
-    PORT, Run, SETTLED, assert_contains, checked_service, command, contains, equal, items, on_all,
-    own_id, run, run_until, service, set_services,
+use crate::{
+    check::{SETTLED, equals},
+    cluster_fixtures::{
+        PORT, Run, assert_contains, checked_service, command, contains, items, on_all, own_id, run,
+        run_until, service, set_services,
+    },
 };
 
 const NAMES: [&str; 2] = ["alpha", "beta"];
@@ -320,14 +323,14 @@ fn doctor_prints_firewall_rule_for_containers() {
         .services(&[service("web", 10080)])
         .env("DOCKER_URL", &engine.url())
         .start();
-    let interfaces = || host.said(&["ip", "-oneline", "link"]).lines().count();
+    let interfaces = || host.output(&["ip", "-oneline", "link"]).lines().count();
     let interfaces_before = interfaces();
     let open = "✓ firewall containers on this host reach services at 192.168.168.168";
     run_until(host, "doctor", 0, &[open]);
     let close = "iptables -A INPUT -i lo -j ACCEPT
                  iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
                  iptables -P INPUT DROP";
-    host.said(&["sh", "-ec", close]);
+    host.output(&["sh", "-ec", close]);
     let rule = "iptables -I INPUT -s 172.17.0.0/16 -d 192.168.168.168 -j ACCEPT";
     let closed = format!(
         "! firewall containers in 172.17.0.0/16 cannot connect to services at 192.168.168.168: the firewall of this \
@@ -336,10 +339,10 @@ fn doctor_prints_firewall_rule_for_containers() {
     run_until(host, "doctor", 0, &[&closed]);
     let hint = "its firewall may drop their packets → sidecar doctor";
     run(host, "explain web").prints(0, &[hint]);
-    host.said(&["sh", "-c", rule]);
+    host.output(&["sh", "-c", rule]);
     run_until(host, "doctor", 0, &[open]);
     eventually("the interfaces of the probes are gone", SETTLED, || {
-        equal(interfaces(), interfaces_before)
+        equals(interfaces(), interfaces_before)
     });
 }
 

@@ -75,7 +75,8 @@ fn shells_complete_commands_files_and_names() {
         // On a busy machine the agent may answer too late for a completion.
         eventually(shell[0], SETTLED, || {
             let typed = lab.write("typed", "");
-            lab.host(0).try_said(&[&env[..], &typist, shell].concat())?;
+            lab.host(0)
+                .try_output(&[&env[..], &typist, shell].concat())?;
             let typed = fs::read_to_string(typed).expect("the file exists");
             (typed == expected).then_some(()).ok_or(typed)
         });

@@ -5,7 +5,7 @@ use std::{fs, net::Ipv4Addr, time::Duration};
 
 use blackbox::{API_PORT, AgentBuilder, Exit, GOSSIP_PORT, Lab};
 
-use crate::observe::{has_lines, with_variables};
+use crate::source_fixtures::{has_lines, with_variables};
 
 const REFUSED: Duration = Duration::from_secs(5);
 

@@ -5,7 +5,7 @@ use std::{net::UdpSocket, time::Duration};
 use blackbox::{Agent, AgentBuilder, Lab};
 use rustix::process::Signal;
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 /// Time for one reply. A later one counts as lost.
 const REPLY: Duration = Duration::from_secs(2);

@@ -9,7 +9,10 @@ use std::{
 use blackbox::{AgentBuilder, Exit, Host, Lab, eventually, require, sidecar};
 use rustix::process::Signal;
 
-use crate::observe::{SETTLED, await_lines, ensure};
+use crate::{
+    check::{SETTLED, ensure},
+    source_fixtures::await_lines,
+};
 
 /// Default width of a terminal.
 const COLUMNS: usize = 80;
@@ -73,7 +76,7 @@ fn printed_commands_work_and_no_process_remains() {
     };
     require("curl");
     let run = |command: &str, change: &str| {
-        host.said(&["sh", "-c", command]);
+        host.output(&["sh", "-c", command]);
         await_lines(&demo, &[&format!("hello on {change}")]);
     };
     run(fail, "demo-2: Alive → Unhealthy … on all 3 hosts");

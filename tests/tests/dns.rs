@@ -7,7 +7,7 @@ use blackbox::{Agent, AgentBuilder, Answer, Host, Lab, require, sidecar};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 /// Port of the services in the tests.
 const REAL_PORT: u16 = 8300;
@@ -30,7 +30,7 @@ fn wait_record(host: &Host, server: &str, query: &str, record: &str) {
 fn with_files(host: &Host, files: &[(&Path, &str)], program: &str) -> Check<String> {
     let mount = |(file, at): &(&Path, &str)| format!("mount --bind {file:?} {at} && ");
     let script = String::from_iter(files.iter().map(mount)) + "exec " + program;
-    host.try_said(&["unshare", "--mount", "sh", "-c", &script])
+    host.try_output(&["unshare", "--mount", "sh", "-c", &script])
 }
 
 /// An agent with a DNS server on the first host.
@@ -98,7 +98,7 @@ fn program_reaches_a_service_by_name_and_port_name() {
 fn instances_of_a_private_host_resolve_to_the_proxy() {
     let lab = Lab::new(&["client", "server"]);
     let (host, _server) = (lab.host(0), respond(lab.host(1), REAL_PORT, "awesome"));
-    let key = host.said(&[&sidecar().display().to_string(), "keygen"]);
+    let key = host.output(&[&sidecar().display().to_string(), "keygen"]);
     let _agent = name_server(&lab)
         .env("SIDECAR_GOSSIP_KEY", key.trim())
         .start();
@@ -127,7 +127,7 @@ fn wildcard_server_answers_at_each_address_and_to_forwarders() {
     let agent = agent.env("SIDECAR_DNS_BIND", "0.0.0.0:53").start();
     let (client, ip) = (lab.host(1), agent.host.ip.to_string());
     // The path of a container: through its host to an address without any other route.
-    client.said(&["ip", "route", "add", SERVICES_IP, "via", &ip]);
+    client.output(&["ip", "route", "add", SERVICES_IP, "via", &ip]);
     let dnsmasq = format!(
         "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --user=root --no-resolv \
          --no-hosts --listen-address=127.0.0.1 --bind-interfaces --server=/sidecar/{ip}"
@@ -157,7 +157,7 @@ fn services_file_follows_changes_and_keeps_other_lines() {
     for (name, port) in [("awesome-svc", " 10080/tcp"), ("nginx-1-2", " 10081/tcp")] {
         wait("the file has the port", || contains(getent(name)?, port));
     }
-    let printed = host.said(&[&program, "services-file"]);
+    let printed = host.output(&[&program, "services-file"]);
     assert_eq!(
         fs::read_to_string(&file).unwrap(),
         foreign.to_owned() + &printed
@@ -241,5 +241,5 @@ fn systemd_resolved_finds_services_beside_a_global_name_server() {
     resolves("cart.service.sidecar", SERVICES_IP);
 
     stop(&mut agent, Signal::TERM);
-    assert!(!lab.host(0).said(&["ip", "link"]).contains("sidecar-dns"));
+    assert!(!lab.host(0).output(&["ip", "link"]).contains("sidecar-dns"));
 }

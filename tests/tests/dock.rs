@@ -3,7 +3,10 @@
 use blackbox::{Agent, AgentBuilder, Engine, Lab, Route, Status, eventually};
 use serde_json::Value;
 
-use crate::observe::{SETTLED, local, responds, with_variables};
+use crate::{
+    check::{SETTLED, serves},
+    source_fixtures::{local, with_variables},
+};
 
 /// Page of all containers.
 pub(crate) const PAGE: &str = "container";
@@ -55,7 +58,7 @@ impl Dock {
     /// Checks that a container responds at this service port of each host.
     pub(crate) fn served(&self, port: u16) -> Result<(), String> {
         let mut hosts = self.lab.hosts().iter();
-        hosts.try_for_each(|host| responds(host, port, PAGE))
+        hosts.try_for_each(|host| serves(host, port, PAGE))
     }
 
     pub(crate) fn await_served(&self, port: u16) {

@@ -7,8 +7,9 @@ use blackbox::{Status, eventually};
 use rustix::process::Signal;
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::{Dock, SERVE_UNTIL_EXIT, WEB},
-    observe::{SETTLED, ensure, eventually_by_command, has_parts, output_of},
+    source_fixtures::{eventually_by_command, has_parts, output_of},
 };
 
 /// Containers that start, and end, at the same time.

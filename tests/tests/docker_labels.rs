@@ -4,8 +4,9 @@ use blackbox::{IMAGE, Status, eventually};
 use serde_json::{Value, json};
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::{Dock, HTTP_CHECK, WEB},
-    observe::{SETTLED, assert_parts, document, ensure, has_parts, local, record},
+    source_fixtures::{assert_parts, document, has_parts, local, record},
 };
 
 /// Waits for the record of a service, and returns its ports as `IP:PORT/TYPE <- ServicePort`, sorted.

@@ -10,8 +10,9 @@ use blackbox::{
 use serde_json::json;
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::{Dock, HTTP_CHECK, SERVE_UNTIL_EXIT, WEB},
-    observe::{SETTLED, await_lines, ensure, has_parts, local, record},
+    source_fixtures::{await_lines, has_parts, local, record},
 };
 
 /// Timeout for changes that an event reports. They reach all hosts at once.

@@ -6,8 +6,9 @@ use blackbox::{Engine, Lab, Relay, Status, eventually, throughout};
 use rustix::process::Signal;
 
 use crate::{
+    check::SETTLED,
     dock::{Dock, PAGE, WEB},
-    observe::{SETTLED, assert_parts, await_source},
+    source_fixtures::{assert_parts, await_source},
 };
 
 /// Interval of the requests that check for unchanged routes. It avoids reuse of a client port: the container keeps its

@@ -3,8 +3,9 @@
 use blackbox::{Engine, Identity, Lab, Relay, Status, eventually};
 
 use crate::{
+    check::SETTLED,
     dock::{PAGE, WEB},
-    observe::{SETTLED, has_parts, local, with_variables},
+    source_fixtures::{has_parts, local, with_variables},
 };
 
 const TLS_URL: &str = "tcp://10.88.0.1:2376";
@@ -18,7 +19,7 @@ fn reaches_the_engine_by_socket_tcp_and_tls() {
     let lab = Lab::new(&["dock"]);
     let (host, directory) = (lab.host(0), lab.dir().display().to_string());
     Identity::make(lab.dir(), "10.88.0.1");
-    host.said(&["sh", "-c", CLIENT_FILES, &directory]);
+    host.output(&["sh", "-c", CLIENT_FILES, &directory]);
     // The engine runs in the lab's directory.
     let files = "--tlscacert=ca.crt --tlscert=server.crt --tlskey=server.key".split(' ');
     let options = Vec::from_iter(files.chain(["--tlsverify", "--host", TLS_URL]));

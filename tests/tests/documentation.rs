@@ -10,12 +10,15 @@ use std::{
 };
 
 use blackbox::{
-    Engine, IMAGE, Lab, LegacyPeer, Network, Page, Reader, Responder, Timing, eventually, require,
-    sidecar, stripped,
+    Engine, IMAGE, Lab, LegacyPeer, Page, Reader, Responder, Timing, eventually, require, sidecar,
+    stripped,
 };
 use serde_json::{Value, json};
 
-use crate::toolkit::{PORT, SETTLED, contains, ensure};
+use crate::{
+    check::{SETTLED, ensure},
+    cluster_fixtures::{PORT, contains},
+};
 
 /// Command blocks that these tests do not run: page, first line, and reason. If the reason names a test, that test
 /// covers the command.
@@ -267,7 +270,7 @@ fn migration_from_go_sidecar_works_as_shown() {
     require("haproxy");
     let lab = hosts(&["web-01", "web-02"]);
     let _services = Responder::on_each(&lab, PORT);
-    let mut go = LegacyPeer::start(Network::Host(lab.host(0).clone()), "default", Timing::GO);
+    let mut go = LegacyPeer::start(lab.host(0).clone(), "default", Timing::GO);
     go.offer_routed("3f2a9c0d77e1", "web", PORT, 10080);
     let mut reader = Reader::new(&lab);
     // Remains of Go Sidecar after its end: its address, and a running HAProxy.

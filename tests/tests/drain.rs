@@ -14,9 +14,12 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::toolkit::{
-    Check, PORT, SETTLED, assert_contains, checked_service, document, ensure, equal,
-    expect_endpoints, go_sidecar, on_all, own_id, post, steadily,
+use crate::{
+    check::{Check, SETTLED, ensure, equals},
+    cluster_fixtures::{
+        PORT, assert_contains, checked_service, document, expect_endpoints, go_sidecar, on_all,
+        own_id, post, steadily,
+    },
 };
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
@@ -58,7 +61,7 @@ impl Cluster {
     fn expect(&self, status: Status) -> Check {
         let routed = &NAMES[usize::from(status != Status::Alive)..self.agents.len()];
         self.agents.iter().try_for_each(|agent| {
-            equal(
+            equals(
                 agent.instances("web")?.first().map(|web| web.status),
                 Some(status),
             )?;
@@ -96,7 +99,7 @@ fn drain_is_applied_everywhere_and_survives_checks() {
     for (status, result) in [(500, "Unhealthy"), (200, "Alive")] {
         cluster.services[0].set("/health", Answer::status(status));
         eventually("the check has the result", SETTLED, || {
-            equal(&document(alpha, "local")?["checks"][web]["status"], result)
+            equals(&document(alpha, "local")?["checks"][web]["status"], result)
         });
         steadily("the drain lasts", SPREAD, || {
             cluster.expect(Status::Draining)

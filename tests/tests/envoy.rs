@@ -7,12 +7,12 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Network, Status,
-    Timing, echo, envoy_status, eventually, under_load, websocket_echo,
+    AgentBuilder, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Status, Timing, echo,
+    envoy_status, eventually, under_load, websocket_echo,
 };
 use serde_json::{Value, json};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const HOST: &str = "solo";
 const WEB: u16 = 10001;
@@ -106,7 +106,7 @@ fn bad_record_affects_only_its_own_service() {
     let (host, legacy) = (lab.host(0), lab.host(1));
     let _servers = [respond(host, 8001, "web"), respond(legacy, 8005, "odd")];
     let _squatter = host.listen(any(10077));
-    let mut peer = LegacyPeer::start(Network::Host(Arc::clone(legacy)), "lab", Timing::GO);
+    let mut peer = LegacyPeer::start(Arc::clone(legacy), "lab", Timing::GO);
     let odd = "we\"ird'{}<script>$(id) %n ../ü\u{202e}:80,web:10001";
     for (id, service, mode, service_port) in [
         ("3f2a9c0d77e1", "badmode", "smtp", 10005),

@@ -17,7 +17,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const SERVICE_PORT: u16 = 9801;
 /// Clients of the proxy, each with a connection that it keeps.
@@ -102,9 +102,12 @@ fn api_and_gossip_clients_leave_descriptors_for_checks() {
     };
     let connections = [API_PORT, GOSSIP_PORT].map(flood);
     assert!(connections.iter().flatten().count() > 128);
-    let checks = web.asked("/health").len();
+    let checks = web.request_times("/health").len();
     throughout("the service is healthy", Duration::from_secs(8), is_healthy);
-    assert!(web.asked("/health").len() > checks, "checks have stopped");
+    assert!(
+        web.request_times("/health").len() > checks,
+        "checks have stopped"
+    );
     peer.expect_members(&["limited", "peer"]).unwrap();
     assert!(agent.log().lines().count() < lines + 10);
     drop(connections);

@@ -6,7 +6,10 @@ use blackbox::{
     AgentBuilder, Engine, Haproxy, Lab, Responder, eventually, haproxy_target, sidecar,
 };
 
-use crate::observe::{SETTLED, await_lines, has_lines, output_of, responds};
+use crate::{
+    check::{SETTLED, serves},
+    source_fixtures::{await_lines, has_lines, output_of},
+};
 
 /// Maximum length of the start-up log, so that users read it.
 const LINES_MAX: usize = 12;
@@ -92,6 +95,6 @@ fn ready_host_routes_its_services_at_once() {
         while let Err(missing) = agent.expect_ready() {
             assert!(Instant::now() < deadline, "{plane}: {missing}");
         }
-        responds(host, 9500, "/").expect(plane);
+        serves(host, 9500, "/").expect(plane);
     }
 }

@@ -17,8 +17,9 @@ use blackbox::{
 };
 
 use crate::{
+    check::SETTLED,
     config_errors::run,
-    observe::{SETTLED, await_lines, has_lines, output_of, with_variables},
+    source_fixtures::{await_lines, has_lines, output_of, with_variables},
 };
 
 /// Checks that an agent with these arguments and variables exits at once, with this line.

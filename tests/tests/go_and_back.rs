@@ -7,7 +7,10 @@ use blackbox::{
     Timing, eventually, under_load,
 };
 
-use crate::toolkit::{PORT, SETTLED, checked_service, go_sidecar, join, own_id, stop};
+use crate::{
+    check::SETTLED,
+    cluster_fixtures::{PORT, checked_service, go_sidecar, join, own_id, stop},
+};
 
 /// The host that migrates. `alpha` runs an agent, `gamma` Go Sidecar.
 const BETA: usize = 1;
@@ -74,7 +77,7 @@ fn host_returns_to_go_sidecar_without_outage() {
             join(&go, &alpha.host);
             // The default reload command of Go Sidecar.
             let reload = format!("haproxy -f {config} -p {pids} -sf $(cat {pids})");
-            beta.said(&["bash", "-c", &reload]);
+            beta.output(&["bash", "-c", &reload]);
             await_listed("extra", &[Tombstone]);
             await_listed("away", &[Alive]);
             await_listed("listed", &[Alive, Tombstone]);

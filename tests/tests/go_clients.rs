@@ -3,7 +3,10 @@
 use blackbox::{AgentBuilder, Browser, Hook, Lab, LegacyReceiver, Responder, Status, eventually};
 use serde_json::{Value, json};
 
-use crate::toolkit::{PORT, SETTLED, checked_service, equal, service};
+use crate::{
+    check::{SETTLED, equals},
+    cluster_fixtures::{PORT, checked_service, service},
+};
 
 /// A service whose check fails.
 fn unhealthy(name: &str, service_port: u16) -> Value {
@@ -32,7 +35,7 @@ fn webhook_and_watch_clients_reach_latest_state() {
         // For the other clients, a document of the watch triggers a request for the state.
         eventually("the watcher has the instances", SETTLED, || {
             watch.next(SETTLED);
-            equal(fetch("/api/state.json").hosts("web"), hosts)
+            equals(fetch("/api/state.json").hosts("web"), hosts)
         });
         eventually("the receiver has the instances", SETTLED, || {
             for event in &hook.taken()[received..] {
@@ -40,7 +43,7 @@ fn webhook_and_watch_clients_reach_latest_state() {
                 receiver.update(&event.body).expect("Go can decode it");
                 received += 1;
             }
-            equal(receiver.hosts("web"), hosts)
+            equals(receiver.hosts("web"), hosts)
         });
     };
     await_hosts(&["alpha"]);

@@ -2,7 +2,10 @@
 
 use blackbox::{AgentBuilder, Lab};
 
-use crate::toolkit::{ensure, metric, on_all, run};
+use crate::{
+    check::{ensure, metric},
+    cluster_fixtures::{on_all, run},
+};
 
 #[test]
 fn hosts_with_another_key_or_none_do_not_join() {

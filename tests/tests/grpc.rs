@@ -3,7 +3,7 @@
 use blackbox::{AgentBuilder, Bootstrap, Envoy, GrpcHealth, Lab, PROXY_IP, Serving, Status};
 use serde_json::json;
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const GRPC: u16 = 10001;
 const WEB: u16 = 10002;

@@ -14,7 +14,7 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const API: u16 = 7778;
 const PORT: u16 = 10_000;
@@ -207,7 +207,7 @@ fn fetches_state_at_start_and_applies_only_newer_events() {
     // been missed.
     let current = stored_state(front);
     agent.set("/state.json", Answer::ok(&current.1));
-    let fetches = || agent.asked("/state.json").len();
+    let fetches = || agent.request_times("/state.json").len();
     let before = fetches();
     post_event(front, 9, &[("web", PORT, far)]);
     assert_eq!(stored_state(front), current);

@@ -16,7 +16,7 @@ use blackbox::{
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const WEB: u16 = 10001;
 const OTHER: u16 = 10002;

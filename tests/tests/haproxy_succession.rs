@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    check::*,
     plane_fixtures::{Plane::*, *},
     upgrade::before,
 };

@@ -16,7 +16,10 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{SETTLED, assert_parts, ensure, has_parts, local, output_of, served_by};
+use crate::{
+    check::{SETTLED, ensure},
+    source_fixtures::{assert_parts, has_parts, local, output_of, served_by},
+};
 
 const HOST: &str = "one";
 const AT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8100);
@@ -190,7 +193,7 @@ fn always_successful_is_alive_without_any_request() {
     throughout("it stays alive", Duration::from_secs(1), || {
         agent.expect_instances("web", &[(HOST, Alive)])
     });
-    assert_eq!(service.asked("/"), []);
+    assert_eq!(service.request_times("/"), []);
 }
 
 #[test]
@@ -210,7 +213,7 @@ fn default_check_requests_the_endpoint_at_the_first_tcp_port() {
     agent.set("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/ping");
     agent.restart();
     becomes_with(&agent, "tcp", Alive, "/ping");
-    assert_ne!(service.asked("/ping"), []);
+    assert_ne!(service.request_times("/ping"), []);
 }
 
 #[test]
@@ -221,7 +224,7 @@ fn templates_have_host_ports_fields_printf_if_and_range() {
                     /{{ range .Ports }}{{ .Type }}-{{ .Port }}{{ end }}";
     let agent = agent(&lab, &[checked("web", "HttpGet", template)]).start();
     becomes(&agent, "web", Alive);
-    let requests = service.asked("/one/-1/web/1.4.2/08100/a/tcp-8100");
+    let requests = service.request_times("/one/-1/web/1.4.2/08100/a/tcp-8100");
     assert_ne!(requests, [], "{}", check(&agent, "web"));
 }
 
@@ -230,7 +233,7 @@ fn broken_template_is_used_literally_and_reported() {
     let (lab, service) = web_host();
     let agent = agent(&lab, &[http("web", "/{{ nope }}")]).start();
     becomes(&agent, "web", Alive);
-    assert_ne!(service.asked("/%7B%7B%20nope%20%7D%7D"), []);
+    assert_ne!(service.request_times("/%7B%7B%20nope%20%7D%7D"), []);
     assert_eq!(agent.mentions(r#"function \"nope\" not defined"#), 1);
     assert_parts(&check(&agent, "web")["notices"], "are used literally");
 }
@@ -258,7 +261,7 @@ fn interval_timeout_rise_and_fall_are_set_per_service() {
         "Type": "HttpGet", "Args": "http://:8100/", "Interval": "200ms", "Timeout": "150ms", "Rise": "3", "Fall": "4",
     });
     let agent = agent(&lab, &[target("web", &settings)]).start();
-    let requests = || service.asked("/").len();
+    let requests = || service.request_times("/").len();
     becomes(&agent, "web", Alive);
     assert!(requests() >= 3, "alive after {} checks", requests());
     // At the default interval they would take a minute.

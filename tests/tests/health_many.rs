@@ -15,7 +15,7 @@ use std::{
 use blackbox::{Agent, AgentBuilder, Lab, eventually, throughout};
 use serde_json::json;
 
-use crate::observe::ensure;
+use crate::check::ensure;
 
 const CHECKS: usize = 200;
 /// Twice the agent's limit for a response body.

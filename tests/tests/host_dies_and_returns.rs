@@ -8,7 +8,10 @@ use blackbox::{
 };
 use rustix::process::Signal;
 
-use crate::toolkit::{Check, PORT, SETTLED, checked_service, contains, ensure, service};
+use crate::{
+    check::{Check, SETTLED, ensure},
+    cluster_fixtures::{PORT, checked_service, contains, service},
+};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 /// Service ports of a service that all hosts offer, and of one that only `beta` offers.

@@ -25,7 +25,7 @@ fn expected_addresses(profile: Profile, number: usize) -> String {
 
 /// Addresses of a host's interfaces, without the loopback interface.
 fn addresses(host: &Host) -> String {
-    let listed = host.said(&["ip", "-o", "address", "show", "scope", "global"]);
+    let listed = host.output(&["ip", "-o", "address", "show", "scope", "global"]);
     // `2: eth0    inet 10.0.0.1/24 scope global eth0 …`
     let addresses = listed.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);

@@ -13,8 +13,9 @@ use blackbox::{
 };
 
 use crate::{
+    check::{SETTLED, ensure},
     demo::await_samples,
-    observe::{SETTLED, assert_parts, ensure, has_parts},
+    source_fixtures::{assert_parts, has_parts},
 };
 
 const SERVICE_PORT: u16 = 9500;
@@ -150,7 +151,7 @@ fn engine_is_read_only(site: &Site<'_>) {
             .cli("volume inspect --format {{.Mountpoint}} docker_engine");
         let docker = |command: &str| {
             let line = format!("docker --host unix://{volume}/docker.sock {command}");
-            site.host.try_said(&["sh", "-c", &line])
+            site.host.try_output(&["sh", "-c", &line])
         };
         docker("ps").expect("reading is allowed");
         for command in ["stop docker_hello_1", "images", "exec docker_hello_1 id"] {

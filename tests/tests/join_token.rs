@@ -8,9 +8,12 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::toolkit::{
-    Check, PORT, Run, SETTLED, assert_contains, checked_service, contains, document, equal,
-    go_sidecar, on_all, post, run, service, stop,
+use crate::{
+    check::{Check, SETTLED, equals},
+    cluster_fixtures::{
+        PORT, Run, assert_contains, checked_service, contains, document, go_sidecar, on_all, post,
+        run, service, stop,
+    },
 };
 
 const SERVICE_PORT: u16 = 9700;
@@ -109,7 +112,7 @@ fn await_members(agents: &[Agent], names: &[&str]) {
 }
 
 fn expect_encrypted(agent: &Agent, expected: bool) -> Check {
-    equal(&document(agent, "overview")?["encrypted"], expected)
+    equals(&document(agent, "overview")?["encrypted"], expected)
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn cluster_turns_private_and_back_without_failed_request() {
         on_all("every host routes to all", agents, |agent| {
             agent.expect_members(&names)?;
             agent.expect_ready()?;
-            equal(agent.host.answers(SERVICE_PORT, 10)?.len(), names.len())
+            equals(agent.host.answers(SERVICE_PORT, 10)?.len(), names.len())
         });
     };
     let assert_encrypted = |agents: &[Agent], expected| {

@@ -20,7 +20,7 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const WEB: u16 = 9800;
 const PAGE: u16 = 9801;
@@ -81,7 +81,7 @@ fn table(host: &Host, name: &str) -> Check<String> {
 fn container_network(lab: &Lab) -> Arc<Host> {
     lab.host(0).control_group();
     let behind = lab.behind(0);
-    behind.said(&["sh", "-c", "sleep 120 >/dev/null 2>&1 &"]);
+    behind.output(&["sh", "-c", "sleep 120 >/dev/null 2>&1 &"]);
     behind
 }
 
@@ -156,7 +156,7 @@ fn serving_web(lab: &Lab) -> (Responder, Agent) {
 
 /// Directory of the attached programs.
 fn programs(host: &Host) -> PathBuf {
-    let namespace = host.said(&["readlink", "/proc/self/ns/net"]);
+    let namespace = host.output(&["readlink", "/proc/self/ns/net"]);
     let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
     format!("/sys/fs/bpf/sidecar-{number}-7946").into()
 }

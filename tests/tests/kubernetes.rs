@@ -10,8 +10,9 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{
-    SETTLED, assert_parts, await_source, local, output_of, record, responds, served_by,
+use crate::{
+    check::{SETTLED, serves},
+    source_fixtures::{assert_parts, await_source, local, output_of, record, served_by},
 };
 
 /// Port of the Service in the cluster, and on the nodes.
@@ -113,7 +114,7 @@ fn hosts_outside_reach_pods_and_pods_reach_services_outside() {
     let pod = lab.behind(1);
     eventually("both directions are routed", SETTLED, || {
         served_by(&legacy.host, SERVICE_PORT, &["node-a", "node-b"])?;
-        responds(&pod, 10021, "legacy")
+        serves(&pod, 10021, "legacy")
     });
     // Each node's agent requests only the pods of its own node.
     let mut requests = api.requests();
@@ -234,7 +235,7 @@ fn keeps_pods_and_catches_up_after_api_failures() {
     let agent = follower(&lab, 0, &api)
         .env("SIDECAR_KUBERNETES_HOLD", "4s")
         .start();
-    let is_served = || responds(&agent.host, SERVICE_PORT, "node-a");
+    let is_served = || serves(&agent.host, SERVICE_PORT, "node-a");
     eventually("the service is routed", SETTLED, is_served);
     let mut pods = 1;
     let mut catches_up = || {

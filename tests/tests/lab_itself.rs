@@ -2,9 +2,9 @@
 
 use std::{io::ErrorKind, net::Ipv4Addr};
 
-use blackbox::{Exit, GOSSIP_PORT, Lab, LegacyPeer, Network, Responder, Timing, eventually};
+use blackbox::{Exit, GOSSIP_PORT, Lab, LegacyPeer, Responder, Timing, eventually};
 
-use crate::toolkit::{PORT, SETTLED};
+use crate::{check::SETTLED, cluster_fixtures::PORT};
 
 #[test]
 fn hosts_have_own_loopback_and_cable() {
@@ -15,7 +15,7 @@ fn hosts_have_own_loopback_and_cable() {
     assert_eq!(get(alpha.ip).expect("beta reaches alpha").status, 200);
     let error = get(Ipv4Addr::LOCALHOST).expect_err("another loopback");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
-    assert_eq!(service.asked("/").len(), 1);
+    assert_eq!(service.request_times("/").len(), 1);
 
     lab.cable(1, false);
     get(alpha.ip).expect_err("the cable is cut");
@@ -41,7 +41,7 @@ fn programs_have_host_name_and_exit_status() {
 fn legacy_peer_panics_on_malformed_datagram() {
     let lab = Lab::new(&["go"]);
     let host = lab.host(0);
-    let peer = LegacyPeer::start(Network::Host(host.clone()), "lab", Timing::GO);
+    let peer = LegacyPeer::start(host.clone(), "lab", Timing::GO);
     let socket = host.datagrams((host.ip, 0).into());
     socket.send_to(&[99], (host.ip, GOSSIP_PORT)).unwrap();
     eventually("the peer fails", SETTLED, || peer.expect_members(&[]));

@@ -12,8 +12,11 @@ use blackbox::{
 };
 use rustix::process::Signal;
 
-use crate::toolkit::{
-    Check, PORT, assert_clean_gossip, checked_service, equal, go_sidecar, join, own_id, steadily,
+use crate::{
+    check::{Check, equals},
+    cluster_fixtures::{
+        PORT, assert_clean_gossip, checked_service, go_sidecar, join, own_id, steadily,
+    },
 };
 
 const NAMES: [&str; 3] = ["alpha", "beta", "legacy"];
@@ -195,7 +198,7 @@ fn partition_heals_after_legacy_peer_reaps_agents() {
     let cluster = Cluster::start(&lab, timing);
     lab.cable(LEGACY, false);
     eventually("the peer has reaped the agents", 2 * SUSPICION, || {
-        equal(cluster.legacy.members().len(), 1)?;
+        equals(cluster.legacy.members().len(), 1)?;
         cluster.expect_without(Some("legacy"))
     });
     lab.cable(LEGACY, true);

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fs};
 
 use blackbox::Lab;
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;

@@ -3,8 +3,9 @@
 use blackbox::{Agent, AgentBuilder, Engine, Hook, IMAGE, Lab, Posted, Status, eventually};
 use serde_json::{Value, json};
 
-use crate::toolkit::{
-    SETTLED, assert_contains, contains, document, ensure, equal, service, set_services,
+use crate::{
+    check::{SETTLED, ensure, equals},
+    cluster_fixtures::{assert_contains, contains, document, service, set_services},
 };
 
 /// Whether an event reports this status of a service.
@@ -57,7 +58,7 @@ fn listeners_urls_get_changes_and_latest_state_after_outage() {
         let listeners = listeners(&agent);
         let listeners = listeners.as_object().expect("an object").values();
         let troubles = Vec::from_iter(listeners.filter_map(|entry| entry["trouble"].as_str()));
-        equal(troubles.len(), 1)?;
+        equals(troubles.len(), 1)?;
         contains(troubles[0], &["cannot connect to 127.0.0.1:9101"])?;
         let last = hook.taken().pop().expect("there were events");
         contains(&last.body["State"]["Servers"].to_string(), &["third"])
@@ -107,7 +108,7 @@ fn instance_listeners_last_as_long_as_their_instances() {
     await_events(&listed, 1, "more", Status::Alive);
     set_services(&lab, 0, &services[1..]);
     eventually("none is left", SETTLED, || {
-        equal(listeners(&agent), json!({}))
+        equals(listeners(&agent), json!({}))
     });
     for event in boxed.taken() {
         assert!(!reports(&event, "more", Status::Alive), "{event:?}");

@@ -7,8 +7,9 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{SETTLED, ensure, serves},
     haproxy_classic::Mount,
-    observe::{SETTLED, assert_parts, await_lines, ensure, has_lines, has_parts, responds},
+    source_fixtures::{assert_parts, await_lines, has_lines, has_parts},
 };
 
 /// Instances that start and end at the same time.
@@ -136,7 +137,7 @@ fn access_log_has_whole_lines_after_a_full_disk() {
         .env("SIDECAR_PROXY_ACCESS_LOG", &file.display().to_string())
         .services(&[haproxy_target("web", "http", 8303, 9803)])
         .start();
-    eventually("web is routed", SETTLED, || responds(host, 9803, "node-a"));
+    eventually("web is routed", SETTLED, || serves(host, 9803, "node-a"));
     let request = |path: &str| host.get((PROXY_IP, 9803).into(), path).expect("a response");
     // The disk holds 128 KiB.
     let path = format!("/{}", "x".repeat(997));

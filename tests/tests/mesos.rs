@@ -10,7 +10,7 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::observe::{SETTLED, ensure, responds};
+use crate::check::{SETTLED, ensure, serves};
 
 const SERVICE_PORT: u16 = 9530;
 /// Polling interval of the executor, which is 30 s in production.
@@ -55,7 +55,7 @@ fn executor_keeps_kills_and_drains_tasks() {
     let first = launch(&engine, parameters, &docker["portMappings"], 31_000);
     let mut executor = LegacyExecutor::new(lab.host(0), &first);
     eventually("the other host reaches the task", SETTLED, || {
-        responds(&other.host, SERVICE_PORT, "task")
+        serves(&other.host, SERVICE_PORT, "task")
     });
     keeps_task(&mut executor, &[Judgement::Healthy]);
     worker.signal(Signal::USR1);

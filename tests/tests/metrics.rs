@@ -10,7 +10,10 @@ use std::{
 use blackbox::{AgentBuilder, Lab, POLL, eventually, sidecar};
 use serde_json::Value;
 
-use crate::toolkit::{SETTLED, assert_contains, equal, metric, service, set_services};
+use crate::{
+    check::{SETTLED, equals, metric},
+    cluster_fixtures::{assert_contains, service, set_services},
+};
 
 /// Timeout for a dead host in a cluster of two, including the probe before and the update after the suspicion.
 const DEAD: Duration = Duration::from_secs(60);
@@ -61,7 +64,7 @@ impl Statsd {
         eventually("all names arrive", DEAD, || {
             self.receive();
             let is_missing = |name: &&&str| !self.values.contains_key(&format!("sidecar.{name}"));
-            equal(names.iter().find(is_missing), None)
+            equals(names.iter().find(is_missing), None)
         });
     }
 }
@@ -111,12 +114,12 @@ fn statsd_receives_go_sidecar_metric_names() {
     // The loss and the return of a receiver are logged once each.
     drop(statsd);
     eventually("the loss is logged", SETTLED, || {
-        equal(agent.mentions("cannot send metrics to statsd"), 1)
+        equals(agent.mentions("cannot send metrics to statsd"), 1)
     });
     let mut statsd = Statsd::start(&lab);
     statsd.expect(&["node-a.runtime.sys_bytes|g"]);
     eventually("the return is logged", SETTLED, || {
-        equal(agent.mentions("resolved: cannot send metrics"), 1)
+        equals(agent.mentions("resolved: cannot send metrics"), 1)
     });
     assert_eq!(agent.mentions("msg=\"cannot send metrics to statsd"), 1);
 }
@@ -158,7 +161,7 @@ fn serves_prometheus_metrics_health_and_readiness() {
     let alive = r#"sidecar_catalog_instances{status="Alive"}"#;
     eventually("both services are alive", SETTLED, || {
         agent.expect_ready()?;
-        equal(metric(&agent, alive)?, 2.0)
+        equals(metric(&agent, alive)?, 2.0)
     });
     let scrape = agent.api("/metrics").unwrap().body;
     assert!(families(&scrape).len() > 60, "{scrape}");
@@ -202,7 +205,7 @@ fn profile_merges_agent_and_proxy() {
     let url = "http://127.0.0.1:7777/debug/pprof/profile?seconds=1";
     let fetch = format!("curl -sSf --noproxy '*' --max-time 90 '{url}' | gzip -dc");
     let profile = thread::scope(|scope| {
-        let fetching = scope.spawn(|| lab.host(0).said(&["sh", "-c", &fetch]));
+        let fetching = scope.spawn(|| lab.host(0).output(&["sh", "-c", &fetch]));
         // An idle agent has no samples. After the sampling it reads its symbols, which takes longer.
         let start = Instant::now();
         while !fetching.is_finished() {

@@ -9,7 +9,7 @@ use std::{
 
 use blackbox::{AgentBuilder, Host, Lab, echo, websocket_echo};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 /// The promise is 30 s. The machine may be busy.
 const ENDED: Duration = Duration::from_secs(45);

@@ -17,7 +17,10 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{assert_parts, ensure, responds};
+use crate::{
+    check::{ensure, serves},
+    source_fixtures::assert_parts,
+};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;
@@ -52,7 +55,7 @@ impl<'lab> System<'lab> {
                 &pack,
                 "deb",
             ];
-            fs::read(lab.host(0).said(&command).trim_end()).expect("it prints the file")
+            fs::read(lab.host(0).output(&command).trim_end()).expect("it prints the file")
         });
         fs::write(lab.dir().join("current.deb"), package).expect("the directory is writable");
         let mut system = Self {
@@ -108,7 +111,7 @@ impl<'lab> System<'lab> {
 
     fn await_route(&self, host: usize) {
         eventually("the service is reached", SETTLED, || {
-            responds(self.lab.host(host), SERVICE_PORT, "packaged")
+            serves(self.lab.host(host), SERVICE_PORT, "packaged")
         });
     }
 
@@ -243,7 +246,7 @@ fn example_unit_serves_after_start_and_drains_on_stop() {
     for _ in 0..2 {
         system.run("systemctl start orders");
         eventually("it is served", SETTLED, || {
-            responds(&other.host, 9510, "orders")
+            serves(&other.host, 9510, "orders")
         });
         system.run("systemctl stop orders");
         let result = system.run("systemctl show --value --property Result orders");

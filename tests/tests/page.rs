@@ -13,7 +13,10 @@ use blackbox::{API_PORT, Agent, AgentBuilder, Browser, Lab, Responder, eventuall
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::toolkit::{PORT, checked_service, equal, on_all};
+use crate::{
+    check::equals,
+    cluster_fixtures::{PORT, checked_service, on_all},
+};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 /// Timeout for a change to appear. Most take less than a second; the machine may be busy.
@@ -95,7 +98,7 @@ impl Site {
     fn until_eq(&self, expression: &str, expected: impl Serialize) {
         let expected = json!(expected);
         eventually(expression, RENDERED, || {
-            equal(&self.eval(expression), &expected)
+            equals(&self.eval(expression), &expected)
         });
     }
 

@@ -9,7 +9,10 @@ use std::time::Duration;
 use blackbox::{Agent, AgentBuilder, Lab, LegacyPeer, Serf, Timing, eventually};
 use rustix::process::Signal;
 
-use crate::toolkit::{Check, go_sidecar, steadily};
+use crate::{
+    check::Check,
+    cluster_fixtures::{go_sidecar, steadily},
+};
 
 const NAMES: [&str; 6] = [
     "agent-1", "agent-2", "agent-3", "peer-1", "peer-2", "peer-3",

@@ -11,18 +11,14 @@ use std::{
 
 use blackbox::{
     Agent, AgentBuilder, Answer, Bootstrap, Envoy, Exit, Haproxy, Host, Lab, PROXY_IP, Process,
-    Request, Responder, Route, eventually, sidecar,
+    Request, Responder, Route, sidecar,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::check::{Check, SETTLED, ensure, equals, serves, wait};
+
 pub(crate) use blackbox::haproxy_target as target;
-
-/// Timeout for a change to take effect. The machine may be busy.
-pub(crate) const SETTLED: Duration = Duration::from_secs(40);
-
-/// Outcome of one poll of a condition. The error describes the actual state.
-pub(crate) type Check<T = ()> = Result<T, String>;
 
 /// A data plane. `Runtime` and `Classic` are the modes of HAProxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,22 +79,6 @@ impl<'lab> Proxy<'lab> {
     pub(crate) fn haproxy(&self) -> &Haproxy {
         self.haproxy.as_ref().expect("the data plane is HAProxy")
     }
-}
-
-/// Polls a condition until it holds, for at most [`SETTLED`].
-pub(crate) fn wait<T>(condition: &str, check: impl FnMut() -> Check<T>) -> T {
-    eventually(condition, SETTLED, check)
-}
-
-pub(crate) fn ensure(holds: bool, actual: impl Debug) -> Check {
-    holds.then_some(()).ok_or_else(|| format!("{actual:?}"))
-}
-
-pub(crate) fn equals<A: PartialEq<E> + Debug, E: Debug>(actual: A, expected: E) -> Check {
-    ensure(
-        actual == expected,
-        format_args!("{actual:?}, not {expected:?}"),
-    )
 }
 
 pub(crate) fn contains(actual: impl Display, part: &str) -> Check {
@@ -175,11 +155,6 @@ pub(crate) fn receive(socket: &UdpSocket) -> Check<(String, SocketAddr)> {
     Ok((String::from_utf8_lossy(&buffer[..length]).into(), sender))
 }
 
-/// Checks that a ServicePort responds with `body`.
-pub(crate) fn serves(host: &Host, port: u16, body: &str) -> Check {
-    host.expect_route(port, &Route::Answer(body.to_owned()))
-}
-
 pub(crate) fn wait_served(host: &Host, port: u16, body: &str) {
     wait("the service is routed", || serves(host, port, body));
 }
@@ -224,11 +199,6 @@ pub(crate) fn connect_websocket(host: &Host, at: SocketAddr) -> TcpStream {
 pub(crate) fn document(agent: &Agent, path: &str) -> Check<Value> {
     let body = agent.api(path).map_err(describe)?.body;
     serde_json::from_str(&body).map_err(|_| body)
-}
-
-/// Sum of the series with this prefix.
-pub(crate) fn metric(agent: &Agent, prefix: &str) -> Check<f64> {
-    Ok(agent.metrics(prefix)?.values().sum())
 }
 
 /// Replaces the static file of a host. Its agent notices that within a second.
@@ -289,7 +259,7 @@ pub(crate) fn send_signal(process: i32, signal: Signal) {
 
 /// Standard output of a command whose arguments are separated by blanks.
 pub(crate) fn execute(host: &Host, command: &str) -> Check<String> {
-    host.try_said(&Vec::from_iter(command.split_whitespace()))
+    host.try_output(&Vec::from_iter(command.split_whitespace()))
 }
 
 /// Starts a program whose arguments are separated by blanks.

@@ -18,12 +18,12 @@ use std::{
 };
 
 use blackbox::{
-    Agent, GOSSIP_PORT, Host, Lab, LegacyPeer, Network, PROXY_IP, Status, Timing, envoy_status,
+    Agent, GOSSIP_PORT, Host, Lab, LegacyPeer, PROXY_IP, Status, Timing, envoy_status,
     haproxy_status,
 };
 use serde_json::{Value, json};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 use clients::*;
 use table::*;
 
@@ -192,7 +192,7 @@ fn run(plane: Plane, steps: &[Step; 3]) -> Vec<Value> {
     for address in BTreeSet::from_iter(addresses.chain([legacy(8017)])) {
         serve_at(&lab, address);
     }
-    let mut peer = LegacyPeer::start(Network::Host(Arc::clone(lab.host(2))), "lab", Timing::GO);
+    let mut peer = LegacyPeer::start(Arc::clone(lab.host(2)), "lab", Timing::GO);
     announce_legacy(&mut peer);
 
     let proxy = plane.on(&lab, 0);

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, echo, sidecar, throughout, under_load};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const WEB: u16 = 9700;
 const ECHO: u16 = 9701;

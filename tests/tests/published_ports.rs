@@ -10,8 +10,9 @@ use blackbox::{
 use rustix::process::Signal;
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::PAGE,
-    observe::{SETTLED, ensure, eventually_by_command, served_by},
+    source_fixtures::{eventually_by_command, served_by},
 };
 
 fn restart(agent: &mut Agent) {
@@ -50,7 +51,7 @@ fn containers_can_always_start(
         ));
         // HAProxy gives up the port when the container is created.
         eventually("the container starts", PATIENCE, || {
-            host.try_said(&["docker", "-H", &engine.url(), "start", name])
+            host.try_output(&["docker", "-H", &engine.url(), "start", name])
         });
     }
     await_served(9500, &[PAGE, "other"]);
@@ -81,7 +82,7 @@ fn containers_can_always_start(
 
     agent.signal(Signal::TERM);
     assert_eq!(agent.ends(SETTLED).0, Exit::Code(0));
-    let tables = host.said(&["nft", "list", "tables"]);
+    let tables = host.output(&["nft", "list", "tables"]);
     assert!(!tables.contains("sidecar"), "{tables}");
 }
 

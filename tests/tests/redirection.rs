@@ -66,7 +66,7 @@ fn first_redirection_fails_no_request_and_keeps_connections() {
         // The runtime mode keeps its listeners.
         for host in [&clients[0], &clients[2], &clients[3]] {
             eventually("the number is free", SETTLED, || {
-                let listeners = host.said(&["ss", "-Hltn", &format!("sport = {WEB}")]);
+                let listeners = host.output(&["ss", "-Hltn", &format!("sport = {WEB}")]);
                 listeners.is_empty().then_some(()).ok_or(listeners)
             });
         }
@@ -77,7 +77,7 @@ fn first_redirection_fails_no_request_and_keeps_connections() {
 }
 
 fn is_redirected(host: &Host) -> Result<(), String> {
-    let rules = host.said(&["nft", "list", "ruleset"]);
+    let rules = host.output(&["nft", "list", "ruleset"]);
     let has_port = |port: &u16| rules.contains(&format!("tcp . {port}"));
     [WEB, ECHO].iter().all(has_port).then_some(()).ok_or(rules)
 }

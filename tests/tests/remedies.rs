@@ -14,8 +14,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::Dock,
-    observe::{COMMAND_POLL, SETTLED, ensure, eventually_by_command},
+    source_fixtures::{COMMAND_POLL, eventually_by_command},
 };
 
 /// An operator's shell on a host, as root.

@@ -9,7 +9,10 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::observe::{assert_parts, ensure, responds};
+use crate::{
+    check::{ensure, serves},
+    source_fixtures::assert_parts,
+};
 
 const SERVICE: &str = "awesome-svc";
 const SERVICE_PORT: u16 = 9530;
@@ -85,7 +88,7 @@ impl Site {
         self.await_instances(count);
         let host = &self.agent.host;
         eventually("the service is reached", DONE, || {
-            responds(host, SERVICE_PORT, "backend")
+            serves(host, SERVICE_PORT, "backend")
         });
         let before = self.engine.containers(false);
         let traffic = Traffic::start(host, (PROXY_IP, SERVICE_PORT).into(), PER_SECOND);

@@ -11,8 +11,9 @@ use std::{
 use blackbox::{Agent, Lab, Serf, Status, eventually};
 use rustix::process::Signal;
 
-use crate::toolkit::{
-    Check, assert_clean_gossip, contains, metric, service, set_services, steadily,
+use crate::{
+    check::{Check, metric},
+    cluster_fixtures::{assert_clean_gossip, contains, service, set_services, steadily},
 };
 
 /// The agents come first. Each has a service of its own name.

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use crate::toolkit::{Run, assert_contains};
+use crate::cluster_fixtures::{Run, assert_contains};
 
 fn simulate(flags: &str) -> Run {
     let mut command = Command::new(blackbox::sidecar());

@@ -7,9 +7,10 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{SETTLED, ensure},
     config_errors::run,
     dock::{PAGE, WEB},
-    observe::{SETTLED, assert_parts, await_source, document, ensure, record},
+    source_fixtures::{assert_parts, await_source, document, record},
 };
 
 /// Timeout for an edit. It is seen within a second; the machine may be busy.

@@ -8,7 +8,7 @@ use blackbox::{
 };
 use serde_json::json;
 
-use crate::observe::{assert_parts, ensure};
+use crate::{check::ensure, source_fixtures::assert_parts};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;

@@ -3,7 +3,7 @@
 use blackbox::{Agent, AgentBuilder, Lab, Status, eventually, sidecar};
 use serde_json::{Value, json};
 
-use crate::toolkit::{SETTLED, contains};
+use crate::{check::SETTLED, cluster_fixtures::contains};
 
 const COLUMNS: usize = 80;
 const HOSTS: [&str; 2] = [

@@ -7,8 +7,9 @@ use blackbox::{Responder, Status, eventually, haproxy_target, throughout};
 use serde_json::json;
 
 use crate::{
+    check::SETTLED,
     dock::{Dock, HTTP_CHECK, PAGE, WEB},
-    observe::{SETTLED, served_by},
+    source_fixtures::served_by,
 };
 
 /// Timeout for events: a container's stop, or an edit of the static file. They need no check.

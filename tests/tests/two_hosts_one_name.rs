@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use blackbox::{AgentBuilder, Lab, Responder, Status, eventually};
 
-use crate::toolkit::{PORT, SETTLED, checked_service, contains, ensure, metric, on_all, steadily};
+use crate::{
+    check::{SETTLED, ensure, metric},
+    cluster_fixtures::{PORT, checked_service, contains, on_all, steadily},
+};
 
 /// Name of the first two hosts.
 const TWIN: &str = "twin";

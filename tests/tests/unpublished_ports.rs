@@ -7,8 +7,9 @@ use blackbox::{Agent, Engine, Lab, Route, Status, eventually, sidecar, throughou
 use serde_json::Value;
 
 use crate::{
+    check::{SETTLED, ensure},
     dock::{Dock, HTTP_CHECK, PAGE},
-    observe::{SETTLED, ensure, eventually_by_command, has_parts, output_of, record},
+    source_fixtures::{eventually_by_command, has_parts, output_of, record},
 };
 
 /// Starts the service `name` with this ServicePort and an HTTP check.
@@ -78,14 +79,14 @@ fn await_explained(agent: &Agent, service: &str, port: u16, reason: &str) {
 /// Creates the network `lan` with the driver macvlan.
 fn create_lan(lab: &Lab, engine: &Engine) {
     let host = lab.host(0);
-    host.said(&["ip", "link", "add", "lan0", "up", "type", "veth"]);
+    host.output(&["ip", "link", "add", "lan0", "up", "type", "veth"]);
     engine.cli("network create -d macvlan -o parent=lan0 --subnet 172.29.0.0/24 lan");
 }
 
 /// Adds (`-I`) or deletes (`-D`) a rule for the packets of the host to the default bridge.
 fn firewall(dock: &Dock, change: &str, target: &str) {
     let host = dock.lab.host(0);
-    host.said(&["iptables", change, "OUTPUT", "-o", "docker0", "-j", target]);
+    host.output(&["iptables", change, "OUTPUT", "-o", "docker0", "-j", target]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use blackbox::{Agent, AgentBuilder, Host, Lab, Process, Responder, Status, Traff
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 const PORT: u16 = 8300;

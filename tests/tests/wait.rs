@@ -7,7 +7,9 @@ use blackbox::{Agent, AgentBuilder, Answer, Bootstrap, Envoy, Haproxy, Lab, Resp
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::toolkit::{PORT, checked_service, on_all, run, run_until, service, set_services, stop};
+use crate::cluster_fixtures::{
+    PORT, checked_service, on_all, run, run_until, service, set_services, stop,
+};
 
 /// HAProxy in runtime mode listens on these ports from the start.
 const FIRST_PORT: u16 = 10_000;

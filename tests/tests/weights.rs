@@ -2,7 +2,7 @@
 
 use blackbox::{AgentBuilder, Lab};
 
-use crate::plane_fixtures::*;
+use crate::{check::*, plane_fixtures::*};
 
 const PORT: u16 = 10_000;
 

@@ -190,7 +190,7 @@ fn turn(
         });
         let last = until_all(lab.hosts(), holds);
         let noticed = joined(noticed);
-        let checks = service.asked("/health");
+        let checks = service.request_times("/health");
         let checked = checks
             .into_iter()
             .find(|&at| at > flipped)

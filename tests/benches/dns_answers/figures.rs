@@ -44,7 +44,7 @@ pub(crate) fn run() {
         eventually("the last name is there", PATIENCE, || {
             let name = format!("_s{}._tcp.service.sidecar", SERVICES - 1);
             let dig = format!("dig +short +tries=1 @127.0.0.1 -p {port} {name} SRV");
-            let answer = host.try_said(&Vec::from_iter(dig.split(' ')))?;
+            let answer = host.try_output(&Vec::from_iter(dig.split(' ')))?;
             answer.starts_with("0 100 ").then_some(()).ok_or(answer)
         });
     }
@@ -92,7 +92,7 @@ fn measure(host: &Host, port: u16, questions: &str, spent: impl Fn() -> Duration
     let dnsperf =
         format!("dnsperf -s 127.0.0.1 -p {port} -d {questions} -l {SECONDS} -q {OUTSTANDING}");
     let before = spent();
-    let report = host.said(&Vec::from_iter(dnsperf.split(' ')));
+    let report = host.output(&Vec::from_iter(dnsperf.split(' ')));
     let spent = spent() - before;
     let line = report
         .lines()

@@ -110,7 +110,7 @@ impl<'lab> Rounds<'lab> {
         if load.header == CONNECTIONS.header {
             // Otherwise closed connections would occupy all ports for a minute.
             for host in self.lab.hosts() {
-                host.said(&["sysctl", "-w", "net.ipv4.tcp_max_tw_buckets=64"]);
+                host.output(&["sysctl", "-w", "net.ipv4.tcp_max_tw_buckets=64"]);
             }
         }
         // Warm-up: fills caches and grows buffers. A measurement without its start needs none.

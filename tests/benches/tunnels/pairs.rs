@@ -41,7 +41,7 @@ pub(crate) fn sidecars(lab: &Lab, ways: &mut Vec<Way>) -> Option<[Agent; 2]> {
         ("tunnel http", 9004, (RECEIVER, "http")),
     ])?;
     let (sender, receiver) = (lab.host(SENDER), lab.host(RECEIVER));
-    let key = sender.said(&[&sidecar().display().to_string(), "keygen"]);
+    let key = sender.output(&[&sidecar().display().to_string(), "keygen"]);
     let agents = [SENDER, RECEIVER].map(|host| {
         let own = services.iter().filter(|(_, _, (owner, _))| *owner == host);
         let targets = own.map(|(name, port, (_, mode))| {
@@ -70,7 +70,7 @@ pub(crate) fn sidecars(lab: &Lab, ways: &mut Vec<Way>) -> Option<[Agent; 2]> {
         }
         if owner == RECEIVER {
             let tunnels = format!("{}:{GOSSIP_PORT}", receiver.ip);
-            let sockets = sender.said(&["ss", "-Htnp", "dst", &tunnels]);
+            let sockets = sender.output(&["ss", "-Htnp", "dst", &tunnels]);
             let worker = format!("pid={},", ways::worker(sender));
             assert!(sockets.contains(&worker), "{name} has no tunnel: {sockets}");
         }

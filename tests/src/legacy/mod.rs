@@ -85,13 +85,6 @@ impl Timing {
     };
 }
 
-/// Network in which a peer opens its sockets.
-#[derive(Debug, Clone)]
-pub enum Network {
-    /// A host of the lab.
-    Host(Arc<Host>),
-}
-
 /// State that the threads of a running peer share.
 struct Shared {
     host: Arc<Host>,
@@ -165,7 +158,7 @@ impl LegacyPeer {
     ///
     /// # Panics
     /// When its sockets cannot be opened.
-    pub fn start(Network::Host(host): Network, cluster: &str, timing: Timing) -> Self {
+    pub fn start(host: Arc<Host>, cluster: &str, timing: Timing) -> Self {
         let mut peer = Self {
             host,
             cluster: cluster.to_owned(),

@@ -9,7 +9,7 @@ use blackbox::{
 use rustix::process::Signal;
 
 use super::{HOSTS, addresses, expected_addresses};
-use crate::toolkit::{Check, SETTLED, ensure, equal};
+use crate::check::{Check, SETTLED, ensure, equals};
 
 /// Service port of the README's service.
 const HELLO: u16 = 9500;
@@ -119,7 +119,7 @@ impl<'lab> Cluster<'lab> {
                 let output = self.reader.types(host, requests, 0)?;
                 let mut lines = Vec::from_iter(output.lines());
                 lines.sort_unstable();
-                equal(lines, HOSTS.map(hello))
+                equals(lines, HOSTS.map(hello))
             });
         }
     }

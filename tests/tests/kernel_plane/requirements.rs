@@ -83,7 +83,10 @@ fn programs_are_attached_to_a_recreated_control_group() {
     );
     let wait_direct = || {
         wait("the connection is direct", || {
-            equals(host.try_said(&["sh", "-c", &client])?, host.ip.to_string())
+            equals(
+                host.try_output(&["sh", "-c", &client])?,
+                host.ip.to_string(),
+            )
         });
     };
     create();

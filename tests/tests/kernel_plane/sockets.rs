@@ -172,7 +172,7 @@ fn masquerades_only_connections_from_local_networks() {
     let interface = "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_ignore &&
         ip link add link eth0 name lan type macvlan mode bridge && ip link set lan up &&
         ip addr add 10.99.0.1/24 dev lan";
-    host.said(&["sh", "-c", interface]);
+    host.output(&["sh", "-c", interface]);
     execute(guest, "ip addr add 10.99.0.2/24 dev eth0").unwrap();
     execute(far, &format!("ip route add 10.99.0.0/24 via {}", host.ip)).unwrap();
     execute(guest, &format!("ip route add {} via 10.99.0.1", far.ip)).unwrap();
@@ -189,7 +189,7 @@ fn masquerades_only_connections_from_local_networks() {
         equals(&table(host, &name)?, &before)
     });
     for command in ["flush", "delete"] {
-        host.said(&["nft", command, "table", "inet", &name]);
+        host.output(&["nft", command, "table", "inet", &name]);
         wait("the table is repaired", || {
             contains(table(host, &name)?, "masquerade")
         });

@@ -52,7 +52,7 @@ fn old_rules_are_removed(plane: &str, has_bpf: bool, restarts: usize) {
     let mut site = Site::start(&lab, kernel(&lab, 0, &[]).without("SIDECAR_CGROUP"));
     if table(host, TABLE).is_err() {
         // The earlier build makes no table.
-        host.said(&["nft", OLD_RULES]);
+        host.output(&["nft", OLD_RULES]);
     }
     let to_web = Connection::to(host, WEB, "web");
     let to_other = Connection::to(host, OTHER, "other");

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Write as _};
 use blackbox::Host;
 
 use super::message::Head;
-use crate::plane_fixtures::{SETTLED, proxied};
+use crate::{check::SETTLED, plane_fixtures::proxied};
 
 /// The responses to a request, and whether the connection stays open.
 pub(super) fn send(host: &Host, port: u16, request: &str) -> String {

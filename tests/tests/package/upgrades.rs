@@ -18,7 +18,7 @@ fn upgrade_from(commit: &str) {
         .to_string();
     let file = lab.dir().join("earlier.deb").display().to_string();
     let program = stripped(&lab, &before());
-    let origin = lab.host(0).said(&[&script, commit, &program, &file]);
+    let origin = lab.host(0).output(&[&script, commit, &program, &file]);
     println!("{} around {}", origin.trim_end(), before().display());
 
     system.apt(&format!("install {EARLIER_PACKAGE}"));

@@ -4,7 +4,10 @@ use blackbox::{AgentBuilder, GOSSIP_PORT, Key, eventually};
 use serde_json::{Value, json};
 
 use super::Site;
-use crate::toolkit::{SETTLED, checked_service, ensure, items, run};
+use crate::{
+    check::{SETTLED, ensure},
+    cluster_fixtures::{checked_service, items, run},
+};
 
 /// Waits until the explanation below `root` has this text, and returns its steps as pairs of state and name.
 fn steps(site: &Site, root: &str, part: &str) -> Value {
@@ -27,7 +30,7 @@ fn tunneled_endpoints_with_one_address_have_their_own_figures() {
     cart["Service"]["Ports"][0]["IP"] = json!("10.99.0.2");
     let site = Site::start(3, |lab, host| {
         let add_address = ["ip", "address", "add", "10.99.0.2/32", "dev", "lo"];
-        lab.host(host).said(&add_address);
+        lab.host(host).output(&add_address);
         AgentBuilder::new(lab, host)
             .env("SIDECAR_GOSSIP_KEY", "MDEyMzQ1Njc4OWFiY2RlZg==")
             .env("SIDECAR_PRIVATE", "true")

@@ -3,7 +3,10 @@
 use blackbox::{Answer, Key, Status, eventually};
 
 use super::{NAMES, Site, services};
-use crate::toolkit::{SETTLED, checked_service, on_all, set_services};
+use crate::{
+    check::SETTLED,
+    cluster_fixtures::{checked_service, on_all, set_services},
+};
 
 /// Waits until the row of a host's instance of `shared` has this word.
 fn await_row(site: &Site, host: &str, word: &str) {

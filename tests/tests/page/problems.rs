@@ -6,7 +6,10 @@ use blackbox::{AgentBuilder, Engine, IMAGE, eventually};
 use serde_json::Value;
 
 use super::Site;
-use crate::toolkit::{SETTLED, ensure, items, run};
+use crate::{
+    check::{SETTLED, ensure},
+    cluster_fixtures::{items, run},
+};
 
 #[test]
 fn page_and_doctor_list_all_containers_with_wrong_labels() {

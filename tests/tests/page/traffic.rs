@@ -4,7 +4,7 @@ use blackbox::{Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
 use serde_json::{Value, json};
 
 use super::{Site, appearance::assert_readable};
-use crate::toolkit::service;
+use crate::cluster_fixtures::service;
 
 /// Expression for the names in the list of services.
 const ORDER: &str = "all('#services .opener').map(name => name.textContent).join()";
@@ -82,7 +82,7 @@ fn list_and_map_show_the_calls_of_all_hosts() {
     // Gossip over UDP keeps beta alive, but it cannot be asked.
     let beta = site.lab.host(1).ip;
     let rule = format!("ip rule add to {beta} ipproto tcp dport {GOSSIP_PORT} prohibit");
-    site.lab.host(0).said(&Vec::from_iter(rule.split(' ')));
+    site.lab.host(0).output(&Vec::from_iter(rule.split(' ')));
     site.until("/from 2 of 3 hosts · missing: beta \\(.+\\)/.test(text('#map summary'))");
     site.until_eq(LINES, &lines[..1]);
     browser.click("#map .windows [value='1h']");

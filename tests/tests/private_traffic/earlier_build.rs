@@ -34,7 +34,7 @@ fn earlier_build_routes_published_and_relays_private_ports() {
         "table inet apart {{ chain input {{ type filter hook input priority 0; ip saddr {} drop; }}; }}",
         dock.ip
     );
-    late.said(&["nft", &apart]);
+    late.output(&["nft", &apart]);
     let joined = agent(2, 1).start();
     wait("the late host knows the unpublished port", || {
         contains(
@@ -42,7 +42,7 @@ fn earlier_build_routes_published_and_relays_private_ports() {
             "PrivatePorts",
         )
     });
-    late.said(&["nft", "delete table inet apart"]);
+    late.output(&["nft", "delete table inet apart"]);
     wait_session(late, 0, Protocol::Database);
 
     replace(&mut earlier, &sidecar());

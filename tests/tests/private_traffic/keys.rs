@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read as _};
 
-use blackbox::{GOSSIP_PORT, LegacyPeer, Network, Route, Timing};
+use blackbox::{GOSSIP_PORT, LegacyPeer, Route, Timing};
 use rustix::process::Signal;
 
 use super::*;
@@ -113,7 +113,7 @@ fn unpublished_port_serves_only_its_own_host_without_a_key() {
         with_docker(AgentBuilder::new(&lab, 0), &engine).start(),
         AgentBuilder::new(&lab, 1).start(),
     ];
-    let go = LegacyPeer::start(Network::Host(lab.host(2).clone()), "lab", Timing::GO);
+    let go = LegacyPeer::start(lab.host(2).clone(), "lab", Timing::GO);
     wait("Go Sidecar joins", || {
         go.join((dock.ip, GOSSIP_PORT).into())
     });

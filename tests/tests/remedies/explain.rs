@@ -3,7 +3,7 @@
 use super::Shell;
 use crate::{
     dock::{Dock, WEB},
-    observe::assert_parts,
+    source_fixtures::assert_parts,
 };
 
 const EXPLAIN: &str = "explain web";

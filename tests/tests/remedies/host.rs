@@ -8,7 +8,7 @@ use blackbox::{
 };
 
 use super::{SETTLED, Shell, without_capabilities};
-use crate::observe::{assert_parts, document, local};
+use crate::source_fixtures::{assert_parts, document, local};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 10_080;

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 use super::{SETTLED, Shell, mentions};
 use crate::{
+    check::ensure,
     dock::{Dock, PAGE, SERVE_UNTIL_EXIT, WEB},
-    observe::{document, ensure, eventually_by_command, has_parts, local},
+    source_fixtures::{document, eventually_by_command, has_parts, local},
 };
 
 /// Options of containers with one mistake each, and a part of the problem. Placeholders:

@@ -2,16 +2,10 @@
 
 use std::{fmt::Display, time::Duration};
 
-use blackbox::{Agent, AgentBuilder, Host, Route, eventually, sidecar};
+use blackbox::{Agent, AgentBuilder, Host, eventually, sidecar};
 use serde_json::Value;
 
-/// Timeout for a container to start, a check to run or an agent to reconnect, on a busy machine.
-pub(crate) const SETTLED: Duration = Duration::from_secs(30);
-
-/// Checks a condition. The error is the observed state.
-pub(crate) fn ensure(condition: bool, observed: impl Display) -> Result<(), String> {
-    condition.then_some(()).ok_or_else(|| observed.to_string())
-}
+use crate::check::{SETTLED, ensure};
 
 /// Adds environment variables to an agent.
 pub(crate) fn with_variables<'lab>(
@@ -93,11 +87,6 @@ pub(crate) fn served_by(host: &Host, port: u16, pages: &[&str]) -> Result<(), St
         is_spread,
         format!("{} is served by {counts:?}, not by {pages:?}", host.name),
     )
-}
-
-/// Checks the response to one request at a service port.
-pub(crate) fn responds(host: &Host, port: u16, page: &str) -> Result<(), String> {
-    host.expect_route(port, &Route::Answer(page.to_owned()))
 }
 
 /// Standard output of a `sidecar` command on a host, with any exit code.

@@ -8,29 +8,17 @@ use std::{
 };
 
 use blackbox::{
-    Agent, Exit, GOSSIP_PORT, Host, Lab, LegacyPeer, Network, Request, Response, Timing,
-    eventually, sidecar,
+    Agent, Exit, GOSSIP_PORT, Host, Lab, LegacyPeer, Request, Response, Timing, eventually, sidecar,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::check::{Check, SETTLED, ensure, metric};
+
 /// Port of the instances.
 pub(crate) const PORT: u16 = 8300;
-/// Timeout for anything without a promised time. The machine may be busy.
-pub(crate) const SETTLED: Duration = Duration::from_secs(30);
 /// Polling interval of [`steadily`].
 const SLOW_POLL: Duration = Duration::from_millis(250);
-
-/// Result of one poll. The error describes the actual state.
-pub(crate) type Check = Result<(), String>;
-
-pub(crate) fn ensure(condition: bool, state: impl Debug) -> Check {
-    condition.then_some(()).ok_or_else(|| format!("{state:?}"))
-}
-
-pub(crate) fn equal<A: PartialEq<E> + Debug, E: Debug>(actual: A, expected: E) -> Check {
-    ensure(actual == expected, (actual, "instead of", expected))
-}
 
 pub(crate) fn contains(output: &str, parts: &[&str]) -> Check {
     let missing = parts.iter().find(|part| !output.contains(**part));
@@ -83,7 +71,7 @@ pub(crate) fn set_services(lab: &Lab, host: usize, services: &[Value]) {
 
 /// Starts a Go Sidecar on a host, and joins it to the agent of the host `seed`.
 pub(crate) fn go_sidecar(lab: &Lab, host: usize, seed: usize, timing: Timing) -> LegacyPeer {
-    let peer = LegacyPeer::start(Network::Host(lab.host(host).clone()), "lab", timing);
+    let peer = LegacyPeer::start(lab.host(host).clone(), "lab", timing);
     join(&peer, lab.host(seed));
     peer
 }
@@ -134,11 +122,6 @@ pub(crate) fn expect_endpoints(agent: &Agent, service: &str, hosts: &[&str]) -> 
     let endpoints = routes.flat_map(|route| items(&route["endpoints"]));
     let routed = Vec::from_iter(endpoints.map(|endpoint| &endpoint["hostname"]));
     ensure(json!(routed) == json!(hosts), (&agent.host.name, routed))
-}
-
-/// Sum of all series of a metric.
-pub(crate) fn metric(agent: &Agent, name: &str) -> Result<f64, String> {
-    Ok(agent.metrics(name)?.values().sum())
 }
 
 /// Asserts that the agent could decode all gossip so far.
