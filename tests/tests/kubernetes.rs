@@ -337,7 +337,7 @@ fn doctor_previews_pods_without_an_agent() {
     let preview = "lists 1 pods to announce … default/web-1: it is not reachable from outside";
     assert_parts(doctor("node-a", "default"), preview);
     assert_parts(doctor("laptop", "default"), "the cluster has no node");
-    let refusal = "it answers 403: pods is forbidden … rbac-namespace.yaml";
+    let refusal = "HTTP status 403: pods is forbidden … rbac-namespace.yaml";
     assert_parts(doctor("node-a", "shop"), refusal);
     api.grant(&[&manifests("rbac.yaml"), &manifests("rbac-namespace.yaml")]);
     assert_parts(doctor("node-a", "shop"), "pods to announce");

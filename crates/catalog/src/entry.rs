@@ -39,13 +39,13 @@ impl RecordEntry {
     ) -> Self {
         let hidden = (overdue || presence == Presence::Down) && !record.is_tombstone();
         Self {
-            derived: hidden.then(|| as_tombstone(&record, before.map(Self::shown))),
+            derived: hidden.then(|| as_tombstone(&record, before.map(Self::visible))),
             record,
         }
     }
 
     /// Record as readers see it.
-    pub(crate) fn shown(&self) -> &Arc<Service> {
+    pub(crate) fn visible(&self) -> &Arc<Service> {
         self.derived.as_ref().unwrap_or(&self.record)
     }
 
@@ -65,7 +65,7 @@ impl RecordEntry {
 
     /// Hash of this record for the digest; 0 if it is not summarised.
     pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: Presence) -> u64 {
-        if self.shown().is_tombstone() {
+        if self.visible().is_tombstone() {
             return 0;
         }
         let needs_no_refresh = presence == Presence::Up(Upkeep::Membership);
@@ -80,7 +80,7 @@ impl RecordEntry {
     pub(crate) fn lifetime(&self, presence: Presence) -> Option<Duration> {
         match presence {
             Presence::Down => None,
-            _ if self.shown().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
+            _ if self.visible().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
             Presence::Up(Upkeep::Membership) => None,
             Presence::Unknown | Presence::Up(Upkeep::Refresh) => Some(lifespan(self.record.status)),
         }

@@ -49,12 +49,12 @@ impl HostRecords {
 
     /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as tombstones.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
-        self.entries.values().map(RecordEntry::shown)
+        self.entries.values().map(RecordEntry::visible)
     }
 
     /// One instance, as [`HostRecords::services`] shows it.
     pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
-        self.entries.get(id).map(RecordEntry::shown)
+        self.entries.get(id).map(RecordEntry::visible)
     }
 
     /// Instances by ID as their origin wrote them, without those that appear as tombstones only because the host is

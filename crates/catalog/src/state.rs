@@ -296,7 +296,7 @@ impl State {
             let Some(entry) = self.entry(&host, &id) else {
                 continue;
             };
-            let (gone, record) = (entry.shown().is_tombstone(), entry.record.clone());
+            let (gone, record) = (entry.visible().is_tombstone(), entry.record.clone());
             let presence = self.presence(&host);
             let news = self.update_host(&host, (presence, presence), now.wall, |update| {
                 if gone {

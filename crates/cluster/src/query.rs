@@ -90,7 +90,7 @@ pub async fn ask_at<T: DeserializeOwned>(
     question: Question<'_>,
     within: Duration,
 ) -> Result<T, JoinError> {
-    let invalid = || failure("stream_unexpected", "its answer is not valid");
+    let invalid = || failure("stream_unexpected", "malformed response");
     let exchange = async {
         let body = Bytes::copy_from_slice(question.body);
         let message = match question.topic {

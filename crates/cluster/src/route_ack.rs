@@ -136,7 +136,7 @@ impl RoutedState {
 
 /// A record of this host's catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct StoredRecord {
     pub(super) stamp: Timestamp,
     /// Whether it receives traffic.
     pub(super) is_alive: bool,
@@ -155,7 +155,7 @@ impl Expected {
         }
     }
 
-    fn is_met(&self, record: Option<Held>) -> bool {
+    fn is_met(&self, record: Option<StoredRecord>) -> bool {
         let Some(record) = record else {
             return self.is_routed == Some(false);
         };
@@ -329,7 +329,7 @@ impl RouteAcks {
         &mut self,
         snapshot: &Snapshot,
         settled: impl Fn(&str) -> Option<Expected>,
-        lookup: impl Fn(&InstanceKey) -> Option<Held>,
+        lookup: impl Fn(&InstanceKey) -> Option<StoredRecord>,
         now: Instant,
     ) -> Vec<AckOutput> {
         if self.inquiries.is_empty() && self.pending_acks.is_empty() {
@@ -482,8 +482,8 @@ mod tests {
         vec![expected(stamp, None)]
     }
 
-    fn stored(stamp: Timestamp) -> Option<Held> {
-        Some(Held {
+    fn stored(stamp: Timestamp) -> Option<StoredRecord> {
+        Some(StoredRecord {
             stamp,
             is_alive: true,
             is_left_out: false,
@@ -610,7 +610,7 @@ mod tests {
         let snapshot = cluster(3);
         let now = Instant::now();
 
-        let confirms = |is_routed, stored: Option<Held>| {
+        let confirms = |is_routed, stored: Option<StoredRecord>| {
             let mut route_acks = RouteAcks::default();
             route_acks.routed(version_applied(snapshot.version));
             let request = vec![expected(stamp(7), Some(is_routed))];
@@ -621,7 +621,7 @@ mod tests {
         };
         let dead = |stamp| {
             let is_alive = false;
-            Some(Held {
+            Some(StoredRecord {
                 is_alive,
                 ..stored(stamp)?
             })
@@ -629,7 +629,7 @@ mod tests {
         assert!(confirms(true, stored(stamp(7))) && confirms(true, stored(stamp(8))));
         assert!(!confirms(true, stored(stamp(6))) && !confirms(true, None));
         assert!(!confirms(true, dead(stamp(8))));
-        let left_out = stored(stamp(8)).map(|stored| Held {
+        let left_out = stored(stamp(8)).map(|stored| StoredRecord {
             is_left_out: true,
             ..stored
         });
@@ -642,7 +642,7 @@ mod tests {
     fn unserved_ports_are_not_confirmed() {
         for is_routed in [None, Some(true), Some(false)] {
             let expected = expected(stamp(7), is_routed);
-            let stored = |has_ports| Held {
+            let stored = |has_ports| StoredRecord {
                 stamp: stamp(7),
                 is_alive: is_routed != Some(false),
                 is_left_out: false,

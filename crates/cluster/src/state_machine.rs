@@ -36,7 +36,7 @@ use super::{
     metadata::{self, Kind},
     readiness::ReturningPeers,
     replica::{Commanded, RecordBroadcast, Replica},
-    route_ack::{AckOutput, Applied, Expected, Held, RouteAcks, RoutedState, Subject},
+    route_ack::{AckOutput, Applied, Expected, RouteAcks, RoutedState, StoredRecord, Subject},
     status_update::StatusUpdate,
     sync_scheduler::SyncScheduler,
     timings::Timings,
@@ -315,7 +315,7 @@ impl Core {
         let routed = self.route_acks.routed_state().clone();
         let lookup = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
-            Some(Held {
+            Some(StoredRecord {
                 stamp: record.updated,
                 is_alive: replica.snapshot().service(host, id)?.is_alive(),
                 is_left_out: routed.leaves_out(record),

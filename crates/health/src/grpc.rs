@@ -34,13 +34,13 @@ pub(super) enum GrpcError {
     #[error(transparent)]
     Dial(#[from] DialError),
     /// The response is not valid HTTP/2 or not gRPC.
-    #[error("no gRPC answer: {reason}")]
+    #[error("no gRPC response: {reason}")]
     Answer {
         /// Reason why it is invalid.
         reason: String,
     },
     /// The server answered the call with an error.
-    #[error("it answers with gRPC status {name}: {message:?}")]
+    #[error("gRPC status {name}: {message:?}")]
     Status {
         /// Number and name of the status.
         name: String,

@@ -92,7 +92,7 @@ fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> 
         UNSUPPORTED => "its agent does not count traffic".to_owned(),
         _ => error.reason,
     })?;
-    serde_json::from_str(answer.get()).map_err(|_| "its answer is not valid".to_owned())
+    serde_json::from_str(answer.get()).map_err(|_| "malformed response".to_owned())
 }
 
 /// Returns the time between two summaries at which they cost little, however large the cluster is.

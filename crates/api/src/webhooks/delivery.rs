@@ -176,6 +176,6 @@ impl Delivery {
         if (200..=299).contains(&response.status) {
             return Ok(());
         }
-        Err(format!("it answers with status {}", response.status))
+        Err(format!("HTTP status {}", response.status))
     }
 }

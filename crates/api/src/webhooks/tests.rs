@@ -232,7 +232,7 @@ async fn failed_events_are_retried_then_merged_into_the_latest() {
     let name = format!("UrlListener({})", receiver.url());
     fixture.until(|all| all[0].failed == 6).await;
     let trouble = fixture.status_tx.borrow()[&name].trouble.clone();
-    assert_eq!(trouble.as_deref(), Some("it answers with status 503"));
+    assert_eq!(trouble.as_deref(), Some("HTTP status 503"));
     fixture.announce("bbbbbbbbbbbb");
     fixture.announce("cccccccccccc");
     receiver.respond_with(204);

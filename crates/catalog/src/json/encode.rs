@@ -129,7 +129,7 @@ fn state_document(snapshot: &Snapshot, reader: Reader) -> StateDocument<'_> {
         let server = Server {
             name: &host.name,
             services: entries
-                .map(|(id, entry)| (&**id, Record(entry.shown(), reader)))
+                .map(|(id, entry)| (&**id, Record(entry.visible(), reader)))
                 .collect(),
             last_updated: host.last_updated,
             last_changed: host.last_changed,

@@ -35,10 +35,10 @@ impl HostUpdate<'_> {
         };
         let updated = record.updated;
         let new = RecordEntry::new(record, self.presence, overdue, old.as_ref());
-        let visible = old.as_ref().map(RecordEntry::shown);
-        if visible.is_none_or(|visible| visible.differs_materially(new.shown())) {
+        let visible = old.as_ref().map(RecordEntry::visible);
+        if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
             let previous = visible.map_or(Status::Unknown, |visible| visible.status);
-            self.changed.push((new.shown().clone(), previous));
+            self.changed.push((new.visible().clone(), previous));
         }
         self.update_digests(&new.record, old.as_ref(), Some(&new));
         let deadline = new.lifetime(self.presence).map(|span| received + span);
@@ -72,7 +72,7 @@ impl HostUpdate<'_> {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
-        let record = old.shown();
+        let record = old.visible();
         if !record.is_tombstone() {
             self.changed
                 .push((as_tombstone(record, None), record.status));

@@ -90,7 +90,7 @@ pub enum EngineError {
     #[error("its answer does not match the Docker API: {0}")]
     Decode(#[from] serde_json::Error),
     /// The answer exceeds the size limit.
-    #[error("its answer is longer than {0} bytes")]
+    #[error("the response is longer than {0} bytes")]
     TooLong(usize),
     /// The event stream ended, as it does when the engine stops.
     #[error("it closed the event stream")]

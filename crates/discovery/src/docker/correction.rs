@@ -88,7 +88,7 @@ impl Correction {
         let publish = |port| format!("--publish-rm {port} --publish-add mode=host,target={port} ");
         let options: String = labels.chain(self.ports.keys().map(publish)).collect();
         let mut values = self.labels.values().flatten();
-        let is_complete = values.all(|value| labels::shown(value) == *value);
+        let is_complete = values.all(|value| labels::excerpt(value) == *value);
         let command = format!("docker service update {options}{}", shell_word(service));
         let command = if is_complete { command } else { String::new() };
         Some((format!("update its swarm service, {self}"), command))
@@ -100,7 +100,7 @@ impl fmt::Display for Correction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(label, value)| match value {
             Some(value) => format!("with the label {}", assignment(label, value)),
-            None => format!("without the label {}", labels::shown(label)),
+            None => format!("without the label {}", labels::excerpt(label)),
         });
         let ports = self
             .ports
@@ -111,5 +111,5 @@ impl fmt::Display for Correction {
 }
 
 fn assignment(label: &str, value: &str) -> String {
-    shell_word(&format!("{label}={}", labels::shown(value)))
+    shell_word(&format!("{label}={}", labels::excerpt(value)))
 }

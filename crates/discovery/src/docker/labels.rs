@@ -127,7 +127,7 @@ pub(super) fn is_public(label: &str) -> bool {
 }
 
 /// A label's value for messages: its beginning, without passwords of URLs.
-pub(super) fn shown(value: &str) -> String {
+pub(super) fn excerpt(value: &str) -> String {
     let parts: Vec<String> = value.split(' ').map(without_credentials).collect();
     let text = parts.join(" ").replace(char::is_control, " ");
     text.chars().take(VALUE_CHARS_MAX).collect()
@@ -135,7 +135,7 @@ pub(super) fn shown(value: &str) -> String {
 
 /// A remark about a label that counts as absent.
 fn ignored(label: &str, value: &str, reason: &str) -> Remark {
-    Remark::new(format!("label {label}={:?} {reason}", shown(value))).remove(label)
+    Remark::new(format!("label {label}={:?} {reason}", excerpt(value))).remove(label)
 }
 
 /// Whether all ports of a container are announced at its own address, which changes with its networks.
@@ -348,7 +348,7 @@ fn misspelt_labels(
         let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open)?;
         let remark = Remark::new(format!(
             "unknown label {label}={}; did you mean {meant}?",
-            shown(value)
+            excerpt(value)
         ));
         Some(match meant.split(' ').next() {
             // The port is not known.

@@ -199,7 +199,7 @@ impl<'a> RunLine<'a> {
                 None if self.image["Config"]["Labels"][label].is_null() => continue,
                 None => return Err(format!("the label {label} of its image")),
                 Some(value)
-                    if labels::shown(value) == value
+                    if labels::excerpt(value) == value
                         && (is_public || is_harmless(label, value)) =>
                 {
                     shell_word(&format!("{label}={value}"))

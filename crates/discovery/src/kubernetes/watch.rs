@@ -63,12 +63,12 @@ pub(super) enum Event<T> {
 /// An unusable answer.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WatchError {
-    #[error("it answers {code}: {message}")]
+    #[error("HTTP status {code}: {message}")]
     Refused { code: u16, message: String },
     /// A watch cannot go on where the last answer ended.
     #[error("its history since the last answer has expired")]
     Expired,
-    #[error("its answer is not valid JSON of the Kubernetes API: {0}")]
+    #[error("malformed response of the Kubernetes API: {0}")]
     Unreadable(#[from] serde_json::Error),
     #[error("it sent an object of more than {} bytes", OBJECT_BYTES_MAX)]
     TooLong,

@@ -184,7 +184,7 @@ async fn grpc_status_errors_are_named() {
         };
         for script in [alone, after] {
             let error = outcome_of(script).await.unwrap_err();
-            let wanted = format!("it answers with gRPC status {name}: \"no such thing\"");
+            let wanted = format!("gRPC status {name}: \"no such thing\"");
             assert_eq!(error, wanted);
         }
     }
@@ -214,7 +214,7 @@ async fn malformed_responses_are_errors() {
     ] {
         let error = outcome_of(script).await.unwrap_err();
         assert!(
-            error.starts_with("no gRPC answer: ") && error.contains(reason),
+            error.starts_with("no gRPC response: ") && error.contains(reason),
             "{error} is not about {reason}"
         );
     }
@@ -231,7 +231,7 @@ async fn http1_server_is_an_error() {
     };
     let (outcome, _stream) = tokio::join!(outcome(&target), other);
     let error = outcome.unwrap_err();
-    assert!(error.starts_with("no gRPC answer: "), "{error}");
+    assert!(error.starts_with("no gRPC response: "), "{error}");
 }
 
 #[tokio::test]

@@ -228,7 +228,7 @@ async fn token_file_wins_over_token() {
     let path = write(directory.path(), &cluster, &user);
     // The file is missing.
     let error = list(&path).await.unwrap_err();
-    assert!(error.contains("it answers 401: Unauthorized"), "{error}");
+    assert!(error.contains("HTTP status 401: Unauthorized"), "{error}");
     // It has no token.
     fs::write(directory.path().join("token"), "\n").unwrap();
     let credentials = read(&path).await.unwrap();

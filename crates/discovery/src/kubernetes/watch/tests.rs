@@ -215,15 +215,15 @@ fn expired_watch_causes_a_new_listing() {
 fn other_errors_keep_the_version() {
     let mut list_watch = listed();
     let error = list_watch.receive_error(403, br#"{"message":"nodes is forbidden"}"#);
-    let text = "it answers 403: nodes is forbidden";
+    let text = "HTTP status 403: nodes is forbidden";
     assert_eq!(error.to_string(), text);
     let error = list_watch.receive_error(502, b"<html>\n").to_string();
-    assert_eq!(error, "it answers 502: <html>");
+    assert_eq!(error, "HTTP status 502: <html>");
     let error = json!({ "type": "ERROR", "object": { "code": 500, "message": "etcd" } });
     let error = list_watch
         .receive(format!("{error}\n").as_bytes())
         .unwrap_err();
-    assert_eq!(error.to_string(), "it answers 500: etcd");
+    assert_eq!(error.to_string(), "HTTP status 500: etcd");
     assert_eq!(position(&list_watch).as_deref(), Some("5"));
 }
 

@@ -103,7 +103,7 @@ impl ProxyError {
             }
             Self::ResponseTooLarge => {
                 let limit = HeadError::TooLarge;
-                format!("the instance of {service} sent an answer that is not passed on: {limit}")
+                format!("the instance of {service} sent a response that is not forwarded: {limit}")
             }
             Self::ResponseTimeout => format!("the instance of {service} did not answer in time"),
             Self::StreamReset(reason) => format!("the instance of {service} ended it: {reason}"),
