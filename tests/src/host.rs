@@ -1,6 +1,7 @@
 //! A host: one network namespace, accessed by the test.
 
 use std::{
+    cell::RefCell,
     fs::{self, File},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
@@ -70,9 +71,13 @@ impl Host {
             .get_or_init(|| control_group::create(&self.namespace))
     }
 
-    /// Runs a function in this host's network. A namespace belongs to a thread, so the function runs in a new one.
-    /// Sockets that it opens stay in the namespace.
+    /// Runs a function in this host's network. A namespace belongs to a thread, so the function runs in a new one,
+    /// unless this thread is already there. Sockets that it opens stay in the namespace.
     pub fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
+        thread_local!(static NAMESPACE: RefCell<String> = RefCell::default());
+        if NAMESPACE.with_borrow(|entered| *entered == self.namespace) {
+            return act();
+        }
         thread::scope(|scope| {
             scope
                 .spawn(|| {
@@ -84,6 +89,7 @@ impl Host {
                     if let Some(group) = self.group.get() {
                         control_group::enter(group);
                     }
+                    NAMESPACE.set(self.namespace.clone());
                     act()
                 })
                 .join()

@@ -99,8 +99,7 @@ impl Lab {
             .expect("a directory can be made in the system's temporary directory");
         let bridge = format!("{tag}-bridge");
         tools::run(&["ip", "netns", "add", &bridge]);
-        ip(&bridge, "link add br0 type bridge");
-        ip(&bridge, "link set br0 up");
+        ip(&bridge, "link add br0 up type bridge");
         let mut lab = Self {
             hosts: Vec::new(),
             ports: Vec::new(),
@@ -197,12 +196,13 @@ impl Lab {
             Link::Bridge => ip(namespace, &format!("link add {name} type bridge")),
             Link::Cluster | Link::Separate => {
                 let peer = format!("peer name {name} netns {namespace}");
-                ip(&self.bridge, &format!("link add {port} type veth {peer}"));
-                ip(&self.bridge, &format!("link set {port} up"));
+                let is_bridged = interface.link == Link::Cluster;
+                let state = if is_bridged { "up master br0" } else { "up" };
+                ip(
+                    &self.bridge,
+                    &format!("link add {port} {state} type veth {peer}"),
+                );
             }
-        }
-        if interface.link == Link::Cluster {
-            ip(&self.bridge, &format!("link set {port} master br0"));
         }
         ip(namespace, &format!("link set {name} mtu {mtu} up"));
         for (address, prefix) in &interface.addresses {

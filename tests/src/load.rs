@@ -39,7 +39,7 @@ pub fn under_load_of(hosts: &[impl Borrow<Host>], ports: &[u16], act: impl FnOnc
     thread::scope(|scope| {
         let clients: Vec<_> = (hosts.iter().map(Borrow::borrow))
             .flat_map(|host| ports.iter().map(move |&port| (host, port)))
-            .map(|(host, port)| scope.spawn(move || send(host, port)))
+            .map(|(host, port)| scope.spawn(move || host.within(|| send(host, port))))
             .collect();
         // Stop the clients also after a panic.
         let acted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(act));

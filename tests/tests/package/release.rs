@@ -27,6 +27,8 @@ printf '#!/bin/sh\n! grep -qsx -- "$2" %s/denied\n' "$PWD" > bin/cargo-deny
 chmod +x bin/*
 cd sources
 git init --quiet
+git config core.compression 0
+git config gc.auto 0
 git add --all
 git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false commit --quiet --message test
 "#;
