@@ -7,9 +7,9 @@ use std::{
 
 /// Polling interval for a condition that must hold for a whole period.
 pub const POLL: Duration = Duration::from_millis(50);
-/// Maximum polling interval of [`eventually`]. The interval is a tenth of the elapsed time, so that short waits stay
+/// Maximum polling interval of [`eventually`]. The interval is a fifth of the elapsed time, so that short waits stay
 /// short and long ones use little CPU time.
-const POLL_MAX: Duration = Duration::from_millis(100);
+const POLL_MAX: Duration = Duration::from_millis(200);
 
 /// Polls a condition until it holds, and returns its value. The error of a poll is the missing condition. The panic
 /// message has the last one. On drop, the lab adds the logs of all programs.
@@ -37,7 +37,7 @@ pub fn eventually<T>(
 
 /// Pause before the next poll of a condition, after waiting since `start`.
 pub(crate) fn pause(start: Instant) -> Duration {
-    (start.elapsed() / 10).clamp(Duration::from_millis(5), POLL_MAX)
+    (start.elapsed() / 5).clamp(Duration::from_millis(10), POLL_MAX)
 }
 
 /// Polls a condition for the whole `period`.
