@@ -84,8 +84,13 @@ fn every_data_plane_changes_to_tunnels_and_keeps_them_through_restarts() {
             Sessions::expect_progress(&mut sessions, &format!("a restart beside {plane}"));
         }
         succeeds(lab.host(NONE), "drain hello --wait");
-        assert_eq!(served_by(clients, &PLANES[..NONE]), Ok(()));
+        for client in clients {
+            let counts = client.answers(HELLO, 4 * PLANES.len()).unwrap();
+            assert!(!counts.contains_key(PLANES[NONE]), "{counts:?}");
+        }
     });
+    // Under load, the other client may take all turns of an instance.
+    assert_eq!(served_by(clients, &PLANES[..NONE]), Ok(()));
     sessions.into_iter().for_each(Sessions::finish);
     assert_eq!(recording.found(), NO_TEXT);
 }
