@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use blackbox::{Engine, Lab, Relay, Status, eventually, throughout};
+use blackbox::{Engine, Lab, Relay, Route, Status, eventually, throughout};
 use rustix::process::Signal;
 
 use crate::{
@@ -125,4 +125,36 @@ fn docker_hold_expires_after_a_restart_of_the_agent() {
     );
     dock.engine.start_again();
     dock.await_served(9500);
+}
+
+/// As after a reboot: the agent is there before the engine answers, and a published port leads to another container.
+#[test]
+fn returning_host_gets_no_requests_before_its_agent_has_seen_the_containers() {
+    let mut dock = Dock::with_consumer();
+    dock.engine.run("web", WEB);
+    let kept = "-P -l ServiceName=kept -l ServicePort_80=9501 -l HealthCheck=AlwaysSuccessful";
+    dock.engine.run("kept", kept);
+    dock.await_served(9500);
+    dock.await_served(9501);
+    dock.agents[0].kill();
+    eventually("the host counts as dead", SETTLED, || {
+        dock.agents[1].expect_members(&["consumer"])
+    });
+    let port = dock.engine.published_port("web");
+    dock.engine.cli("rm -f web");
+    dock.engine.run("other", &format!("-p {port}:80"));
+
+    dock.engine.signal(Signal::STOP);
+    dock.agents[0].restart();
+    let consumer = &dock.agents[1];
+    eventually("the host is back", SETTLED, || {
+        consumer.expect_instances("web", &[("dock", Status::Unknown)])
+    });
+    throughout("no request arrives", Duration::from_secs(1), || {
+        consumer.host.expect_route(9500, &Route::Closed)
+    });
+
+    dock.engine.signal(Signal::CONT);
+    dock.await_served(9501);
+    dock.await_listed("web", &[Status::Tombstone]);
 }

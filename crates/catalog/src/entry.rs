@@ -19,27 +19,43 @@ pub(crate) enum Presence {
     Down,
 }
 
+/// Confidence of this host in a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Validity {
+    Valid,
+    /// It was not refreshed in time.
+    Overdue,
+    /// Its host has returned with a new agent, which has not repeated it yet.
+    Unconfirmed,
+}
+
 /// Stored record with its derived view. Independent of the time of receipt, so that hosts with the same knowledge
 /// hold equal values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
     pub(crate) record: Arc<Service>,
-    /// Tombstone that readers see instead when the host is down or a refresh is overdue.
+    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue, and one of unknown
+    /// status while it is unconfirmed.
     derived: Option<Arc<Service>>,
 }
 
 impl RecordEntry {
-    /// Entry that replaces `before`. `overdue` means that the record was not refreshed in time.
+    /// Entry that replaces `before`.
     pub(crate) fn new(
         record: Arc<Service>,
         presence: Presence,
-        overdue: bool,
+        validity: Validity,
         before: Option<&Self>,
     ) -> Self {
-        let hidden = (overdue || presence == Presence::Down) && !record.is_tombstone();
+        let status = match (validity, presence) {
+            (Validity::Overdue, _) | (_, Presence::Down) => Status::Tombstone,
+            (Validity::Unconfirmed, _) if record.is_alive() => Status::Unknown,
+            _ => record.status,
+        };
+        let shown_before = before.map(Self::visible);
         Self {
-            derived: hidden.then(|| as_tombstone(&record, before.map(Self::visible))),
+            derived: (status != record.status).then(|| with_status(&record, status, shown_before)),
             record,
         }
     }
@@ -50,8 +66,8 @@ impl RecordEntry {
     }
 
     /// Returns whether readers see a tombstone that this host derived.
-    pub(crate) fn is_derived(&self) -> bool {
-        self.derived.is_some()
+    pub(crate) fn is_derived_tombstone(&self) -> bool {
+        self.derived.is_some() && self.visible().is_tombstone()
     }
 
     /// Returns whether both share the same allocations, rather than merely being equal.
@@ -95,14 +111,18 @@ pub(crate) fn lifespan(status: Status) -> Duration {
     }
 }
 
-/// Returns the record as a tombstone. Reuses the one shown before if both are equal.
-pub(crate) fn as_tombstone(record: &Arc<Service>, previous: Option<&Arc<Service>>) -> Arc<Service> {
-    let tombstone = Service {
-        status: Status::Tombstone,
-        ..Service::clone(record)
+/// Returns the record with another status. Reuses the one shown before if both are equal.
+pub(crate) fn with_status(
+    record: &Service,
+    status: Status,
+    previous: Option<&Arc<Service>>,
+) -> Arc<Service> {
+    let changed = Service {
+        status,
+        ..record.clone()
     };
     match previous {
-        Some(previous) if **previous == tombstone => previous.clone(),
-        _ => Arc::new(tombstone),
+        Some(previous) if **previous == changed => previous.clone(),
+        _ => Arc::new(changed),
     }
 }

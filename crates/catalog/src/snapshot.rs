@@ -60,7 +60,10 @@ impl HostRecords {
     /// Instances by ID as their origin wrote them, without those that appear as tombstones only because the host is
     /// dead or the record expired.
     pub fn written(&self) -> impl Iterator<Item = &Arc<Service>> {
-        let written = self.entries.values().filter(|entry| !entry.is_derived());
+        let written = self
+            .entries
+            .values()
+            .filter(|entry| !entry.is_derived_tombstone());
         written.map(|entry| &entry.record)
     }
 

@@ -1,4 +1,4 @@
-//! CatalogDelegate state: a single writer applies records to it and publishes snapshots.
+//! State of the catalog: a single writer applies records to it and publishes snapshots.
 //!
 //! The last writer wins, by the origin's stamp. Conclusions of the observer (a host is dead, a record was not
 //! refreshed) are never written into a record; they only change the view in snapshots.
@@ -22,7 +22,7 @@ use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
     HostRecords, Locality, PortClaim, Service, Snapshot, Status, Timestamp, TunnelHost,
     claims::ClaimIndex,
-    entry::{Presence, RecordEntry, lifespan},
+    entry::{Presence, RecordEntry, Validity, lifespan},
 };
 
 /// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a tombstone (Go Sidecar:
@@ -215,7 +215,7 @@ impl State {
             self.deadlines.set(&name, None, Some(forgotten));
         }
         let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
-            update.put(record, false, now.monotonic);
+            update.put(record, Validity::Valid, now.monotonic);
         });
         Ok(Applied::New(changes.pop().map(|change| Change {
             derived: false,
@@ -226,6 +226,26 @@ impl State {
     /// Marks a member as up after it has joined, returned or changed its upkeep: readers see its records again as
     /// they are.
     pub fn member_up(&mut self, name: &str, upkeep: Upkeep, now: Now) -> Vec<Change> {
+        self.set_up(name, upkeep, None, now)
+    }
+
+    /// Marks a member that is down as up, with an agent that has `started` at this time. Readers see older records of
+    /// healthy instances as unknown, until newer ones replace them. Peers get them unchanged. Does nothing unless the member
+    /// is down.
+    pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
+        if self.presence(name) != Presence::Down {
+            return Vec::new();
+        }
+        self.set_up(name, Upkeep::Membership, Some(started), now)
+    }
+
+    fn set_up(
+        &mut self,
+        name: &str,
+        upkeep: Upkeep,
+        valid_since: Option<Timestamp>,
+        now: Now,
+    ) -> Vec<Change> {
         let before = self.presence(name);
         if before == Presence::Up(upkeep) {
             return Vec::new();
@@ -235,7 +255,7 @@ impl State {
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
         // Restarts all lifespans: no refresh could arrive while the host was away.
-        self.reevaluate_host(&name, (before, Presence::Up(upkeep)), now)
+        self.reevaluate_host(&name, (before, Presence::Up(upkeep)), valid_since, now)
     }
 
     /// Sets the place of a member; `None` if it is unknown.
@@ -280,7 +300,7 @@ impl State {
         self.view.topology += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set(&name, None, Some(forgotten));
-        self.reevaluate_host(&name, (before, Presence::Down), now)
+        self.reevaluate_host(&name, (before, Presence::Down), None, now)
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones are forgotten.
@@ -306,7 +326,7 @@ impl State {
                     update.forget(&id);
                 } else {
                     let received = at - lifespan(record.status);
-                    update.put(record, true, received);
+                    update.put(record, Validity::Overdue, received);
                 }
             });
             changes.extend(news);
@@ -396,18 +416,24 @@ impl State {
         member.or_else(host).map_or_else(|| name.into(), Arc::clone)
     }
 
-    /// Re-evaluates all records of a host after a change of its presence, as if they had just been received.
+    /// Re-evaluates all records of a host after a change of its presence, as if they had just been received. Those
+    /// from before `valid_since` are unconfirmed.
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
         presences: (Presence, Presence),
+        valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
         self.view.version += 1;
         let records: Vec<Arc<Service>> = self.records_of(name).cloned().collect();
         self.update_host(name, presences, now.wall, |update| {
             for record in records {
-                update.put(record, false, now.monotonic);
+                let validity = match valid_since {
+                    Some(since) if record.updated < since => Validity::Unconfirmed,
+                    _ => Validity::Valid,
+                };
+                update.put(record, validity, now.monotonic);
             }
         })
     }

@@ -1,8 +1,10 @@
 //! Gossip metadata of a member: the two fields of Go Sidecar, which its peers decode, and those of
 //! this agent, which Go Sidecar ignores.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use catalog::{Locality, TunnelHost, Upkeep, json};
+use catalog::{Locality, Timestamp, TunnelHost, Upkeep, json};
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
 /// Version of the replication protocol between agents: records are valid while their host is a
@@ -20,6 +22,9 @@ const TESTS_REACH: &str = ",\"TestsReach\":1";
 /// Marks a member that accepts tunnels, and one that wants all traffic to use them.
 const TUNNELS: &str = ",\"Tunnels\":1";
 const TUNNELS_ONLY: &str = ",\"Tunnels\":2";
+
+/// Start of the field with the time at which the agent started, in Unix seconds; see `replica::start`.
+const STARTED: &str = ",\"Started\":";
 
 /// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
 const CLUSTER: &str = ",\"Cluster\":\"";
@@ -77,6 +82,24 @@ pub fn with_tunnels(meta: &str, is_private: bool) -> String {
     let field = if is_private { TUNNELS_ONLY } else { TUNNELS };
     let count = usize::from(meta.len() + field.len() <= META_BYTES_MAX);
     meta.replacen(QUERIES, &format!("{field}{QUERIES}"), count)
+}
+
+/// Returns complete metadata with the start of this agent, if the other fields have left room for it.
+pub fn with_start(meta: &[u8], started: Timestamp) -> Bytes {
+    let seconds = started.since(Timestamp::EPOCH).as_secs();
+    let field = format!("{STARTED}{seconds}");
+    let count = usize::from(meta.len() + field.len() <= META_BYTES_MAX);
+    let text = String::from_utf8_lossy(meta);
+    text.replacen(QUERIES, &format!("{field}{QUERIES}"), count)
+        .into()
+}
+
+/// Returns the start of the agent with this metadata. Go Sidecar and older agents announce none.
+pub fn start(meta: &[u8]) -> Option<Timestamp> {
+    // Quotes inside other values are escaped, so the text is the key.
+    let (_, value) = str::from_utf8(meta).ok()?.split_once(STARTED)?;
+    let seconds: u32 = value.split_once(',')?.0.parse().ok()?;
+    is_ours(meta).then(|| Timestamp::EPOCH.plus(Duration::from_secs(seconds.into())))
 }
 
 /// Returns whether and where a member accepts tunnels.
@@ -230,6 +253,24 @@ mod tests {
             };
             let meta = with_membership(with_tunnels(&plain, is_private).as_bytes(), announced);
             assert!(str::from_utf8(&meta).unwrap().contains(field));
+            assert!(tests_reach(&meta) && supports_queries(&meta));
+            assert_eq!(membership(&meta), Some(announced));
+        }
+    }
+
+    #[test]
+    fn start_is_announced_only_in_the_room_that_other_fields_leave() {
+        let started = Timestamp::EPOCH.plus(Duration::from_secs(1_798_296_073));
+        let announced = Membership {
+            cluster: None,
+            seeds: 7,
+        };
+        for (name_bytes, expected) in [(3, Some(started)), (380, None)] {
+            let plain = write(&"n".repeat(name_bytes), &Locality::default()).unwrap();
+            let complete = with_membership(with_tunnels(&plain, false).as_bytes(), announced);
+            // Gossip writes the membership again when it changes.
+            let meta = with_membership(&with_start(&complete, started), announced);
+            assert_eq!(start(&meta), expected);
             assert!(tests_reach(&meta) && supports_queries(&meta));
             assert_eq!(membership(&meta), Some(announced));
         }

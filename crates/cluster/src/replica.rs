@@ -20,6 +20,7 @@
 mod claims;
 mod local;
 mod name_conflict;
+mod start;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,6 +40,7 @@ pub use self::local::Commanded;
 use self::{
     local::{LocalInstance, refresh_interval, spread},
     name_conflict::NameConflict,
+    start::Start,
 };
 use super::{
     clock::ClockOffset,
@@ -109,6 +111,8 @@ pub struct Replica {
     /// ones: see [`Replica::previous_run_until`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
+    /// Start of this agent as its metadata tells it, if that has room.
+    start: Option<Start>,
     /// Newest stamp issued or received for an own record since this host's time last went back.
     last_stamp: Timestamp,
     /// Newest stamp issued before this host's time ever went back. A record that is not newer may
@@ -163,6 +167,7 @@ impl Replica {
             drains: Drains::new(None, now),
             sole_owner_since: now.wall,
             name_conflict: None,
+            start: None,
             last_stamp: now.wall,
             echo_stamp_max: Timestamp::EPOCH,
             judged_by: ClockOffset::default(),
@@ -224,6 +229,10 @@ impl Replica {
     /// Starts or ends the wait for restarting peers, during which instances without a status are not announced.
     pub(crate) fn set_awaits_peers(&mut self, awaits_peers: bool, now: Now) {
         self.awaits_peers = awaits_peers;
+        self.announce_all(now);
+    }
+
+    fn announce_all(&mut self, now: Now) {
         for key in Vec::from_iter(self.instances.keys().cloned()) {
             self.announce(&key, false, now);
         }
@@ -375,6 +384,7 @@ impl Replica {
         self.effects.changes.extend(self.state.expire(now));
         self.end_name_conflict(now);
         self.sweep_claims(now);
+        self.reach_start(now);
         let (over, steps) = self.drains.due(now);
         self.effects.returned = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
@@ -433,6 +443,7 @@ impl Replica {
             self.echo_stamp_max = self.echo_stamp_max.max(self.last_stamp);
             self.last_stamp = now.wall;
         }
+        self.start = self.start.map(|start| Start::new(start.time, now));
         for record in republished {
             self.publish(Service::clone(&record), now, Timestamp::EPOCH);
         }
@@ -460,7 +471,9 @@ impl Replica {
         let rivalry = self.name_conflict.map(|name_conflict| name_conflict.until);
         let drains = self.drains.next_deadline();
         let claims = self.tenures.next_deadline();
-        [refresh, self.state.next_expiry(), rivalry, drains, claims]
+        let start = self.start.and_then(|start| start.due);
+        let expiry = self.state.next_expiry();
+        [refresh, expiry, rivalry, drains, claims, start]
             .into_iter()
             .flatten()
             .min()

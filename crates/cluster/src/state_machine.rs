@@ -457,6 +457,9 @@ impl Core {
                 self.new_member_sync
                     .joined(&member, now.monotonic, &mut self.rng);
                 self.sync_scheduler.joined(&member.name, now.monotonic);
+                if let Some(started) = metadata::start(&member.meta) {
+                    self.replica.member_started(&member.name, started, now);
+                }
                 self.replica
                     .member_up(&member.name, metadata::kind(&member.meta), now);
                 self.read_metadata(&member);

@@ -136,12 +136,17 @@ fn state_document(snapshot: &Snapshot, reader: Reader) -> StateDocument<'_> {
     let hosts = hosts.filter(|host| include_derived || host.written().next().is_some());
     let servers = hosts.map(|host| {
         let entries = host.entries.iter();
-        let entries = entries.filter(|(_, entry)| include_derived || !entry.is_derived());
+        let records = entries.filter_map(|(id, entry)| {
+            let record = match include_derived {
+                true => entry.visible(),
+                false if entry.is_derived_tombstone() => return None,
+                false => &entry.record,
+            };
+            Some((&**id, Record(record, reader)))
+        });
         let server = Server {
             name: &host.name,
-            services: entries
-                .map(|(id, entry)| (&**id, Record(entry.visible(), reader)))
-                .collect(),
+            services: records.collect(),
             last_updated: host.last_updated,
             last_changed: host.last_changed,
         };

@@ -8,7 +8,7 @@ use crate::{
     Digest, HostRecords, Service, Status, TOMBSTONES_MAX, Timestamp,
     claims::ClaimIndex,
     digest::IdentityHash,
-    entry::{Presence, RecordEntry, as_tombstone},
+    entry::{Presence, RecordEntry, Validity, with_status},
     recent::RecentChange,
 };
 
@@ -28,15 +28,14 @@ pub(super) struct HostUpdate<'a> {
 }
 
 impl HostUpdate<'_> {
-    /// Stores a record in place of the current one, or re-evaluates the current one. `overdue`
-    /// means that it was not refreshed in time.
-    pub(super) fn put(&mut self, record: Arc<Service>, overdue: bool, received: Instant) {
+    /// Stores a record in place of the current one, or re-evaluates the current one.
+    pub(super) fn put(&mut self, record: Arc<Service>, validity: Validity, received: Instant) {
         let (id, old) = match self.host.entries.get_key_value(&*record.id) {
             Some((id, entry)) => (id.clone(), Some(entry.clone())),
             None => (Arc::from(&*record.id), None),
         };
         let updated = record.updated;
-        let new = RecordEntry::new(record, self.presence, overdue, old.as_ref());
+        let new = RecordEntry::new(record, self.presence, validity, old.as_ref());
         let visible = old.as_ref().map(RecordEntry::visible);
         if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
             let previous = visible.map_or(Status::Unknown, |visible| visible.status);
@@ -49,7 +48,7 @@ impl HostUpdate<'_> {
         if let Some(old) = &old {
             self.remove_tombstone(old);
         }
-        if new.record.is_tombstone() || overdue {
+        if new.record.is_tombstone() || validity == Validity::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
         if old.is_none_or(|old| !old.shares_allocation(&new)) {
@@ -76,8 +75,8 @@ impl HostUpdate<'_> {
         };
         let record = old.visible();
         if !record.is_tombstone() {
-            self.changed
-                .push((as_tombstone(record, None), record.status));
+            let tombstone = with_status(record, Status::Tombstone, None);
+            self.changed.push((tombstone, record.status));
         }
         self.update_summaries(&old.record, Some(&old), None);
         self.deadlines.set(&self.host.name, Some(id), None);

@@ -408,7 +408,9 @@ impl Replica {
         };
         self.decide_claims_of(key, now);
         let record = self.with_standings(record);
-        let news = stored.is_none_or(|stored| stored.differs_materially(&record));
+        let news = stored.is_none_or(|stored| {
+            stored.differs_materially(&record) || self.precedes_start(&stored, now)
+        });
         if news || refresh {
             self.publish(record, now, Timestamp::EPOCH);
         }

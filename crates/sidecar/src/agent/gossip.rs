@@ -159,10 +159,11 @@ impl Agent {
             Some(document) => (document.verifies_incoming(), document.verifies_outgoing()),
             None => (security.verify_incoming, security.verify_outgoing),
         };
+        let meta = metadata::with_membership(meta.as_bytes(), members.membership());
         Ok(memberlist::Config {
             cluster_name: config.cluster_name.clone(),
             bind: address::gossip_bind(config, advertised),
-            meta: metadata::with_membership(meta.as_bytes(), members.membership()),
+            meta: metadata::with_start(&meta, cluster::registry::now().wall),
             membership: Some(metadata::MEMBERSHIP),
             outsiders: members.outsiders.clone(),
             lazy_push: Some(metadata::is_ours),
