@@ -1,9 +1,10 @@
 //! Acknowledgements of data on TCP connections, read by sock_diag(7). They tell a host that is gone from an instance that
 //! does not read, whose kernel acknowledges. `TCP_USER_TIMEOUT` ends connections to both.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use net::netlink::NetlinkError;
+use tokio::net::TcpStream;
 
 use crate::sock_diag::{self, Selection};
 
@@ -24,21 +25,21 @@ const INFO: u16 = 2;
 const OPEN: Selection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of a connection of this network namespace does not acknowledge data.
-pub(crate) async fn wait_for_loss(local: SocketAddr, peer: SocketAddr) {
+pub(crate) async fn wait_for_loss(stream: &TcpStream) {
     loop {
-        match read(local, peer) {
+        match read(stream) {
             Ok(Some(seen)) if seen.are_missing() => return,
             Ok(_) => {}
-            Err(error) => tracing::debug!(%peer, %error, "cannot read the state of a connection"),
+            Err(error) => tracing::debug!(%error, "cannot read the state of a connection"),
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Waits until the peer has acknowledged all data, or the kernel's time for that is over. Returns whether it is over.
-pub(crate) async fn are_overdue(local: SocketAddr, peer: SocketAddr) -> bool {
+pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
     loop {
-        match read(local, peer) {
+        match read(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
             Ok(Some(seen)) if seen.in_flight > 0 => tokio::time::sleep(FLIGHT_CHECK_INTERVAL).await,
             _ => return false,
@@ -60,10 +61,10 @@ pub(crate) fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     Ok(lost)
 }
 
-fn read(local: SocketAddr, peer: SocketAddr) -> Result<Option<Acknowledgements>, NetlinkError> {
+fn read(stream: &TcpStream) -> io::Result<Option<Acknowledgements>> {
     let mut seen = None;
     let take = |message: &[u8]| seen = Acknowledgements::of(message);
-    sock_diag::describe(OPEN, (local, peer), take)?;
+    sock_diag::describe(OPEN, stream, take)?;
     Ok(seen)
 }
 
@@ -97,22 +98,29 @@ impl Acknowledgements {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        io::Write as _,
-        net::{TcpListener, TcpStream},
+    use tokio::{
+        io::AsyncWriteExt as _,
+        net::{TcpListener, TcpSocket},
     };
 
     use super::*;
 
-    #[test]
-    fn peer_acknowledges_without_reading() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        client.write_all(b"x").unwrap();
-        let (local, peer) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
-        let seen = read(local, peer).unwrap().expect("the connection is open");
-        assert!(seen.silence < SILENCE_MAX, "{seen:?}");
-        assert!(!lost_peers().unwrap().contains(&peer));
+    /// Connections to containers are bound to their bridge.
+    #[tokio::test]
+    async fn peer_acknowledges_without_reading_also_through_a_bound_interface() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer = listener.local_addr().unwrap();
+        for interface in [None, Some(&b"lo"[..])] {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind_device(interface).unwrap();
+            let mut client = socket.connect(peer).await.unwrap();
+            client.write_all(b"x").await.unwrap();
+            let seen = read(&client).unwrap().expect("the connection is open");
+            assert!(seen.silence < SILENCE_MAX, "{seen:?}");
+            client.shutdown().await.unwrap();
+            assert!(read(&client).unwrap().is_some(), "half of it is open");
+            assert!(!lost_peers().unwrap().contains(&peer));
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
@@ -20,6 +21,8 @@ use net::{
     },
     port_owner::{process_name, processes, socket_inodes},
 };
+use socket2::SockRef;
+use tokio::net::TcpStream;
 use tracing::debug;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -31,9 +34,10 @@ const TCP_LISTEN: Selection = (6, 0, 1 << 10);
 const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub(crate) type Identity = [u8; 48];
-/// Its members for the addresses of the socket and its peer, and for the cookie.
+/// Its members for the addresses of the socket and its peer, for the interface and for the cookie.
 const SOURCE: usize = 4;
 const DESTINATION: usize = 20;
+const INTERFACE: usize = 36;
 const COOKIE: usize = 40;
 /// `struct inet_diag_msg`, and its members for the identity and the inode. Attributes follow it.
 const MESSAGE_BYTES: usize = 72;
@@ -181,18 +185,20 @@ pub(crate) fn list(
     Ok(())
 }
 
-/// Passes the `inet_diag_msg` of one connection to `take`.
+/// Passes the `inet_diag_msg` of one connection to `take`, in any state.
 pub(crate) fn describe(
     selection: Selection,
-    (local, peer): (SocketAddr, SocketAddr),
+    stream: &TcpStream,
     take: impl FnMut(&[u8]),
-) -> Result<(), NetlinkError> {
-    let (family, identity) = identify(local, peer);
-    let (kind, request) = (
-        (SOCK_DIAG_BY_FAMILY, ACK),
-        request(family, selection, &identity),
-    );
-    exchange(NETLINK_SOCK_DIAG, kind, &request, take)
+) -> io::Result<()> {
+    let (family, mut identity) = identify(stream.local_addr()?, stream.peer_addr()?);
+    // The kernel finds a socket that is bound to an interface only by that interface. The option is the same for IPv6.
+    if let Ok(Some(interface)) = SockRef::from(stream).device_index_v4() {
+        identity[INTERFACE..COOKIE].copy_from_slice(&interface.get().to_ne_bytes());
+    }
+    let kind = (SOCK_DIAG_BY_FAMILY, ACK);
+    let request = request(family, selection, &identity);
+    exchange(NETLINK_SOCK_DIAG, kind, &request, take).map_err(io::Error::other)
 }
 
 /// Closes a TCP socket of any process, in any state.

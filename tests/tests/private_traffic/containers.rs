@@ -109,6 +109,31 @@ fn port_published_on_loopback_is_reached_through_a_tunnel() {
 }
 
 /// Starts the README's example on all hosts, two containers with the other protocols on one, and another database.
+/// No process ends, so no kernel closes or resets the connections.
+#[test]
+fn connections_end_when_their_container_loses_its_network() {
+    let lab = Lab::new(&["server", "client"]);
+    let [engine] = engines(&lab);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let agent = |host| private(&lab, host, &token);
+    let _agents = [with_docker(agent(0), &engine).start(), agent(1).start()];
+    let port = label(0, Protocol::Database);
+    run(&engine, "db", &format!("-l ProxyMode=tcp {port}"));
+    let connect = |host: &Host| wait_session(host, 0, Protocol::Database).into_stream();
+    let (mut sending, mut closing) = (connect(lab.host(0)), connect(lab.host(1)));
+
+    engine.cli("network disconnect bridge db");
+    sending.write_all(b"ping\n").unwrap();
+    closing.shutdown(Shutdown::Write).unwrap();
+    for stream in [&mut sending, &mut closing] {
+        // The promise is 30 s. The machine may be busy.
+        let ended = Duration::from_secs(45);
+        stream.set_read_timeout(Some(ended)).unwrap();
+        let read = stream.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::ConnectionReset));
+    }
+}
+
 fn run_containers(engines: &[Engine; 3]) {
     let hello = format!("-l ServiceName=hello -l ServicePort_80={HELLO}");
     for (engine, name) in engines.iter().zip(NAMES) {

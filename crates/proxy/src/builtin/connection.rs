@@ -349,12 +349,12 @@ pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>
     let _ = (stream, unheard_max);
 }
 
-/// Completes when the endpoint has left the routes and its host does not acknowledge the data of the connection from
-/// `local`. While the connection is idle, [`KEEPALIVE_SHORT`] detects a lost host.
-pub(super) async fn wait_for_host_loss(local: SocketAddr, upstream: &Upstream) {
+/// Completes when the endpoint has left the routes and its host does not acknowledge the data of this connection.
+/// While the connection is idle, [`KEEPALIVE_SHORT`] detects a lost host.
+pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
     upstream.retired.cancelled().await;
     #[cfg(target_os = "linux")]
-    crate::acknowledgements::wait_for_loss(local, upstream.destination.address).await;
+    crate::acknowledgements::wait_for_loss(stream).await;
     #[cfg(not(target_os = "linux"))]
     std::future::pending::<()>().await;
 }

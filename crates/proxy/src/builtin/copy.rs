@@ -132,7 +132,7 @@ async fn lose_host(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> 
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &KEEPALIVE_SHORT);
     // Boxed, so that it takes no room in the task of every connection.
-    Box::pin(wait_for_host_loss(endpoint.local_addr()?, upstream)).await;
+    Box::pin(wait_for_host_loss(endpoint, upstream)).await;
     Err(ErrorKind::TimedOut.into())
 }
 

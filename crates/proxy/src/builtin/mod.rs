@@ -510,6 +510,7 @@ impl BuiltinPlane {
         handover.stop.run_until_cancelled(relieved).await;
         self.ports.release_redirects().await;
         self.ports.close_all().await;
+        self.shared.tunnels.retire_targets();
         self.publish();
         // Only now does a client that reconnects reach the successor.
         self.shared.retiring.cancel();

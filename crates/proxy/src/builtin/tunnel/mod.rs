@@ -155,6 +155,13 @@ impl Tunnels {
         }
     }
 
+    /// Retires all targets, as no further route will show that one has left. Their open streams go on.
+    pub(super) fn retire_targets(&self) {
+        for (_, upstream) in lock(&self.targets).values() {
+            upstream.retire();
+        }
+    }
+
     /// Way to a container that is reached from inside its network namespace.
     pub(super) fn entrance(&self, ip: IpAddr) -> Option<Namespace> {
         lock(&self.settings).namespaces.get(&ip).copied()

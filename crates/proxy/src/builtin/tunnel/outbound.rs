@@ -244,11 +244,10 @@ async fn request(channel: &Channel, request: Request) -> io::Result<u8> {
 
 /// Returns whether the peer fails to acknowledge the data in flight. Only Linux tells.
 async fn is_overdue(channel: &Channel) -> bool {
-    match (channel.tcp().local_addr(), channel.tcp().peer_addr()) {
-        #[cfg(target_os = "linux")]
-        (Ok(local), Ok(peer)) => crate::acknowledgements::are_overdue(local, peer).await,
-        _ => false,
-    }
+    #[cfg(target_os = "linux")]
+    return crate::acknowledgements::are_overdue(channel.tcp()).await;
+    #[cfg(not(target_os = "linux"))]
+    false
 }
 
 fn refusal(verdict: u8) -> Option<io::Error> {

@@ -303,7 +303,6 @@ impl RequestRest<'_> {
         progress: &Progress,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
-        let local = to.half.tcp().local_addr().map_err(|_| AttemptError::Lost)?;
         let sending = async {
             let mut out = WriteBuffer::new();
             progress.end(self.body.relay(&mut self.from, to, &mut out).await)?;
@@ -316,7 +315,7 @@ impl RequestRest<'_> {
         tokio::select! {
             biased;
             Err(failure) = sending => Err(failure),
-            () = connection::wait_for_host_loss(local, attempt.upstream()) => Err(AttemptError::Vanished),
+            () = connection::wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::Vanished),
         }
     }
 
