@@ -143,6 +143,7 @@ impl Cluster<'_> {
                 sleep(hold);
                 self.lab.lose_no_more(other_host);
             }
+            Fault::FlushFirewall => self.flush_firewall(event),
             Fault::CutPower => self.cut_power(event),
         }
     }
@@ -296,6 +297,18 @@ impl<'lab> Cluster<'lab> {
             sleep(event.hold.max(STALE_FOR));
             node.start();
         });
+    }
+
+    /// Spares Docker's tables, which an engine restores only at its start.
+    fn flush_firewall(&self, event: &Event) {
+        let _filter = lock(&self.filters[event.other_host]);
+        self.announce(event, HOSTS[event.other_host]);
+        let host = self.lab.host(event.other_host);
+        let tables = host.output(&["nft", "list", "tables"]);
+        for table in tables.lines().filter(|table| table.contains("sidecar_")) {
+            // A proxy that ends may have removed it meanwhile.
+            host.run(&["nft", &format!("delete {table}")]);
+        }
     }
 
     fn cut_power(&self, event: &Event) {

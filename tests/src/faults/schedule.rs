@@ -64,6 +64,8 @@ kinds! {
         /// Two hosts are separated from the others.
         Partition,
         LosePackets,
+        /// A reload of the firewall removes the tables of the proxy.
+        FlushFirewall,
         CutPower,
     }
 }
