@@ -218,6 +218,11 @@ impl DockerClient {
         self.software.as_deref().unwrap_or("the engine")
     }
 
+    /// Whether an event reports the signal with which the engine stops a container. Podman has none.
+    pub(super) fn reports_signals(&self) -> bool {
+        !self.software().starts_with("Libpod")
+    }
+
     /// Whether a new process of the engine ends the running containers and starts them with new ports, as Docker does
     /// without `live-restore`.
     pub(super) fn renews_ports(&self) -> bool {

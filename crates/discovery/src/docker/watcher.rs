@@ -248,6 +248,10 @@ impl DockerWatcher {
                 exit_code,
                 name,
             } => {
+                let is_stop = self.is_unreported_stop(&id, exit_code).await;
+                let tracked = self.tracked.entry(&id);
+                tracked.is_stopped |= is_stop;
+                tracked.exit_code = exit_code;
                 let crash = self.crash(&id, exit_code, name, event.at);
                 self.handle_end(&id, crash, event.at).await?;
             }

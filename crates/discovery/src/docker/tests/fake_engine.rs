@@ -257,7 +257,14 @@ impl Session {
         containers: impl Into<Vec<Value>>,
         change: impl FnOnce(&mut DockerConfig),
     ) -> Self {
-        let mut engine = FakeEngine::start(containers.into());
+        Self::with_engine(FakeEngine::start(containers.into()), change).await
+    }
+
+    /// The same with an engine that the test has prepared.
+    pub(super) async fn with_engine(
+        mut engine: FakeEngine,
+        change: impl FnOnce(&mut DockerConfig),
+    ) -> Self {
         let mut config = config(engine.endpoint());
         change(&mut config);
         let mut source = Source::with(config);

@@ -218,6 +218,36 @@ async fn stopped_container_has_not_crashed() {
 }
 
 #[tokio::test]
+async fn exit_code_of_a_signal_is_a_stop_with_podman() {
+    let (docker, podman) = ("Docker/28.5.0", "Libpod/4.3.1");
+    for (software, exit_code, is_out_of_memory, is_crash) in [
+        (podman, 143, false, false),
+        (podman, 130, false, false),
+        (podman, 137, false, false),
+        (podman, 137, true, true),
+        (podman, 1, false, true),
+        // Docker would have reported the signal of a stop.
+        (docker, 143, false, true),
+    ] {
+        let mut web = container(A, "web", 32768);
+        web["Inspected"] = json!({"State": {"OOMKilled": is_out_of_memory}});
+        let engine = FakeEngine::start(vec![web]);
+        engine.settings.lock().await.0 = software;
+        let mut session = Session::with_engine(engine, |_| {}).await;
+        session.send(&[&failure(exit_code, A)]).await;
+        let event = session.source.next().await;
+        let expected = match is_crash {
+            true => "apply aaaaaaaaaaaa web [32768] exited with code",
+            false => "delete aaaaaaaaaaaa",
+        };
+        assert!(
+            event.starts_with(expected),
+            "{software} {exit_code}: {event}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn crash_before_the_agent_started_is_found() {
     let id = |number: usize| format!("{number:0>12}{:0>52}", 0);
     let mut command = exited(&id(5), "web", 1, json!({}));

@@ -1,7 +1,8 @@
 //! Containers that have crashed: announced with their last known ports until they start again or are removed.
 //!
-//! A container has crashed if it ended with an error and without a stop signal. Signals are known from events. Of a
-//! container that ended unobserved only the exit code is known, so one that stands for a signal counts as a stop.
+//! A container has crashed if it ended with an error and without a stop signal. Signals are known from Docker's
+//! events. With Podman, and of a container that ended unobserved, only the exit code is known, so one that stands for a
+//! signal counts as a stop.
 
 use catalog::Timestamp;
 use tokio::time::Instant;
@@ -16,8 +17,10 @@ use super::{
 };
 use crate::{Crash, Instance};
 
+/// Exit code of a program that SIGKILL has ended, as the kernel does for lack of memory.
+const KILLED: i64 = 137;
 /// Exit codes of programs that SIGINT, SIGKILL or SIGTERM has ended.
-const SIGNAL_CODES: [i64; 3] = [130, 137, 143];
+const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
 
 impl DockerWatcher {
     /// The crash of a container that has just ended with this exit code; `None` if it was stopped, or is not announced
@@ -41,6 +44,19 @@ impl DockerWatcher {
             container: name.unwrap_or_else(|| short.to_owned()),
             ended: timestamp(at),
         })
+    }
+
+    /// Whether a container that has just ended with this exit code was stopped by a signal that no event has reported.
+    pub(super) async fn is_unreported_stop(&self, id: &str, exit_code: i64) -> bool {
+        if self.client.reports_signals() || !SIGNAL_CODES.contains(&exit_code) {
+            return false;
+        }
+        // An inspection delays the end of its routes, and only this code needs one.
+        if exit_code != KILLED {
+            return true;
+        }
+        let inspected = self.client.try_inspect(id).await;
+        !inspected.is_some_and(|container| container.is_out_of_memory)
     }
 
     /// The announced instance of a container that has crashed.

@@ -75,7 +75,8 @@ impl DockerWatcher {
             .known_crash(short_id(id))
             .and_then(|instance| instance.crash.as_ref());
         let code = crash.map(|crash| crash.exit_code);
-        if let Some(code) = code.or_else(|| self.is_stopped(id).then_some(0))
+        let stopped = self.tracked.get(id).filter(|tracked| tracked.is_stopped);
+        if let Some(code) = code.or_else(|| stopped.map(|tracked| tracked.exit_code))
             && self
                 .client
                 .inspect(id)

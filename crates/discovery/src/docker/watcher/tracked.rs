@@ -37,6 +37,8 @@ pub(super) struct Tracked {
     event_override: Option<(EventOverride, Instant)>,
     /// Whether it was stopped, and so has not crashed.
     pub(super) is_stopped: bool,
+    /// Exit code of the run that has just ended, from its event.
+    pub(super) exit_code: i64,
     pub(super) health: KnownHealth,
     /// Its restart loop, with the time at which that is over.
     pub(super) restart: Option<(Instant, Problem)>,
@@ -158,6 +160,7 @@ impl Tracked {
     pub(super) fn started(&mut self) {
         self.event_override = None;
         self.is_stopped = false;
+        self.exit_code = 0;
         self.health = KnownHealth::Unknown;
         self.private = None;
     }
