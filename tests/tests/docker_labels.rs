@@ -36,6 +36,11 @@ fn labels_and_published_ports_become_records_and_routes() {
         "hidden",
         "--network none -l ServiceName=hidden -l SidecarDiscover=false",
     );
+    let one_off = "-l com.docker.compose.oneoff=True";
+    engine.run(
+        "job",
+        &format!("--network none -l ServiceName=job {one_off}"),
+    );
 
     engine.run("web", &format!("{WEB} {HTTP_CHECK}"));
     let port = engine.published_port("web");
@@ -50,7 +55,8 @@ fn labels_and_published_ports_become_records_and_routes() {
     );
     dock.await_served(9500);
 
-    // A later container is listed, so the hidden one has been processed.
+    // A later container is listed, so the hidden ones have been processed.
+    assert_eq!(record(agent, "job"), Value::Null);
     assert_eq!(record(agent, "hidden"), Value::Null);
     assert_eq!(local(agent)["remarks"], json!([]));
 

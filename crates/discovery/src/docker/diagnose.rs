@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{
     client::{DockerClient, EngineError, within},
+    compose,
     endpoint::Endpoint,
     labels,
     names::Naming,
@@ -58,7 +59,10 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
     let (name, subject) = (shell_word(container.display_name()), container.subject());
     let problem = Problem::failed("docker", format!("container {subject} is not announced"));
     let (problem, state) = (problem.about(subject), container.state_for_people());
-    Some(if labels::is_hidden(container) {
+    Some(if compose::is_one_off(container) {
+        let problem = problem.because("it is a one-off container of docker compose run");
+        problem.fix("start the service with docker compose up")
+    } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("start it without the label")
     } else if container.is_paused() {

@@ -19,6 +19,7 @@ use net::http_client::without_credentials;
 
 pub(super) use self::ports::{has_unpublished_label, private_ports};
 use super::{
+    compose,
     names::Naming,
     types::{Container, SERVICE_PORT, short_id},
 };
@@ -114,7 +115,7 @@ pub(super) struct MappingContext<'a> {
 /// Result of mapping a container.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MappedContainer {
-    /// `None` if the container is hidden by its owner, restarting or paused, or if its description is
+    /// `None` if the container is hidden, restarting or paused, or if its description is
     /// refused.
     pub(super) instance: Option<Instance>,
     /// Complaints for its owner.
@@ -143,9 +144,10 @@ pub(super) fn follows_networks(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
 
-/// Whether the owner hides the container from discovery.
+/// Whether the container is no instance: its owner hides it, or it is a one-off container of Compose.
 pub(super) fn is_hidden(container: &Container) -> bool {
     container.label(DISCOVER).and_then(parse_discover) == Some(false)
+        || compose::is_one_off(container)
 }
 
 /// Maps one container as `context` announces it.

@@ -16,6 +16,7 @@
 
 mod bridges;
 mod client;
+mod compose;
 mod control_groups;
 mod correction;
 mod diagnose;

@@ -248,6 +248,23 @@ async fn exit_code_of_a_signal_is_a_stop_with_podman() {
 }
 
 #[tokio::test]
+async fn one_off_container_is_no_instance_and_no_crash() {
+    let with_one_off = |mut container: Value, value: &str| {
+        container["Labels"]["com.docker.compose.oneoff"] = json!(value);
+        container
+    };
+    let replica = with_one_off(container(A, "web", 32768), "False");
+    let job = with_one_off(container(B, "web", 32769), "True");
+    let mut session = Session::start([replica, job]).await;
+    let listed = ["listed aaaaaaaaaaaa web [32768]"];
+    assert_eq!(session.listed, listed);
+    let failed = with_one_off(exited(B, "web", 1, json!({})), "True");
+    session.engine.set(1, failed).await;
+    session.send(&[&failure(1, B)]).await;
+    assert_eq!(session.relist().await, listed);
+}
+
+#[tokio::test]
 async fn crash_before_the_agent_started_is_found() {
     let id = |number: usize| format!("{number:0>12}{:0>52}", 0);
     let mut command = exited(&id(5), "web", 1, json!({}));
