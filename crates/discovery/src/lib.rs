@@ -68,6 +68,8 @@ pub struct Instance {
     pub is_leaving: bool,
     /// Its crash, until it starts again: it is shown if its service has no other instance.
     pub crash: Option<Crash>,
+    /// Compose project of a container.
+    pub project: Option<String>,
     /// Advice for the problems of its check.
     pub guidance: Guidance,
 }
@@ -83,6 +85,7 @@ impl Instance {
             bindings: Vec::new(),
             is_leaving: false,
             crash: None,
+            project: None,
             guidance: Guidance::default(),
         }
     }

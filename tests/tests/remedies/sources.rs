@@ -188,6 +188,35 @@ fn replacement_keeps_options_and_data_and_shows_no_secret() {
 }
 
 #[test]
+fn service_with_containers_of_two_compose_projects() {
+    let dock = Dock::alone();
+    let (engine, shell) = (&dock.engine, Shell::beside(&dock));
+    let compose = "-l com.docker.compose.container-number=1 -l com.docker.compose.project";
+    for project in ["blue", "green"] {
+        engine.run(project, &format!("{WEB} {compose}={project}"));
+        // Both projects have a container of one image without labels, which is no service.
+        let name = format!("{project}-db");
+        engine.run(&name, &format!("--network none {compose}={project}"));
+    }
+    dock.await_listed(IMAGE, &[Status::Alive; 2]);
+    for command in ["doctor", "explain web"] {
+        let mut problems = shell.problems(command).expect("the agent responds");
+        problems.retain(|problem| mentions(problem, "several Compose projects"));
+        assert!(!problems.is_empty(), "{command}");
+        for problem in problems {
+            assert_eq!(problem["state"], "warning");
+            has_parts(&problem, "blue … green … SidecarProject … web").unwrap();
+        }
+    }
+
+    engine.cli("rm -f green");
+    let shared = format!("{WEB} {compose}=green -l SidecarProject=blue");
+    engine.run("green", &shared);
+    dock.await_listed("web", &[Status::Alive; 2]);
+    expect_no_problems(&shell);
+}
+
+#[test]
 fn crashed_paused_or_disconnected_container() {
     let dock = Dock::alone();
     let (engine, shell) = (&dock.engine, Shell::beside(&dock));

@@ -1,6 +1,19 @@
 //! Labels that Compose gives its containers, and their meaning for services. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use problem::Problem;
+
 use super::types::Container;
+
+/// Our label that replaces the name of the project.
+pub(super) const OWN_PROJECT: &str = "SidecarProject";
+const PROJECT: &str = "com.docker.compose.project";
+/// Only containers have this label. They also inherit the project from an image that Compose has built.
+pub(super) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
+/// Maximum number of projects that a problem names, and the maximum length of a name in characters.
+const PROJECTS_MAX: usize = 4;
+const PROJECT_CHARS_MAX: usize = 64;
 
 /// `True` for containers of `docker compose run`, `False` for those of `up`.
 const ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -9,4 +22,90 @@ const ONE_OFF: &str = "com.docker.compose.oneoff";
 pub(super) fn is_one_off(container: &Container) -> bool {
     let value = container.label(ONE_OFF);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// The project of a container; `None` if it belongs to none.
+pub(super) fn project(container: &Container) -> Option<&str> {
+    let of_compose = container
+        .label(CONTAINER_NUMBER)
+        .and(container.label(PROJECT));
+    let own = container.label(OWN_PROJECT).filter(|own| !own.is_empty());
+    own.or(of_compose)
+}
+
+/// A warning for each service with containers of several projects, as when staging runs beside production from one file.
+/// `containers` has the service and the project of each.
+pub(super) fn shared_services<'a>(
+    containers: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> Vec<Problem> {
+    let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (service, project) in containers {
+        services.entry(service).or_default().insert(project);
+    }
+    services.retain(|_, projects| projects.len() > 1);
+    let warning = |(service, projects): (&str, BTreeSet<&str>)| {
+        let quoted = |project: &&str| {
+            let start: String = project.chars().take(PROJECT_CHARS_MAX).collect();
+            format!("{start:?}")
+        };
+        let mut names: Vec<String> = projects.iter().take(PROJECTS_MAX).map(quoted).collect();
+        names.extend((projects.len() > PROJECTS_MAX).then(|| "others".to_owned()));
+        let what = format!("service {service:?} has containers of several Compose projects");
+        Problem::warning("docker", what)
+            .about(service)
+            .because(format!("{} share its requests", names.join(" and ")))
+            .fix(format!(
+                "give each project its own service name and service port; if they are meant to share the service, \
+                 give their containers the label {OWN_PROJECT} with the same value"
+            ))
+    };
+    services.into_iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::fixtures::parse;
+
+    #[test]
+    fn project_is_that_of_compose_unless_our_label_replaces_it() {
+        for (labels, expected) in [
+            (
+                json!({PROJECT: "blue", CONTAINER_NUMBER: "1"}),
+                Some("blue"),
+            ),
+            (
+                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", OWN_PROJECT: "shop"}),
+                Some("shop"),
+            ),
+            (
+                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", OWN_PROJECT: ""}),
+                Some("blue"),
+            ),
+            // `docker run` of an image that Compose has built.
+            (json!({PROJECT: "blue"}), None),
+        ] {
+            let container = parse(json!({"Id": "a", "Labels": labels}));
+            assert_eq!(project(&container), expected, "{labels}");
+        }
+    }
+
+    #[test]
+    fn only_a_service_of_several_projects_has_a_warning() {
+        let problems = shared_services([
+            ("api", "staging"),
+            ("api", "production"),
+            ("api", "production"),
+            ("web", "production"),
+            ("web", "production"),
+            ("mock", "staging"),
+        ]);
+        let causes = problems
+            .iter()
+            .map(|problem| (&*problem.subject, &*problem.cause));
+        let cause = r#""production" and "staging" share its requests"#;
+        assert_eq!(Vec::from_iter(causes), [("api", cause)]);
+    }
 }

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, fmt};
 use problem::shell_word;
 
 use super::{
+    compose,
     labels::{self, MappingContext, SWARM_SERVICE},
     types::Container,
 };
@@ -17,7 +18,7 @@ use crate::{Edit, EngineHealth, Remark};
 const STEPS_MAX: usize = 32;
 /// Labels of containers that another program creates, and the place of their settings.
 const SCHEDULERS: [(&str, &str); 4] = [
-    ("com.docker.compose.container-number", "Compose file"),
+    (compose::CONTAINER_NUMBER, "Compose file"),
     ("com.hashicorp.nomad.alloc_id", "Nomad job"),
     ("MESOS_TASK_ID", "Mesos task"),
     ("PODMAN_SYSTEMD_UNIT", "systemd unit"),

@@ -44,7 +44,7 @@ const LISTENER: &str = "SidecarListener";
 pub(super) const NETWORK: &str = "SidecarNetwork";
 
 /// Labels with a meaning of their own, except for the label with the name and those of ports.
-const LABELS: [&str; 12] = [
+const LABELS: [&str; 13] = [
     CHECK_KIND,
     CHECK_ARGS,
     CHECK_INTERVAL,
@@ -57,6 +57,7 @@ const LABELS: [&str; 12] = [
     DISCOVER,
     LISTENER,
     NETWORK,
+    compose::OWN_PROJECT,
 ];
 
 /// The kind of check that the engine runs.
@@ -217,6 +218,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         bindings: ports.bindings,
         is_leaving: container.is_paused(),
         crash: None,
+        project: compose::project(container).map(str::to_owned),
         guidance: Guidance::default(),
     });
     // The most severe complaint comes first, in case the list is truncated.

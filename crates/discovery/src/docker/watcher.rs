@@ -70,6 +70,8 @@ pub(super) struct DockerWatcher {
     report: StatusReporter,
     /// Problems of containers that have crashed or are in a restart loop.
     exits: Reporter,
+    /// Problems of services with containers of several projects.
+    projects: Reporter,
     /// Deadline of the inspections for corrections.
     describe_until: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
@@ -105,6 +107,7 @@ impl DockerWatcher {
             client: DockerClient::new(config.endpoint.clone(), resolver),
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
             exits: Reporter::default(),
+            projects: Reporter::default(),
             describe_until: now,
             config,
             events_tx,
@@ -550,6 +553,7 @@ impl DockerWatcher {
     fn publish(&mut self) {
         self.report.instances(self.announced.len());
         self.publish_exits();
+        self.publish_projects();
         self.publish_residences();
     }
 

@@ -128,7 +128,7 @@ pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
 }
 
 /// Whether its owner has given it a name or a service port. Without either it may be a command that was run once.
-fn is_named(instance: &Instance) -> bool {
+pub(super) fn is_named(instance: &Instance) -> bool {
     let service = &instance.service;
     let mut ports = service.port_list().iter();
     service.name != service.image || ports.any(|port| port.service_port != 0)

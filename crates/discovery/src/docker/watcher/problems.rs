@@ -1,4 +1,5 @@
-//! Problems of containers: mistakes in their labels with the command that corrects them, crashes and restart loops.
+//! Problems of containers: mistakes in their labels with the command that corrects them, crashes, restart loops, and
+//! projects that share a service.
 
 use std::time::Duration;
 
@@ -7,11 +8,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     super::{
+        compose,
         correction::Correction,
         run_line,
         types::{Container, Listing, short_id},
     },
     DockerWatcher,
+    crash::is_named,
 };
 use crate::Remark;
 
@@ -138,6 +141,15 @@ impl DockerWatcher {
         let restarts = restarts.map(|(_, problem)| problem.clone());
         let problems: Vec<Problem> = restarts.chain(crashes).collect();
         self.exits.set(problems);
+    }
+
+    /// Publishes the problems of services whose running containers belong to several projects.
+    pub(super) fn publish_projects(&mut self) {
+        let instances = self.announced.values();
+        let containers = instances
+            .filter(|instance| instance.crash.is_none() && is_named(instance))
+            .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
+        self.projects.set(compose::shared_services(containers));
     }
 }
 
