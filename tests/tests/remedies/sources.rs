@@ -198,7 +198,11 @@ fn service_with_containers_of_two_compose_projects() {
         let name = format!("{project}-db");
         engine.run(&name, &format!("--network none {compose}={project}"));
     }
-    dock.await_listed(IMAGE, &[Status::Alive; 2]);
+    eventually("all four are announced", SETTLED, || {
+        let source = local(dock.agent())["sources"]["docker"].take();
+        ensure(source["instances"] == 4, source)
+    });
+    dock.await_listed("web", &[Status::Alive; 2]);
     for command in ["doctor", "explain web"] {
         let mut problems = shell.problems(command).expect("the agent responds");
         problems.retain(|problem| mentions(problem, "several Compose projects"));
