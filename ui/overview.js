@@ -85,6 +85,7 @@ export class OverviewView {
       const facts = service.summary();
       if (!facts.present) continue;
       present++;
+      if (facts.isUnlabelled && facts.alive < facts.present) continue;
       kinds[facts.alive === facts.present ? "healthy" : facts.alive ? "degraded" : "down"]++;
     }
     const sign = (name, number, words, q) => number ? make(q ? "a" : "span", { class: `count ${name}`, href: q && `#services?q=${encodeURIComponent(q)}` }, icon(name), `${whole(number)} ${words}`) : null;
@@ -131,7 +132,7 @@ export class OverviewView {
     }
     for (const service of store.services.values()) {
       const facts = service.summary();
-      if (!facts.present || facts.alive === facts.present) continue;
+      if (facts.isUnlabelled || facts.alive === facts.present) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), open: new Set([service.name]) });
       const parts = PRESENT.slice(1).filter(status => facts.by[status]).map(status => `${facts.by[status]} ${status.toLowerCase()}`);

@@ -58,7 +58,7 @@ class Service {
   summary() {
     if (this.facts) return this.facts;
     const by = {}, versions = new Map(), ports = new Set(), hosts = new Set(), modes = new Set();
-    let newest = "";
+    let newest = "", labelled = false;
     for (const it of this.instances.values()) {
       by[it.status] = (by[it.status] || 0) + 1;
       if (it.updated > newest) newest = it.updated;
@@ -67,10 +67,13 @@ class Service {
       hosts.add(it.hostname);
       modes.add(it.mode);
       for (const port of it.ports || []) if (port.service_port) ports.add(port.service_port);
+      labelled ||= it.name !== it.image || it.status === "Unhealthy";
     }
     const present = this.instances.size - (by[TOMBSTONE] || 0);
     this.facts = {
       by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest,
+      // Containers without labels have the name of their image and no service port, and are never unhealthy.
+      isUnlabelled: !labelled && !ports.size,
       ports: [...ports].sort((a, b) => a - b),
     };
     return this.facts;
@@ -79,7 +82,8 @@ class Service {
 
 // Order of services: without an alive instance first, then with an unhealthy one. Draining an instance does not move
 // its service.
-function severity({ by, present, alive }) {
+function severity({ by, present, alive, isUnlabelled }) {
+  if (isUnlabelled) return 2;
   if (present && !alive) return 0;
   return by.Unhealthy || by[DOWN] ? 1 : 2;
 }

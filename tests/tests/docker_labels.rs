@@ -123,6 +123,53 @@ fn tcp_check_fails_without_a_listener_behind_the_port_proxy() {
 }
 
 #[test]
+fn containers_without_labels_are_left_alone() {
+    let dock = Dock::alone();
+    let (engine, agent) = (&dock.engine, dock.agent());
+    // Each server logs its connections. Like MariaDB it greets, or like PostgreSQL it closes.
+    let servers = [
+        ("usual", "-p 127.0.0.1:18080:3306", 3306, "echo hello", 0),
+        ("moved", "-p 3307 --expose 3306", 3307, "echo hello", 0),
+        ("greets", "-p 127.0.0.1:18081:4000", 4000, "echo hello", 1),
+        ("closes", "-p 4000", 4000, "true", 1),
+        ("labelled", "-p 4000 -l Weight=1", 4000, "echo hello", 1),
+    ];
+    for (name, options, port, response, _) in servers {
+        let script = format!(
+            r#"busybox nc -ll -p {port} -e /bin/sh -c "echo connection > /proc/1/fd/1; {response}; read line"; exit"#
+        );
+        engine.run_script(name, options, &script);
+    }
+    // It has no `/version`.
+    engine.run("page", "-P");
+    engine.run_script("idle", "-P", "busybox sleep 3600");
+    engine.run("paused", "--network none");
+    engine.cli("pause paused");
+
+    eventually("all ports have had several Tcp checks", SETTLED, || {
+        let checks = local(agent)["checks"].take();
+        let all = checks.as_object().expect("a map").values();
+        let passed = all.filter(|check| {
+            check["kind"] == "Tcp"
+                && check["status"] == "Alive"
+                && check["in_a_row"].as_u64() > Some(1)
+        });
+        ensure(passed.count() == servers.len() + 1, &checks)
+    });
+    for (name, .., connections) in servers {
+        let log = engine.cli(&format!("logs {name}"));
+        assert_eq!(log.matches("connection").count(), connections, "{name}");
+    }
+    let problems = local(agent)["problems"].to_string();
+    assert!(
+        !problems.contains(IMAGE) && !problems.contains("paused"),
+        "{problems}"
+    );
+    let unhealthy = document(agent, "/api/v2/instances?status=Unhealthy");
+    assert_eq!(unhealthy["instances"], json!([]));
+}
+
+#[test]
 fn invalid_labels_cause_remarks_and_affect_no_other_container() {
     let dock = Dock::alone();
     let (engine, agent) = (&dock.engine, dock.agent());

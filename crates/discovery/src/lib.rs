@@ -20,7 +20,10 @@ pub use remark::{Edit, Guidance, Remark};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
 pub use supervise::{present, run};
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use catalog::{LocalHost, Service, Timestamp};
 use tokio::sync::watch;
@@ -64,6 +67,11 @@ pub struct Instance {
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<Binding>,
+    /// TCP ports inside a container, published or only exposed; empty for other instances.
+    pub container_ports: BTreeSet<u16>,
+    /// Whether it is a container without a service name and without any of our labels. Its owner has not asked for
+    /// discovery, so nothing about it is a problem.
+    pub is_unlabelled: bool,
     /// Whether it is stopping or paused: it serves only if its service has no other instance.
     pub is_leaving: bool,
     /// Its crash, until it starts again: it is shown if its service has no other instance.
@@ -83,6 +91,8 @@ impl Instance {
             engine_health: None,
             listener: None,
             bindings: Vec::new(),
+            container_ports: BTreeSet::new(),
+            is_unlabelled: false,
             is_leaving: false,
             crash: None,
             project: None,

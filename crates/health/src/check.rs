@@ -46,6 +46,8 @@ pub(super) struct CheckPlan {
     pub(super) default: Option<Remark>,
     /// The notice that explains a failure of the check.
     pub(super) cause: Option<Remark>,
+    /// The trial of a default check that sends a request.
+    pub(super) trial: Option<Trial>,
 }
 
 impl CheckPlan {
@@ -59,6 +61,21 @@ impl CheckPlan {
         same && self.kind == other.kind
     }
 
+    /// Replaces the request of a default check with the fallback of its trial.
+    pub(super) fn fall_back(&mut self) {
+        if let Some(trial) = self.trial.take() {
+            (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
+            self.default = Some(self.default_notice());
+        }
+    }
+
+    fn default_notice(&self) -> Remark {
+        let (kind, check) = (self.kind.as_str(), &self.check);
+        Remark::new(format!(
+            "no health check given, using the default: {kind} {check}"
+        ))
+    }
+
     /// The crash of the container, if that is the check's result.
     pub(super) fn crash(&self) -> Option<&Crash> {
         match &self.check {
@@ -66,6 +83,15 @@ impl CheckPlan {
             _ => None,
         }
     }
+}
+
+/// A default check that has yet to show that it suits its port; `trial` runs it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Trial {
+    /// The `Tcp` check of the same port.
+    pub(super) fallback: Check,
+    /// See [`Instance::is_unlabelled`].
+    pub(super) is_unlabelled: bool,
 }
 
 /// Kinds of checks.
@@ -139,6 +165,9 @@ pub(super) enum Check {
         /// Endpoints of the container to which the engine forwards the connection; `None` if
         /// `address` is no published port, empty if the engine lists no address of the container.
         container: Option<Vec<SocketAddr>>,
+        /// Whether a complete connection to `address` may confirm that the container refuses. A server that begins to
+        /// listen at that moment notices it.
+        may_confirm: bool,
     },
     /// Healthy while a server reports `SERVING` by grpc.health.v1.
     Grpc {
@@ -284,6 +313,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         notices: Vec::new(),
         default: None,
         cause: None,
+        trial: None,
     };
     if let Some(crash) = &instance.crash {
         (plan.kind, plan.check) = (CheckKind::Container, Check::Crashed(crash.clone()));
@@ -384,11 +414,18 @@ impl CheckPlan {
             }
             let headers = kinds::headers(instance, &mut self.notices);
             (self.kind, self.check) = (CheckKind::HttpGet, Check::HttpGet { url, headers });
+            // With header fields, the owner has asked for a request.
+            let fallback = kinds::tcp(&authority, instance).ok();
+            let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
+            self.trial = fallback.map(|fallback| Trial {
+                fallback,
+                is_unlabelled: instance.is_unlabelled,
+            });
+            if port::is_known_not_http(instance) {
+                self.fall_back();
+            }
         }
-        let (kind, check, spec) = (self.kind.as_str(), &self.check, &instance.check);
-        let notice = Remark::new(format!(
-            "no health check given, using the default: {kind} {check}"
-        ));
+        let (notice, spec) = (self.default_notice(), &instance.check);
         // Few programs have the path of the default check.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed

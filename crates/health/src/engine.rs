@@ -23,6 +23,7 @@ use super::{
     inventory::{Inventory, InventoryChange},
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
+    trial::Verdict,
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
@@ -40,6 +41,8 @@ struct CheckOutcome {
     generation: u64,
     result: Result<ProbeSuccess, ProbeFailure>,
     took: Duration,
+    /// Whether the fallback of the plan's trial has replaced its check with this run.
+    has_fallen_back: bool,
 }
 
 /// An instance under observation.
@@ -47,6 +50,8 @@ struct MonitoredInstance {
     service: Service,
     /// Whether it is stopping or paused.
     is_leaving: bool,
+    /// See [`Instance::is_unlabelled`].
+    is_unlabelled: bool,
     plan: CheckPlan,
     state: CheckState,
     guidance: Guidance,
@@ -220,14 +225,22 @@ impl<P: Probe> HealthChecker<P> {
     /// status until the new check has decided: the old results are the best available. So does an instance
     /// that replaces its `predecessor`.
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
-        let plan = check::plan(&instance, &self.defaults);
+        let mut plan = check::plan(&instance, &self.defaults);
         let (service, is_leaving) = (instance.service, instance.is_leaving);
         let previous = self.monitored.remove(&service.id);
+        // A port that has shown to need the fallback gets no second request.
+        if let (Some(trial), Some(previous)) = (&plan.trial, &previous)
+            && trial.fallback == previous.plan.check
+            && previous.plan.default.is_some()
+        {
+            plan.fall_back();
+        }
         let previous = match previous {
             // The change does not affect the check.
             Some(mut previous) if previous.plan == plan && previous.service == service => {
                 let differs = std::mem::replace(&mut previous.is_leaving, is_leaving) != is_leaving;
                 let update = differs.then(|| previous.update());
+                previous.is_unlabelled = instance.is_unlabelled;
                 previous.guidance = instance.guidance;
                 previous.report();
                 self.monitored.insert(service.id.clone(), previous);
@@ -271,6 +284,7 @@ impl<P: Probe> HealthChecker<P> {
             last,
             service,
             is_leaving,
+            is_unlabelled: instance.is_unlabelled,
         };
         monitored.report();
         let update = monitored.update();
@@ -279,6 +293,7 @@ impl<P: Probe> HealthChecker<P> {
             generation: monitored.generation,
             result: Err(ProbeFailure::Crashed(crash.clone())),
             took: Duration::ZERO,
+            has_fallen_back: false,
         });
         let id = monitored.service.id.clone();
         self.config.status_tx.send_modify(|checks| {
@@ -298,7 +313,8 @@ impl<P: Probe> HealthChecker<P> {
             _ => {}
         }
         let mut schedule = Schedule::new(plan.policy.interval, id);
-        let (id, generation, check) = (id.to_owned(), self.generation, plan.check.clone());
+        let (id, generation) = (id.to_owned(), self.generation);
+        let (mut check, mut trial) = (plan.check.clone(), plan.trial.clone());
         let (mut probe, outcomes_tx) = (self.probe.clone(), self.outcomes_tx.clone());
         let limit = plan.policy.timeout;
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
@@ -306,7 +322,15 @@ impl<P: Probe> HealthChecker<P> {
                 let started = Instant::now();
                 // Boxed, so that the tasks of a thousand instances do not hold this memory between two
                 // checks.
-                let result = Box::pin(probe.run(&check, limit)).await;
+                let (verdict, result) = match &trial {
+                    Some(trial) => Box::pin(trial.run(&mut probe, &check, limit)).await,
+                    None => (Verdict::Undecided, Box::pin(probe.run(&check, limit)).await),
+                };
+                let has_fallen_back = verdict == Verdict::Fallback;
+                let decided = trial.take_if(|_| verdict != Verdict::Undecided);
+                if let Some(trial) = decided.filter(|_| has_fallen_back) {
+                    check = trial.fallback;
+                }
                 let ended = Instant::now();
                 let due = schedule.due(started, ended, result.is_ok());
                 let outcome = CheckOutcome {
@@ -314,6 +338,7 @@ impl<P: Probe> HealthChecker<P> {
                     generation,
                     result,
                     took: ended - started,
+                    has_fallen_back,
                 };
                 if outcomes_tx.send(outcome).await.is_err() || check.is_constant() {
                     return;
@@ -329,6 +354,15 @@ impl<P: Probe> HealthChecker<P> {
             .monitored
             .get_mut(&outcome.id)
             .filter(|monitored| monitored.generation == outcome.generation)?;
+        if outcome.has_fallen_back {
+            monitored.plan.fall_back();
+            monitored.state.restart();
+            self.config.status_tx.send_modify(|checks| {
+                checks
+                    .by_instance
+                    .insert(outcome.id.clone(), monitored.status());
+            });
+        }
         if let Err(reason) = &outcome.result
             && reason.is_shortage()
         {
@@ -415,6 +449,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     let monitored = MonitoredInstance {
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,
+        is_unlabelled: instance.is_unlabelled,
         plan: check::plan(instance, &check_defaults(config)),
         state: CheckState::new(),
         guidance: Guidance::default(),
@@ -445,6 +480,8 @@ impl MonitoredInstance {
         }
         let status = match self.state.status {
             Status::Alive if self.is_leaving => Status::Draining,
+            // Alerts count unhealthy instances, and its owner has not said what health means for it.
+            Status::Unhealthy if self.is_unlabelled => Status::Unknown,
             status => status,
         };
         let service = Service {

@@ -2,9 +2,9 @@
 //!
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `net::command`) when it is due (`schedule`). `flap_damping` derives the status from the results, and
-//! `engine` sends changes to the catalog's writer. Draining, and the cluster's use of a status, are not
-//! decided here.
+//! `net::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
+//! speak HTTP. `flap_damping` derives the status from the results, and `engine` sends changes to the
+//! catalog's writer. Draining, and the cluster's use of a status, are not decided here.
 
 mod arguments;
 mod check;
@@ -23,6 +23,7 @@ mod test_tls;
 #[cfg(test)]
 #[path = "../../net/src/test_witness.rs"]
 mod test_witness;
+mod trial;
 
 use std::{net::IpAddr, time::Duration};
 

@@ -122,7 +122,8 @@ impl ProbeFailure {
     pub(super) fn is_answer(&self) -> bool {
         matches!(
             self,
-            Self::Status { .. } | Self::Http(HttpError::Answer { .. })
+            Self::Status { .. }
+                | Self::Http(HttpError::Answer { .. } | HttpError::OtherProtocol { .. })
         )
     }
 
@@ -179,9 +180,14 @@ impl Probe for Prober {
                 Ok(passed("exit status 0", &output))
             }
             Check::HttpGet { url, headers } => self.http_get(url, headers, limit).await,
-            Check::Tcp { address, container } => {
+            Check::Tcp {
+                address,
+                container,
+                may_confirm,
+            } => {
                 let endpoints = container.as_deref().unwrap_or_default();
-                self.tcp(address, endpoints, Deadline::after(limit)).await
+                self.tcp(address, endpoints, *may_confirm, Deadline::after(limit))
+                    .await
             }
             Check::Grpc { target } => {
                 // Boxed, because this future is three times as large as those of the other checks.
@@ -216,6 +222,7 @@ impl Prober {
         &mut self,
         address: &Address,
         endpoints: &[SocketAddr],
+        may_confirm: bool,
         deadline: Deadline,
     ) -> Result<ProbeSuccess, ProbeFailure> {
         let tested = self.dialer.test(address, deadline).await;
@@ -228,6 +235,7 @@ impl Prober {
         if endpoints.is_empty() {
             return Ok(success);
         }
+        let published = may_confirm.then_some(published);
         let state = tcp::listener(published, endpoints, deadline, &mut self.is_foreign).await;
         let state = state.map_err(|cause| {
             let address = endpoints[0];

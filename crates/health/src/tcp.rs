@@ -32,7 +32,7 @@ pub(super) enum ListenerState {
 }
 
 /// Looks for the listener of a container with these endpoints behind `published`, a port that accepts
-/// connections.
+/// connections. Without it, the refusal of the container is enough.
 ///
 /// `is_foreign` is kept from one check to the next: whether another container has the endpoints. It spares the
 /// server behind the port a connection without a request for each check.
@@ -40,7 +40,7 @@ pub(super) enum ListenerState {
 /// # Errors
 /// When this host lacks file descriptors; the container's state is unknown then.
 pub(super) async fn listener(
-    published: SocketAddr,
+    published: Option<SocketAddr>,
     endpoints: &[SocketAddr],
     deadline: Deadline,
     is_foreign: &mut bool,
@@ -67,7 +67,9 @@ pub(super) async fn listener(
     let Some(endpoint) = refused else {
         return Ok(ListenerState::Unreached(reason));
     };
-    *is_foreign = *is_foreign || holds_open(published, deadline).await?;
+    if let Some(published) = published.filter(|_| !*is_foreign) {
+        *is_foreign = holds_open(published, deadline).await?;
+    }
     Ok(match is_foreign {
         true => ListenerState::Unreached(format!(
             "{endpoint} refuses connections that the published port holds open, so it may belong to \
@@ -123,7 +125,7 @@ mod tests {
             let mut states = Vec::new();
             for _ in 0..2 {
                 let deadline = Deadline::after(Duration::from_secs(30));
-                let state = listener(address, endpoints, deadline, &mut is_foreign).await;
+                let state = listener(Some(address), endpoints, deadline, &mut is_foreign).await;
                 states.push(state.unwrap());
             }
             states

@@ -10,7 +10,10 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::Full;
@@ -26,6 +29,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, timeout_at},
 };
+use tokio_util::io::InspectReader;
 
 use self::target::HttpUrl;
 use super::{
@@ -110,7 +114,13 @@ pub enum HttpError {
         #[source]
         cause: DialError,
     },
-    /// The connection broke, or the response is not HTTP.
+    /// The server has sent bytes that are not HTTP.
+    #[error("no HTTP answer from {url}: it speaks another protocol")]
+    OtherProtocol {
+        /// The URL.
+        url: String,
+    },
+    /// The connection broke, or the response is malformed.
     #[error("no HTTP answer from {url}: {reason}")]
     Answer {
         /// The URL.
@@ -409,9 +419,23 @@ async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let fail = |error: hyper::Error| HttpError::Answer {
-        url: target.to_string(),
-        reason: describe(&error),
+    // hyper's error does not tell another protocol from a broken connection if the server greets before the request.
+    let is_http = Arc::new(OnceLock::new());
+    let is_http_writer = is_http.clone();
+    let stream = InspectReader::new(stream, move |bytes: &[u8]| {
+        if !bytes.is_empty() {
+            is_http_writer.get_or_init(|| may_begin_response(bytes));
+        }
+    });
+    let fail = |error: hyper::Error| {
+        let url = target.to_string();
+        match is_http.get() {
+            Some(false) => HttpError::OtherProtocol { url },
+            _ => HttpError::Answer {
+                url,
+                reason: describe(&error),
+            },
+        }
     };
     let request = request(target, content)?;
     let mut settings = http1::Builder::new();
@@ -441,6 +465,12 @@ where
         url: target.to_string(),
         body,
     }))
+}
+
+/// Whether these can be the first bytes of an HTTP/1 response.
+fn may_begin_response(bytes: &[u8]) -> bool {
+    let mut pairs = bytes.trim_ascii_start().iter().zip(b"HTTP/");
+    pairs.all(|(byte, expected)| byte == expected)
 }
 
 fn request(target: &HttpUrl, content: &RequestContent) -> Result<Request<Full<Bytes>>, HttpError> {

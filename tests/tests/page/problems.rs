@@ -43,3 +43,23 @@ fn page_and_doctor_list_all_containers_with_wrong_labels() {
     site.assert_fits_window();
     site.assert_no_errors();
 }
+
+#[test]
+fn containers_without_labels_need_no_attention() {
+    let engine = OnceCell::new();
+    let site = Site::start(1, |lab, host| {
+        let engine = engine.get_or_init(|| Engine::start(lab, lab.host(host), "page"));
+        engine.agent(lab, host)
+    });
+    let engine = engine.into_inner().expect("the site has started it");
+    site.open("");
+    // Neither listens at its port.
+    engine.run_script("plain", "-P", "busybox sleep 3600");
+    engine.run_script("cart", "-P -l ServiceName=cart", "busybox sleep 3600");
+    site.until("all('.attention li').some(line => /^cart.*1 unhealthy/.test(line.textContent))");
+    site.until("all('.count').some(count => count.textContent === '1 unknown')");
+    site.until(&format!(
+        "all('.attention li').every(line => !line.textContent.includes('{IMAGE}'))"
+    ));
+    site.assert_no_errors();
+}

@@ -21,7 +21,7 @@ pub(super) use self::ports::{has_unpublished_label, private_ports};
 use super::{
     compose,
     names::Naming,
-    types::{Container, SERVICE_PORT, short_id},
+    types::{Container, PublishedPort, SERVICE_PORT, short_id},
 };
 use crate::{
     CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, Remark, find_forbidden_char,
@@ -151,6 +151,15 @@ pub(super) fn is_hidden(container: &Container) -> bool {
         || compose::is_one_off(container)
 }
 
+/// Whether a container has no service name and none of our labels.
+pub(super) fn is_unlabelled(container: &Container, naming: &Naming) -> bool {
+    let is_ours = |label: &str| {
+        is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
+    };
+    naming.name(container) == container.image()
+        && !container.labels().any(|(label, _)| is_ours(label))
+}
+
 /// Maps one container as `context` announces it.
 pub(super) fn map_container(container: &Container, context: MappingContext<'_>) -> MappedContainer {
     let mut warnings = Vec::new();
@@ -207,6 +216,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
             None => remark,
         }
     });
+    let tcp_ports = container.ports().iter().filter(|port| port.kind() == "tcp");
     let instance = refused.is_none().then(|| Instance {
         service,
         check,
@@ -216,6 +226,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         }),
         listener,
         bindings: ports.bindings,
+        container_ports: tcp_ports.map(PublishedPort::private).collect(),
+        is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
         project: compose::project(container).map(str::to_owned),

@@ -77,7 +77,11 @@ pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
         format!("Tcp needs host:port as its argument, not {text:?}: {error}")
     })?;
     let container = port::container_endpoints(instance, &address);
-    Ok(Check::Tcp { address, container })
+    Ok(Check::Tcp {
+        address,
+        container,
+        may_confirm: !instance.is_unlabelled,
+    })
 }
 
 /// `host:port/service` with `grpc://` or `http://` before it, with `grpcs://` or `https://` for TLS,

@@ -13,6 +13,14 @@ use net::connector::Address;
 const REMEDIES_MAX: usize = 4;
 /// ServicePort in remedies for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
+/// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and 9092, are left out.
+const NOT_HTTP: [u16; 30] = [
+    21, 22, 23, 53, 389, 445, 636, // FTP, SSH, Telnet, DNS, LDAP, SMB
+    25, 110, 143, 465, 587, 993, 995, // mail
+    1433, 1521, 3306, 33060, 5432, 6432, // SQL Server, Oracle, MySQL, PostgreSQL, PgBouncer
+    6379, 26379, 9042, 11211, 27017, // Redis, Cassandra, Memcached, MongoDB
+    1883, 2181, 4222, 5671, 5672, // MQTT, ZooKeeper, NATS, AMQP
+];
 
 /// Host and port of the instance's [`default_port`]. A port without an address of its own is checked at
 /// `advertise_ip`. A container with all published ports left out is checked at its own address.
@@ -54,6 +62,21 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
     ports.iter().any(|port| !port.is_private())
         && instance.bindings.is_empty()
         && default_port(instance).is_none_or(Port::is_private)
+}
+
+/// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All ports of an unlabelled
+/// container count: the image of a database exposes the usual one even if the server listens at another.
+pub(super) fn is_known_not_http(instance: &Instance) -> bool {
+    let inside = default_port(instance)
+        .map(|port| binding_of(instance, port).map_or(port.port, |binding| binding.container_port));
+    let others = instance
+        .container_ports
+        .iter()
+        .filter(|_| instance.is_unlabelled);
+    inside
+        .iter()
+        .chain(others)
+        .any(|port| NOT_HTTP.contains(port))
 }
 
 fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {

@@ -9,10 +9,12 @@ use crate::{check::Check, flap_damping::RULE};
 
 impl MonitoredInstance {
     /// Registers its problems. The source reports crashes, restart loops and unreachable ports, which explain all else.
+    /// An unlabelled container has none.
     pub(super) fn report(&mut self) {
         let lacks_port =
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
-        if self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port {
+        let is_explained = self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port;
+        if is_explained || self.is_unlabelled {
             return self.reporter.set(None);
         }
         // The last failure stands until the instance has passed often enough.

@@ -1,6 +1,8 @@
 //! Tests of the engine with paused time and checks that the tests answer, and once with real
 //! checks.
 
+mod default_check;
+
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
@@ -433,6 +435,7 @@ async fn outdated_outcome_is_dropped() {
         generation,
         result,
         took: Duration::ZERO,
+        has_fallen_back: false,
     };
     let old = checker.generation;
     checker.monitor(moved("a", 40000), None);

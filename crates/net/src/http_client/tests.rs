@@ -201,15 +201,17 @@ async fn redirect_to_an_unsupported_scheme_fails() {
 async fn invalid_http_is_an_error() {
     let fields = "x-more: and more\r\n".repeat(2 * HEAD_BYTES_MAX / 18);
     let endless = format!("HTTP/1.1 200 OK\r\n{fields}");
-    for garbage in [
-        "220 mail.example ESMTP\r\n",
-        "\x16\x03\x01\0\0",
-        "",
-        "HTTP/1.1 2",
-        &endless,
+    for (garbage, is_other) in [
+        ("220 mail.example ESMTP\r\n", true),
+        ("\x16\x03\x01\0\0", true),
+        ("", false),
+        ("HTTP/1.1 2", false),
+        (&endless, false),
     ] {
         let error = status_of(garbage).await.unwrap_err();
         assert_contains(&error, "no HTTP answer from http://127.0.0.1:");
+        let names_protocol = error.to_string().ends_with("it speaks another protocol");
+        assert_eq!(names_protocol, is_other, "{error}");
     }
 }
 

@@ -221,6 +221,10 @@ impl Agent {
             None => "is it running? start it, or select another with --addr HOST[:PORT]",
             Some(_) => "is it running there, and its API reachable (SIDECAR_HTTP_BIND)?",
         };
+        let not_http = match self.place.scheme {
+            "https" => "is it an agent's API?",
+            _ => "is it an agent's API, and without TLS?",
+        };
         let (cause, remedy) = match error {
             HttpError::Dial { cause, .. } => match cause {
                 DialError::Connect { cause, .. } => match cause.kind() {
@@ -237,13 +241,10 @@ impl Agent {
                 late.to_string(),
                 "does a firewall drop packets, or is the host overloaded?",
             ),
-            HttpError::Answer { reason, .. } => (
-                format!("no HTTP answer ({reason})"),
-                match self.place.scheme {
-                    "https" => "is it an agent's API?",
-                    _ => "is it an agent's API, and without TLS?",
-                },
-            ),
+            HttpError::Answer { reason, .. } => (format!("no HTTP answer ({reason})"), not_http),
+            HttpError::OtherProtocol { .. } => {
+                ("no HTTP answer (another protocol)".to_owned(), not_http)
+            }
             other => (other.to_string(), "is the address right?"),
         };
         let place = &self.place;

@@ -442,3 +442,21 @@ fn docker_check_kind_is_case_insensitive() {
         assert_eq!(result.instance.unwrap().check.kind.as_deref(), Some(kind));
     }
 }
+
+#[test]
+fn container_is_unlabelled_without_any_of_our_labels() {
+    for (labels, expected) in [
+        (json!({}), true),
+        (
+            json!({"maintainer": "me", "com.docker.compose.project": "shop"}),
+            true,
+        ),
+        (json!({"ServiceName": "acme/web:1.8.2"}), false),
+        (json!({"ServicePort_80": "9500"}), false),
+        (json!({"HealthCheckInterval": "1s"}), false),
+        (json!({"HealthCheckHeader_Host": "shop"}), false),
+    ] {
+        let instance = mapped(&container(labels.clone(), &[])).instance.unwrap();
+        assert_eq!(instance.is_unlabelled, expected, "{labels}");
+    }
+}

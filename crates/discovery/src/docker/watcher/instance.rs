@@ -98,7 +98,7 @@ impl DockerWatcher {
         let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
         let is_unreachable = unreachable.is_some();
         faults.extend(unreachable);
-        if is_paused {
+        if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_word(container.display_name()));
             faults.push(problems::warning(container, PAUSED).run(command));
         }

@@ -73,6 +73,9 @@ impl DockerWatcher {
                 Some(format!("it uses the network of {owner}, which is stopping")),
                 Vec::new(),
             ),
+            NetworkFault::Lost(_) if labels::is_unlabelled(container, &self.config.naming) => {
+                (None, Vec::new())
+            }
             NetworkFault::Lost(problem) => (None, vec![problem]),
         };
         let (id, subject) = (short_id(&container.id), container.subject());
