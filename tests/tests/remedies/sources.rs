@@ -215,8 +215,10 @@ fn service_with_containers_of_two_compose_projects() {
 
     engine.cli("rm -f green");
     let shared = format!("{WEB} {compose}=green -l SidecarProject=blue");
-    engine.run("green", &shared);
-    dock.await_listed("web", &[Status::Alive; 2]);
+    let id = engine.run("green", &shared);
+    eventually("the new container is announced", SETTLED, || {
+        has_parts(&local(dock.agent())["checks"], &id[..12])
+    });
     expect_no_problems(&shell);
 }
 
