@@ -81,9 +81,12 @@ fn program_reaches_a_service_by_name_and_port_name() {
     contains(dig("example.com").unwrap(), "status: REFUSED").unwrap();
 
     server.set("/health", Answer::status(500));
-    wait("an unhealthy service has no name", || {
-        contains(dig(name)?, "status: NXDOMAIN")
+    wait("an unhealthy service has no instances", || {
+        let instances = dig("awesome-svc.instances.service.sidecar")?;
+        contains(instances, "status: NXDOMAIN")
     });
+    // A server that starts now finds the name of its upstream.
+    contains(dig(&format!("+short {name}")).unwrap(), SERVICES_IP).unwrap();
     for (kind, result, least) in [
         ("A", "no-name", 1.0),
         ("A", "refused", 1.0),

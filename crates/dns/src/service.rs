@@ -13,8 +13,8 @@ use super::record::{Addresses, EncodedRecord};
 /// Input for the records of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceInputs {
-    /// Whether it has a TCP route.
-    pub(super) is_routed: bool,
+    /// Whether it owns a ServicePort.
+    pub(super) owns_port: bool,
     pub(super) tcp: Vec<Contact>,
     pub(super) udp: Vec<Contact>,
 }
@@ -31,8 +31,8 @@ pub(super) struct Contact {
 /// The records of one service.
 #[derive(Debug)]
 pub(super) struct ServiceRecords {
-    /// Whether it has a route.
-    pub(super) is_routed: bool,
+    /// Whether it owns a ServicePort.
+    pub(super) owns_port: bool,
     /// Addresses of its instances.
     pub(super) addresses: Addresses,
     /// Its endpoints by TCP, and by UDP.
@@ -74,7 +74,7 @@ impl ServiceRecords {
         let udp = service_endpoints(&name, ttl, &inputs.udp);
         let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|endpoint| endpoint.ip).collect();
         Arc::new(Self {
-            is_routed: inputs.is_routed,
+            owns_port: inputs.owns_port,
             addresses: Addresses::new(ttl, ips),
             tcp,
             udp,

@@ -156,7 +156,7 @@ const NO_DATA: &str = "NoError sidecar.";
 const NO_NAME: &str = "NXDomain sidecar.";
 
 #[test]
-fn service_name_resolves_while_the_service_is_routed() {
+fn service_name_resolves_while_the_service_owns_a_port() {
     let zone = lab();
     for (name, kind, expected) in [
         ("web.service.sidecar.", A, "192.168.168.168"),
@@ -167,9 +167,10 @@ fn service_name_resolves_while_the_service_is_routed() {
         ("orders_db_16.service.sidecar.", A, "192.168.168.168"),
         ("services.sidecar.", A, "192.168.168.168"),
         ("ns.sidecar.", A, "10.0.0.9"),
-        // Unhealthy, not routed, unknown.
-        ("sick.service.sidecar.", A, NO_NAME),
-        ("syslog.service.sidecar.", A, NO_NAME),
+        // Unhealthy, only UDP, unknown.
+        ("sick.service.sidecar.", A, "192.168.168.168"),
+        ("sick.instances.service.sidecar.", A, NO_NAME),
+        ("syslog.service.sidecar.", A, "192.168.168.168"),
         ("unknown.service.sidecar.", AAAA, NO_NAME),
         ("a.web.service.sidecar.", A, NO_NAME),
         ("a.b.c.d.e.service.sidecar.", A, NO_NAME),
@@ -187,6 +188,27 @@ fn service_name_resolves_while_the_service_is_routed() {
         ("xsidecar.", A, "Refused"),
     ] {
         assert_eq!(resolve(&zone, name, kind), [expected], "{name} {kind}");
+    }
+}
+
+#[test]
+fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
+    for (kind, mode) in [("tcp", "http"), ("tcp", "tcp"), ("udp", "tcp")] {
+        let starting = |name: &str, service_port| Service {
+            status: Status::Unknown,
+            proxy_mode: mode.into(),
+            ..instance(name, name, "10.0.0.1", &[(kind, service_port, 80)])
+        };
+        let zone = zone(&[
+            starting("api", 9000),
+            starting("rival", 9000),
+            starting("waiting", 9001).with_standing(catalog::Standing::Waiting),
+            starting("unrouted", 0),
+        ]);
+        let answers = ["api", "rival", "waiting", "unrouted"]
+            .map(|name| resolve(&zone, &format!("{name}.service.sidecar."), A).concat());
+        let expected = ["192.168.168.168", NO_NAME, NO_NAME, NO_NAME];
+        assert_eq!(answers, expected, "{kind} {mode}");
     }
 }
 
@@ -440,7 +462,9 @@ fn zone_follows_changed_and_removed_services() {
     // An unhealthy service keeps its name.
     twins[0].status = Status::Unhealthy;
     let zone = next(&zone, &twins);
-    assert_eq!((zone.len(), zone.nameless.len()), (0, 1));
+    assert_eq!((zone.len(), zone.nameless.len()), (1, 1));
+    let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);
+    assert_eq!(records, [NO_NAME]);
     twins[0].status = Status::Tombstone;
     let zone = next(&zone, &twins);
     let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);

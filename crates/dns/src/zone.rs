@@ -2,7 +2,7 @@
 //!
 //! | name | records |
 //! |---|---|
-//! | `NAME.service.sidecar` | the address at which services are reached, while the service has a route |
+//! | `NAME.service.sidecar` | the address at which services are reached, while the service owns a ServicePort |
 //! | `services.sidecar` | the same address, always |
 //! | `NAME.instances.service.sidecar` | the addresses of its instances |
 //! | `_NAME._tcp.service.sidecar`, `_PORT._NAME._tcp.service.sidecar` | their real ports, all or those of a ServicePort |
@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, Snapshot, Timestamp};
+use catalog::{Protocol, Snapshot, Standing, Timestamp};
 use hickory_proto::rr::{
     Name, RData,
     rdata::{NS, SOA},
@@ -107,6 +107,33 @@ fn has_names(instance: &catalog::Service) -> bool {
     })
 }
 
+/// Returns the services that own a ServicePort, healthy or not. Programs such as nginx resolve a name once, at their start,
+/// and exit if it does not exist.
+fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
+    let routed = routes.by_port.values().chain(routes.udp.values());
+    let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
+    if routes.vacant.is_empty() {
+        return owners;
+    }
+    // A vacant port in tcp mode has no route that would name its owner.
+    let excluded = routes.excluded.iter();
+    let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
+    let excluded = BTreeSet::from_iter(excluded);
+    for service in snapshot.services().filter(|record| !record.is_tombstone()) {
+        let is_owned = |port: &catalog::Port| {
+            port.protocol().is_some_and(|protocol| {
+                port.standing != Standing::Waiting
+                    && routes.vacant.contains_key(&(protocol, port.service_port))
+                    && !excluded.contains(&(protocol, port.service_port, &*service.name))
+            })
+        };
+        if service.port_list().iter().any(is_owned) {
+            owners.insert(&service.name);
+        }
+    }
+    owners
+}
+
 fn name(text: &str) -> Name {
     Name::from_ascii(text).expect("invariant: the zone's own names are names")
 }
@@ -134,9 +161,11 @@ impl Zone {
             let is_public = || endpoint.is_public((protocol, port), snapshot);
             !route.is_private || (!self.facts.is_private && is_public())
         };
+        for owner in port_owners(routes, snapshot) {
+            inputs_by_service.entry(owner).or_default().owns_port = true;
+        }
         for (port, route) in routes.served() {
             let inputs = inputs_by_service.entry(&route.service).or_default();
-            inputs.is_routed = true;
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 self.contact(
                     port,
@@ -246,7 +275,8 @@ impl Zone {
             [] | [b"_tcp" | b"_udp"] => Some(Node::EmptyNonTerminal),
             [b"instances", name] => {
                 let service = self.service(name)?;
-                Some(Node::Addresses(&service.addresses))
+                let has_instances = !(service.tcp.is_empty() && service.udp.is_empty());
+                has_instances.then_some(Node::Addresses(&service.addresses))
             }
             [b"instances", name, address] => {
                 let endpoint = self.service(name)?.address(address)?;
@@ -270,7 +300,7 @@ impl Zone {
                 is_there.then_some(Node::Endpoints(endpoints, port))
             }
             [name] => match self.service(name) {
-                Some(service) if service.is_routed => Some(Node::Addresses(&self.services_at)),
+                Some(service) if service.owns_port => Some(Node::Addresses(&self.services_at)),
                 _ => (*name == b"instances").then_some(Node::EmptyNonTerminal),
             },
             _ => None,
