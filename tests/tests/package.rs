@@ -172,6 +172,14 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     system.await_route(1);
     system.run("sidecar services-file /etc/services; getent services web");
 
+    // The system has no procps.
+    let reads = || system.run("journalctl --unit sidecar | grep -c 'static file read'");
+    let before = reads();
+    system.run("test ! -e /bin/kill; systemctl reload sidecar");
+    eventually("the file is read again", SETTLED, || {
+        ensure(reads() != before, &before)
+    });
+
     // The proxy would outlive the agent for this connection.
     let at = (PROXY_IP, SERVICE_PORT + 1).into();
     let _connection = eventually("a connection is open", SETTLED, || {
