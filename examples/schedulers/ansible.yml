@@ -11,6 +11,7 @@
     - name: See what runs
       community.docker.docker_host_info:
         containers: true
+        verbose_output: true
         containers_filters:
           label: ServiceName=awesome-svc
       register: old
@@ -49,10 +50,12 @@
       ansible.builtin.uri:
         url: "{{ sidecar }}/instances/{{ item.Id[:12] }}/drain?wait=30s"
         method: POST
-        status_code: 202
+        status_code: [202, 404] # 404: the agent has no such instance, as after a crash
         timeout: 60
       register: drained
-      failed_when: drained.status != 202 or drained.json.applied.unconfirmed | length > 0
+      failed_when: drained.status != 404 and (drained.status != 202 or drained.json.applied.unconfirmed | length > 0)
+      # Jobs of `docker compose run` have the label, too.
+      when: item.Labels['com.docker.compose.oneoff'] | default('') != 'True'
       loop: "{{ old.containers }}"
       loop_control:
         label: "{{ item.Id[:12] }}"
@@ -61,6 +64,7 @@
       community.docker.docker_container:
         name: "{{ item.Id }}"
         state: absent
+      when: item.Labels['com.docker.compose.oneoff'] | default('') != 'True'
       loop: "{{ old.containers }}"
       loop_control:
         label: "{{ item.Id[:12] }}"

@@ -5,33 +5,46 @@ set -eu
 
 compose=${COMPOSE:-docker compose}
 
+# Lists the replicas, running or not, by the short IDs that Sidecar knows. Jobs of `docker compose run` are none.
+replicas() {
+  ids=$($compose ps --all --quiet awesome-svc) || exit
+  for id in $ids; do
+    docker ps --all --quiet --filter "id=$id" --filter label=com.docker.compose.oneoff=False
+  done
+}
+
 # Takes a container out of the routes of all hosts, and removes it.
 retire() {
-  sidecar drain "$(printf %.12s "$1")" --wait
+  # Exit code 1: the agent has no such instance, as after a crash.
+  sidecar drain "$1" --wait || [ $? -eq 1 ]
   docker stop "$1"
   docker rm "$1"
 }
 
-old=$($compose ps --quiet awesome-svc)
+# Removes the new containers, which the next run would take for old ones.
+give_up() {
+  echo "the old containers stay" >&2
+  for failed in $new; do
+    retire "$failed" || true
+  done
+  exit 1
+}
+
+old=$(replicas)
 number=$(echo "$old" | wc -w)
 if [ "$number" -eq 0 ]; then
   $compose up --detach
   exit
 fi
 
-$compose up --detach --no-recreate --scale awesome-svc=$((2 * number))
-new=$($compose ps --all --quiet awesome-svc | grep -vF "$old")
+# Compose would start stopped replicas of the old image, too.
+$compose up --no-start --no-deps --no-recreate --scale awesome-svc=$((2 * number)) awesome-svc
+new=$(replicas | grep -vF "$old")
 
 # By ID, as other hosts may have healthy containers of the service, too.
 for id in $new; do
-  if ! sidecar wait "$(printf %.12s "$id")" --timeout 60s; then
-    echo "the old containers stay" >&2
-    # The next run would take the new ones for old ones.
-    for failed in $new; do
-      retire "$failed" || true
-    done
-    exit 1
-  fi
+  docker start "$id" || give_up
+  sidecar wait "$id" --timeout 60s || give_up
 done
 
 for id in $old; do

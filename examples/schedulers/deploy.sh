@@ -8,12 +8,15 @@ number=${2:-1}
 
 # Takes a container out of the routes of all hosts, and removes it.
 retire() {
-  sidecar drain "$1" --wait
+  # Exit code 1: the agent has no such instance, as after a crash.
+  sidecar drain "$1" --wait || [ $? -eq 1 ]
   docker stop "$1"
   docker rm "$1"
 }
 
-old=$(docker ps --quiet --filter label=ServiceName=awesome-svc)
+# Jobs of `docker compose run` have the label, too.
+old=$(docker ps --filter label=ServiceName=awesome-svc \
+  --format '{{if ne (.Label "com.docker.compose.oneoff") "True"}}{{.ID}}{{end}}')
 while [ "$number" -gt 0 ]; do
   number=$((number - 1))
   new=$(docker run --detach --publish-all --restart unless-stopped \
@@ -37,7 +40,7 @@ while [ "$number" -gt 0 ]; do
     retire "$id"
     break
   done
-  old=$(echo "$old" | tail -n +2)
+  old=$(echo "$old" | grep . | tail -n +2)
 done
 
 for id in $old; do

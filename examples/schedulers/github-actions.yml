@@ -18,7 +18,9 @@ jobs:
     steps:
       - name: Start a new container
         run: |
-          docker ps --quiet --filter label=ServiceName=awesome-svc > old
+          # Jobs of `docker compose run` have the label, too.
+          docker ps --filter label=ServiceName=awesome-svc \
+            --format '{{if ne (.Label "com.docker.compose.oneoff") "True"}}{{.ID}}{{end}}' > old
           docker run --detach --publish-all --restart unless-stopped \
             --label ServiceName=awesome-svc \
             --label ServicePort_80=9530 \
@@ -37,7 +39,8 @@ jobs:
       - name: Remove the old containers
         run: |
           for id in $(cat old); do
-            sidecar drain "$id" --wait
+            # Exit code 1: the agent has no such instance, as after a crash.
+            sidecar drain "$id" --wait || [ $? -eq 1 ]
             docker stop "$id"
             docker rm "$id"
           done

@@ -6,7 +6,10 @@
   variables:
     IMAGE: nginx:1.27
   script:
-    - old=$(docker ps --quiet --filter label=ServiceName=awesome-svc)
+    - |
+      # Jobs of `docker compose run` have the label, too.
+      old=$(docker ps --filter label=ServiceName=awesome-svc \
+        --format '{{if ne (.Label "com.docker.compose.oneoff") "True"}}{{.ID}}{{end}}')
     - |
       new=$(docker run --detach --publish-all --restart unless-stopped \
         --label ServiceName=awesome-svc \
@@ -22,7 +25,8 @@
       fi
     - |
       for id in $old; do
-        sidecar drain "$id" --wait
+        # Exit code 1: the agent has no such instance, as after a crash.
+        sidecar drain "$id" --wait || [ $? -eq 1 ]
         docker stop "$id"
         docker rm "$id"
       done

@@ -110,6 +110,23 @@ impl Site {
         self.replace_under_load(count, script);
     }
 
+    /// Runs a script beside a job of Compose, which must stay, and an old container in a restart loop, which must go.
+    fn deploy_beside_job_and_restart_loop(&self, script: &str) {
+        let run = format!("run --detach --label ServiceName={SERVICE}");
+        let oneoff = "--label com.docker.compose.oneoff=True";
+        self.engine
+            .cli(&format!("{run} --name job {oneoff} {IMAGE}"));
+        // Without an address, the program fails at once.
+        let failing = "--restart always --entrypoint /lab-backend";
+        self.engine
+            .cli(&format!("{run} --name looping {failing} {IMAGE}"));
+        self.run(script, 0);
+        let names = self.engine.cli("ps --all --format {{.Names}}");
+        let exists = |name| names.lines().any(|line| line == name);
+        assert!(exists("job") && !exists("looping"), "{names}");
+        self.engine.cli("rm --force job");
+    }
+
     /// Replaces the image by one whose containers do not serve port 80.
     fn break_image(&self) {
         let changes = [
@@ -136,6 +153,7 @@ fn script_replaces_containers_or_keeps_the_old_ones() {
     let site = Site::start();
     let script = format!("set -- $1 2\n{}", example("deploy.sh"));
     site.deploy_twice(2, &script);
+    site.deploy_beside_job_and_restart_loop(&script);
     site.break_image();
     assert_parts(site.deploy_fails(&script), "the old containers stay");
     site.await_instances(2);
@@ -181,6 +199,7 @@ fn pipelines_replace_a_container_or_keep_the_old_one() {
             site.engine.docker(&["rm", "--force", &container]);
         }
         site.deploy_twice(1, script);
+        site.deploy_beside_job_and_restart_loop(script);
     }
     site.break_image();
     for script in &scripts {
@@ -200,6 +219,7 @@ fn playbook_replaces_a_container_or_keeps_the_old_one() {
     let script = "LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=true ANSIBLE_MODULE_COMPRESSION=ZIP_STORED \
                   ansible-playbook --inventory hosts ansible.yml || exit 1";
     site.deploy_twice(1, script);
+    site.deploy_beside_job_and_restart_loop(script);
     site.break_image();
     site.lab.write(
         "ansible.yml",
@@ -216,6 +236,20 @@ fn compose_replaces_containers_or_keeps_the_old_ones() {
     site.lab.write("compose.yaml", &example("compose.yaml"));
     let script = format!("COMPOSE=docker-compose\n{}", example("compose.sh"));
     site.deploy_twice(2, &script);
+
+    // A stopped replica is replaced, and a job is none.
+    let old = site.engine.containers(false);
+    site.engine.docker(&["kill", &old[0]]);
+    site.run(
+        &format!("docker-compose run --detach --name job {SERVICE}"),
+        0,
+    );
+    site.run(&script, 0);
+    site.engine.cli("kill job");
+    site.engine.cli("rm job");
+    let new = site.engine.containers(true);
+    assert!(new.len() == 2 && new.iter().all(|id| !old.contains(id)));
+    site.await_instances(2);
 
     // New healthy instances of another host must not count for the new containers.
     let others = [8300, 8301].map(|port| haproxy_target(SERVICE, "http", port, SERVICE_PORT));
