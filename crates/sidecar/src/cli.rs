@@ -12,6 +12,7 @@ use crate::{
     config::{AgentFlags, row::Variable, variables},
     haproxy_api::settings::HaproxyApiFlags,
 };
+use keys::token::{self, JoinToken};
 use net::suggest::Vocabulary;
 
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
@@ -118,12 +119,9 @@ pub enum StaticAction {
     },
 }
 
-/// Returns the exit code for a command line that clap rejects, or that asks for help. The agent and its old
-/// subcommands exit with 1, as the original does; the operator's commands with [`Exit::Usage`].
-pub fn exit_code(error: &clap::Error, mut words: impl Iterator<Item = OsString>) -> Exit {
-    if !error.use_stderr() {
-        return Exit::Ok;
-    }
+/// Returns the exit code for a command line that is rejected. The agent and its old subcommands exit with 1, as the
+/// original does; the operator's commands with [`Exit::Usage`].
+pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
     let is_client = |word: &OsString| client::Command::has_subcommand(&word.to_string_lossy());
     // Flags of the agent may precede a subcommand.
     if words.any(|word| is_client(&word)) {
@@ -131,6 +129,34 @@ pub fn exit_code(error: &clap::Error, mut words: impl Iterator<Item = OsString>)
     } else {
         Exit::No
     }
+}
+
+/// Returns the error for a setting that is given as an argument. It must precede the parser, whose errors repeat the
+/// argument, as do those of commands that take it for a name. `words` is the command line without the program.
+pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String> {
+    let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
+    // Completion passes on whatever the user has typed.
+    if words.first()? == "complete" {
+        return None;
+    }
+    let name = words.iter().find_map(|word| variable_in(word))?;
+    Some(format!(
+        "{name} is an environment variable, not an argument; put it before the command (`{name}=… sidecar`), on a \
+         line of /etc/default/sidecar for the service, or after `docker run -e`"
+    ))
+}
+
+/// Returns the variable of a word such as `NAME=value`, or of a join token without its name.
+fn variable_in(word: &str) -> Option<&str> {
+    if JoinToken::parse(word).is_ok() {
+        return Some(token::VARIABLE);
+    }
+    let (name, _) = word.trim_start_matches("export ").split_once('=')?;
+    let is_name = name
+        .chars()
+        .all(|char| char.is_ascii_uppercase() || char == '_');
+    let has_prefix = name.starts_with("SIDECAR_") || name.starts_with("HAPROXY_API_");
+    (variables::is_setting(name) || (is_name && has_prefix)).then_some(name)
 }
 
 /// Returns a one-line error for an unknown flag or command, with a suggestion; `None` for other errors, which clap
@@ -278,6 +304,36 @@ mod tests {
         }
         let status = complaint("sidecar status").unwrap();
         assert!(status.contains("`sidecar services`"), "{status}");
+    }
+
+    #[test]
+    fn setting_as_an_argument_is_named_without_its_value() {
+        let error = |line: &str| misplaced_setting(line.split(',').map(OsString::from));
+        for (line, name) in [
+            ("SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
+            ("export SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
+            ("join,SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
+            ("--cluster-ip,SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
+            ("drain,SIDECAR_API_TOKEN=s3cret", "SIDECAR_API_TOKEN"),
+            ("members,SIDECAR_ADDR=s3cret", "SIDECAR_ADDR"),
+            ("doctor,DOCKER_HOST=s3cret", "DOCKER_HOST"),
+            (
+                "haproxy-api,HAPROXY_API_FOLLOW=s3cret",
+                "HAPROXY_API_FOLLOW",
+            ),
+        ] {
+            let error = error(line).expect(line);
+            assert!(error.starts_with(&format!("{name} is an")), "{error}");
+            assert!(!error.contains("s3cret"), "{error}");
+        }
+        for line in [
+            "--cluster-name=a",
+            "explain,a=b",
+            "explain,sidecar1-web",
+            "complete,SIDECAR_JOIN=",
+        ] {
+            assert_eq!(error(line), None, "{line}");
+        }
     }
 
     #[test]

@@ -21,6 +21,11 @@ use sidecar::{
 const UNUSABLE: &str = "the configuration is not usable";
 
 fn main() -> ExitCode {
+    let words = || env::args_os().skip(1);
+    if let Some(error) = cli::misplaced_setting(words()) {
+        print_error(&error);
+        return ExitCode::from(cli::usage_exit(words()) as u8);
+    }
     let exit = match Cli::try_parse() {
         Ok(cli) => run(&cli).unwrap_or_else(|error| {
             // Other fatal errors have the exit code 1, as in the original.
@@ -32,12 +37,15 @@ fn main() -> ExitCode {
         }),
         Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
-            match cli::complaint(&error, env::args_os().skip(1)) {
+            match cli::complaint(&error, words()) {
                 Some(complaint) => print_error(&complaint),
                 None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
                 None => drop(Output::stdout().styled(&error.render())),
             }
-            cli::exit_code(&error, env::args_os().skip(1))
+            match error.use_stderr() {
+                true => cli::usage_exit(words()),
+                false => Exit::Ok,
+            }
         }
     };
     ExitCode::from(exit as u8)
