@@ -47,6 +47,7 @@ fn config_prints_effective_values_and_unknown_variables() {
         ("SIDECAR_CLUSTER_NAME", "overridden"),
         ("SIDECAR_SEEDS", "10.88.0.7,10.88.0.8:7000"),
         ("SIDECAR_SEED", "10.88.0.7"),
+        ("SIDECAR_NODE_NAME", "solo # the only one"),
         ("USER", "unrelated"),
     ];
     let (exit, output) = run(&lab, "--cluster-name flagged config", &variables);
@@ -56,12 +57,25 @@ fn config_prints_effective_values_and_unknown_variables() {
         "SIDECAR_SEEDS … 10.88.0.8:7000",
         "SIDECAR_BIND_PORT: 7946 (default)",
         "SIDECAR_SEED is not a known setting",
+        "SIDECAR_NODE_NAME seems to have a comment",
     ];
     has_lines(&output, &lines).unwrap();
     assert!(
         !output.contains("overridden") && !output.contains("unrelated"),
         "{output}"
     );
+}
+
+#[test]
+fn join_line_as_an_argument_is_refused_and_not_repeated() {
+    let lab = Lab::new(&["solo"]);
+    for (command, code) in [("", 1), ("config", 1), ("explain", 2)] {
+        let arguments = format!("{command} SIDECAR_JOIN=sidecar1-s3cret");
+        let (exit, output) = run(&lab, &arguments, &[]);
+        assert_eq!(exit, Exit::Code(code), "{output}");
+        has_lines(&output, &["SIDECAR_JOIN … /etc/default/sidecar"]).unwrap();
+        assert!(!output.contains("s3cret"), "{output}");
+    }
 }
 
 /// Runs a shell script on a host of its own, with the program as `$0`, and returns its output.

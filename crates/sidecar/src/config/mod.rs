@@ -333,6 +333,7 @@ impl Config {
         let position = |name| VARIABLES.iter().position(|variable| variable.name == name);
         self.settings = reader.settings;
         self.settings.sort_by_key(|setting| position(setting.name));
+        self.warnings.extend(reader.warnings);
         self.warnings.extend(self.gossip_security.warnings());
         self.warnings.extend(self.unused_haproxy_settings());
         let unreachable = self.unreachable_address().map(|error| error.to_string());

@@ -10,6 +10,10 @@ use super::{
     row::{Row, Variable},
 };
 
+/// Explanation for a value with a comment. systemd and container engines pass it on from an environment file.
+const COMMENT: &str =
+    "a # and the text after it are part of the value; move a comment to a line of its own";
+
 /// Reads settings by precedence and collects errors. An invalid value is replaced by the default, so that the other
 /// settings are checked, too; the caller must not use any value while there are errors.
 pub(crate) struct Reader<'a> {
@@ -17,6 +21,8 @@ pub(crate) struct Reader<'a> {
     pub(super) environment: &'a BTreeMap<String, String>,
     pub(super) settings: Vec<Setting>,
     pub(crate) errors: Vec<ConfigError>,
+    /// Warnings about valid values.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl<'a> Reader<'a> {
@@ -26,6 +32,7 @@ impl<'a> Reader<'a> {
             environment,
             settings: Vec::new(),
             errors: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 
@@ -44,13 +51,29 @@ impl<'a> Reader<'a> {
             url if url.contains("://") => without_credentials(url),
             text => text.to_owned(),
         };
-        let parsed = self.accept(&given_as, &value, (row.parse)(&text));
+        let mut parsed = (row.parse)(&text);
+        // The shell that runs a command ignores its comment.
+        if matches!(origin, Origin::Variable(_)) && !row.variable.is_command && has_comment(&text) {
+            self.report_comment(&given_as, &mut parsed);
+        }
+        let parsed = self.accept(&given_as, &value, parsed);
         self.settings.push(Setting {
             name,
             value,
             origin,
         });
         parsed.unwrap_or_else(|| (row.parse)(default).expect("invariant: defaults parse"))
+    }
+
+    /// Explains a comment in the first error of a value, or else in a warning. A valid value stays as it is: without its
+    /// comment, the name of a running cluster would be another one.
+    fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
+        match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
+            Some(rejection) => rejection.expected = format!("{}; {COMMENT}", rejection.expected),
+            None => self.warnings.push(format!(
+                "{name} seems to have a comment: {COMMENT}, on all hosts that need the same value"
+            )),
+        }
     }
 
     /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
@@ -109,4 +132,10 @@ impl<'a> Reader<'a> {
         (setting.value, setting.origin) = (text.into(), Origin::Variable(source.into()));
         (row.parse)(text).ok()
     }
+}
+
+/// Whether a `#` begins or ends a word. systemd removes the blanks after a quoted value, so `"a" # b` arrives as `a# b`.
+fn has_comment(text: &str) -> bool {
+    let mut words = text.split_whitespace();
+    words.any(|word| word.starts_with('#') || word.ends_with('#'))
 }

@@ -519,3 +519,42 @@ fn non_default_settings_are_one_line_without_secrets() {
     let expected = r"SIDECAR_SEEDS='10.0.0.1 10.0.0.2' SIDECAR_CLUSTER_NAME='it'\''s' SIDECAR_GOSSIP_KEY='(hidden)'";
     assert_eq!(config.chosen(), expected);
 }
+
+#[test]
+fn comment_in_any_value_is_refused_or_reported() {
+    for variable in VARIABLES.iter().filter(|variable| !variable.is_command) {
+        let value = format!("{} # production", variable.default);
+        let variables = [
+            ("SIDECAR_DISCOVERY", "kubernetes_api"),
+            ("SIDECAR_API_TLS_CERT", "cert.pem"),
+            ("SIDECAR_API_TLS_KEY", "key.pem"),
+            (variable.name, &*value),
+        ];
+        let said = match resolve(&variables) {
+            Ok(config) => config.warnings,
+            Err(errors) => errors.iter().map(ToString::to_string).collect(),
+        };
+        let explains =
+            |text: &String| text.starts_with(variable.name) && text.contains("a line of its own");
+        assert!(said.iter().any(explains), "{}: {said:?}", variable.name);
+        let is_repeated = said.concat().contains("production");
+        assert!(!(is_repeated && net::command::SECRETS.contains(&variable.name)));
+    }
+}
+
+#[test]
+fn valid_value_keeps_its_comment() {
+    for (name, warnings) in [
+        ("shop # production", 1),
+        ("shop\t#production", 1),
+        ("shop# production", 1),
+        ("# production", 1),
+        ("shop#1", 0),
+    ] {
+        let config = config(&[("SIDECAR_CLUSTER_NAME", name)]);
+        assert_eq!(config.cluster_name, name);
+        assert_eq!(config.warnings.len(), warnings, "{name}");
+    }
+    let command = config(&[("HAPROXY_RELOAD_COMMAND", "reload # at once")]);
+    assert_eq!(command.warnings, [""; 0]);
+}

@@ -53,6 +53,9 @@ const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// If its port is in use.
 pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()> {
+    for warning in &settings.warnings {
+        tracing::warn!("{warning}");
+    }
     raise_descriptor_limit();
     let listener = TcpListener::bind(settings.http_bind)
         .await

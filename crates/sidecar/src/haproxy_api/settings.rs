@@ -64,6 +64,8 @@ pub struct Settings {
     pub follow: Option<String>,
     /// Services that HAProxy serves; empty for all.
     pub subscribe: Vec<String>,
+    /// Warnings to log at the start.
+    pub warnings: Vec<String>,
 }
 
 /// Without the URL, which may have a password.
@@ -220,6 +222,7 @@ fn resolve(
         bind_ip: reader.get(&agent::BIND_IP),
         haproxy: reader.haproxy(),
         subscribe: subscribe.unwrap_or(sidecar.subscribe),
+        warnings: reader.warnings,
     };
     ensure!(reader.errors.is_empty(), invalid(&reader.errors));
     Ok(settings)
