@@ -259,9 +259,11 @@ impl Metrics {
         text.help("Records that could not be decoded.")
             .counter("sidecar_records_undecodable_total")
             .value(read(&counters.records_undecodable));
-        text.help("Records rejected because of their timestamp.")
-            .counter("sidecar_records_rejected_total")
-            .value(read(&counters.records_rejected));
+        text.help(
+            "Records rejected because of their timestamp, or because their host has too many.",
+        )
+        .counter("sidecar_records_rejected_total")
+        .value(read(&counters.records_rejected));
         text.help("Records sent, including forwarded ones.")
             .counter("sidecar_records_broadcast_total")
             .value(read(&counters.records_broadcast));

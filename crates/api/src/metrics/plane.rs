@@ -6,6 +6,9 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
+/// Maximum endpoints with series of their own. Each takes up to 30 lines, or 4 KiB.
+const ENDPOINTS_MAX: usize = 10_000;
+
 /// Writes all metrics of the data plane.
 pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
@@ -16,15 +19,12 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
         (labels, &**port)
     });
     let ports: Vec<(String, &PortStatus)> = ports.collect();
-    let endpoints = ports.iter().flat_map(|(labels, port)| {
-        let endpoints = port.endpoints.iter();
-        endpoints.map(move |endpoint| {
-            let destination = endpoint.destination();
-            (format!("{labels},endpoint=\"{destination}\""), endpoint)
-        })
-    });
-    let endpoints: Vec<(String, &EndpointStatus)> = endpoints.collect();
+    let endpoints = listed_endpoints(&ports);
+    let total: usize = ports.iter().map(|(_, port)| port.endpoints.len()).sum();
     write_ports(&ports, text);
+    text.help("Endpoints without series of their own, because there are too many.")
+        .gauge("sidecar_proxy_endpoints_omitted")
+        .value(total - endpoints.len());
     write_endpoints(&endpoints, text);
     write_requests(&endpoints, text);
     text.help("Lines missing from the access log because they could not be written fast enough.")
@@ -36,6 +36,24 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     if let Some(tunnels) = &plane.tunnels {
         write_tunnels(tunnels, text);
     }
+}
+
+/// Returns the endpoints that have series, with their labels. Of too many, those that clients have used come first.
+fn listed_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a EndpointStatus)> {
+    let all = ports.iter().flat_map(|(labels, port)| {
+        let endpoints = port.endpoints.iter();
+        endpoints.map(move |endpoint| (labels, endpoint))
+    });
+    let is_used =
+        |endpoint: &EndpointStatus| endpoint.connections_total > 0 || endpoint.connect_failures > 0;
+    let used = all.clone().filter(|(_, endpoint)| is_used(endpoint));
+    let unused = all.filter(|(_, endpoint)| !is_used(endpoint));
+    let listed = used.chain(unused).take(ENDPOINTS_MAX);
+    let labelled = listed.map(|(labels, endpoint)| {
+        let destination = endpoint.destination();
+        (format!("{labels},endpoint=\"{destination}\""), endpoint)
+    });
+    labelled.collect()
 }
 
 fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
@@ -172,5 +190,41 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
         let sum = status.sum_micros as f64 / 1e6;
         text.line(format_args!("{name}_sum{{{labels}}} {sum}"));
         text.line(format_args!("{name}_count{{{labels}}} {count}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn used_endpoints_keep_their_series_among_too_many() {
+        let last = u16::try_from(ENDPOINTS_MAX).unwrap() + 2;
+        let endpoint = |port| EndpointStatus {
+            address: ([10, 0, 0, 1], port).into(),
+            tunnel: None,
+            connections_open: 0,
+            connections_total: u64::from(port == last),
+            connect_failures: 0,
+            avoided: false,
+            ejections: 0,
+            sent_bytes: 0,
+            received_bytes: 0,
+            requests: None,
+        };
+        let port = PortStatus {
+            endpoints: (1..=last).map(endpoint).collect(),
+            ..PortStatus::default()
+        };
+        let mut plane = PlaneStatus::default();
+        plane.ports.insert(80, Arc::new(port));
+        let mut text = MetricsText::default();
+        render(&plane, &mut text);
+        let series = text.0.matches("sidecar_proxy_endpoint_in_flight{");
+        assert_eq!(series.count(), ENDPOINTS_MAX);
+        assert!(text.0.contains(&format!("10.0.0.1:{last}\"}} 1\n")));
+        assert!(text.0.contains("sidecar_proxy_endpoints_omitted 2\n"));
     }
 }
