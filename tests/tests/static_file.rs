@@ -89,6 +89,34 @@ fn syntax_error_is_logged_once_and_withdraws_no_service() {
 }
 
 #[test]
+fn ports_beyond_the_limit_are_a_problem_until_the_file_is_corrected() {
+    let lab = Lab::new(&["solo"]);
+    let agent = AgentBuilder::new(&lab, 0).services(&[web()]).start();
+    eventually("web is alive", SEEN, || web_is_alive(&agent));
+    let ports = vec![json!({ "Port": 80 }); 1000];
+    let large = |number| {
+        json!({
+            "Service": { "Name": format!("large-{number}"), "Ports": ports },
+            "Check": { "Type": "AlwaysSuccessful" },
+        })
+    };
+    let entries = (0..34).map(large).chain([web()]);
+    lab.write(FILE, &Value::from_iter(entries).to_string());
+    let problems = || document(&agent, "/api/v2/local")["problems"].to_string();
+    eventually("the excess is reported", SETTLED, || {
+        let problems = problems();
+        ensure(problems.contains("2 of its instances"), problems)
+    });
+    assert_parts(problems(), "solo has reached the limit of one host");
+    assert_eq!(record(&agent, "web")["Ports"][0]["ServicePort"], 9700);
+    lab.write(FILE, &json!([web()]).to_string());
+    eventually("the problem ends", SETTLED, || {
+        let problems = problems();
+        ensure(!problems.contains("the limit of one host"), problems)
+    });
+}
+
+#[test]
 fn sighup_reads_the_file_and_never_ends_the_agent() {
     let lab = Lab::new(&["solo"]);
     let mut agent = AgentBuilder::new(&lab, 0).services(&[web()]).launch();

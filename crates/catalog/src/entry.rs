@@ -35,8 +35,8 @@ pub(crate) enum Validity {
 pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
     pub(crate) record: Arc<Service>,
-    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue, and one of unknown
-    /// status while it is unconfirmed.
+    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue, one of unknown status
+    /// while it is unconfirmed, and one without ports when the host has too many.
     derived: Option<Arc<Service>>,
 }
 
@@ -46,6 +46,7 @@ impl RecordEntry {
         record: Arc<Service>,
         presence: Presence,
         validity: Validity,
+        hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
         let status = match (validity, presence) {
@@ -53,9 +54,36 @@ impl RecordEntry {
             (Validity::Unconfirmed, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
-        let shown_before = before.map(Self::visible);
+        Self::shown_as(record, status, hides_ports, before)
+    }
+
+    /// The same entry with or without ports for readers.
+    pub(crate) fn with_ports_hidden(&self, hides_ports: bool) -> Self {
+        let status = self.visible().status;
+        Self::shown_as(self.record.clone(), status, hides_ports, None)
+    }
+
+    fn shown_as(
+        record: Arc<Service>,
+        status: Status,
+        hides_ports: bool,
+        before: Option<&Self>,
+    ) -> Self {
+        if status == record.status && !hides_ports {
+            let derived = None;
+            return Self { record, derived };
+        }
+        let mut shown = with_status(&record, status);
+        if hides_ports {
+            shown.ports = Some(Vec::new());
+        }
+        // Snapshots find their differences by allocations.
+        let derived = match before.map(Self::visible) {
+            Some(previous) if **previous == shown => previous.clone(),
+            _ => Arc::new(shown),
+        };
         Self {
-            derived: (status != record.status).then(|| with_status(&record, status, shown_before)),
+            derived: Some(derived),
             record,
         }
     }
@@ -67,7 +95,17 @@ impl RecordEntry {
 
     /// Returns whether readers see a tombstone that this host derived.
     pub(crate) fn is_derived_tombstone(&self) -> bool {
-        self.derived.is_some() && self.visible().is_tombstone()
+        self.visible().is_tombstone() && !self.record.is_tombstone()
+    }
+
+    /// Returns whether readers see the instance without its ports.
+    pub(crate) fn hides_ports(&self) -> bool {
+        self.visible().port_list().len() != self.record.port_list().len()
+    }
+
+    /// Returns the record as written, unless readers see a tombstone.
+    pub(crate) fn live(&self) -> Option<&Arc<Service>> {
+        (!self.visible().is_tombstone()).then_some(&self.record)
     }
 
     /// Returns whether both share the same allocations, rather than merely being equal.
@@ -111,18 +149,10 @@ pub(crate) fn lifespan(status: Status) -> Duration {
     }
 }
 
-/// Returns the record with another status. Reuses the one shown before if both are equal.
-pub(crate) fn with_status(
-    record: &Service,
-    status: Status,
-    previous: Option<&Arc<Service>>,
-) -> Arc<Service> {
-    let changed = Service {
+/// Returns the record with another status.
+pub(crate) fn with_status(record: &Service, status: Status) -> Service {
+    Service {
         status,
         ..record.clone()
-    };
-    match previous {
-        Some(previous) if **previous == changed => previous.clone(),
-        _ => Arc::new(changed),
     }
 }

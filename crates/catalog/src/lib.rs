@@ -15,6 +15,7 @@ mod digest;
 mod entry;
 mod host_digest;
 pub mod json;
+mod load;
 mod local_host;
 mod locality;
 mod port;
@@ -33,6 +34,7 @@ pub use digest::{
     encode_buckets,
 };
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
+pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
 pub use locality::{Locality, LocalityPolicy};
 pub use port::{Access, Port, Protocol, Standing};

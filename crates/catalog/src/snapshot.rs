@@ -13,7 +13,7 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, Digest, Locality, Service, Timestamp, TunnelHost, Upkeep, bucket_of,
+    Buckets, Digest, Load, Locality, Service, Timestamp, TunnelHost, Upkeep, bucket_of,
     entry::RecordEntry, host_digest::HostDigest, recent::RecentChange,
 };
 
@@ -32,6 +32,12 @@ pub struct HostRecords {
     pub(crate) tombstones: RedBlackTreeSetSync<(Timestamp, Arc<str>)>,
     pub(crate) entries: RedBlackTreeMapSync<Arc<str>, RecordEntry>,
     pub(crate) digest: HostDigest,
+    /// Count of the records that readers do not see as tombstones, with their ports as written.
+    pub(crate) load: Load,
+    /// First record, by rank, that readers see without its ports.
+    pub(crate) cut: Option<Arc<Service>>,
+    /// Whether changes may have moved the cut.
+    pub(crate) is_cut_due: bool,
 }
 
 impl HostRecords {
@@ -44,10 +50,14 @@ impl HostRecords {
             tombstones: RedBlackTreeSetSync::new_sync(),
             entries: RedBlackTreeMapSync::new_sync(),
             digest: HostDigest::default(),
+            load: Load::default(),
+            cut: None,
+            is_cut_due: false,
         }
     }
 
-    /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as tombstones.
+    /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as tombstones. Those beyond
+    /// [`HOST_PORTS_MAX`](crate::HOST_PORTS_MAX) appear without ports.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
         self.entries.values().map(RecordEntry::visible)
     }

@@ -12,8 +12,10 @@
 
 mod deadlines;
 mod host_update;
+mod limits;
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -111,6 +113,9 @@ pub enum Rejected {
     /// Not newer than [`Snapshot::dropped_until`], of an unknown instance.
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
+    /// Of another instance of a host with [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX).
+    #[error("its host has too many instances")]
+    NoRoom,
 }
 
 /// All records this host knows. One task owns the state; all other tasks read [`State::snapshot`].
@@ -122,6 +127,8 @@ pub struct State {
     view: Snapshot,
     deadlines: Deadlines,
     claims: ClaimIndex,
+    /// Hosts that have reached a limit.
+    limited: BTreeSet<Arc<str>>,
 }
 
 impl State {
@@ -131,6 +138,7 @@ impl State {
             view: Snapshot::empty(hostname, cluster_name),
             deadlines: Deadlines::default(),
             claims: ClaimIndex::default(),
+            limited: BTreeSet::new(),
         }
     }
 
@@ -166,7 +174,7 @@ impl State {
     /// Merges one record: a peer's, or one this host just wrote. The state keeps the given `Arc`.
     ///
     /// # Errors
-    /// Rejects a peer's record with an impossible stamp; the state is unchanged then.
+    /// Rejects a peer's record with an impossible stamp, or for which there is no room; the state is unchanged then.
     pub fn apply(
         &mut self,
         record: impl Into<Arc<Service>>,
@@ -197,6 +205,9 @@ impl State {
             if author == Author::Peer {
                 return Err(Rejected::Unconfirmed(record.updated));
             }
+        }
+        if author != Author::Own && host.is_some_and(|host| host.has_no_room_for(&record)) {
+            return Err(Rejected::NoRoom);
         }
         let name = match host {
             Some(host) => host.name.clone(),
@@ -467,6 +478,9 @@ impl State {
             host.last_changed = at.max(host.last_changed.next());
             view.last_changed = at.max(view.last_changed.next());
             view.changes += 1;
+        }
+        if host.is_limited() {
+            self.limited.insert(name.clone());
         }
         if host.entries.is_empty() {
             view.hosts.remove_mut(name);

@@ -16,6 +16,7 @@ pub mod metadata;
 pub mod paths;
 pub mod problems;
 pub mod query;
+mod quota;
 pub mod reach;
 pub mod readiness;
 pub mod registry;

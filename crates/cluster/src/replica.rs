@@ -403,6 +403,16 @@ impl Replica {
         }
     }
 
+    /// Applies the limits for one host to the changes of the current input.
+    pub(crate) fn enforce_limits(&mut self, now: Now) {
+        self.effects.changes.extend(self.state.enforce_limits(now));
+    }
+
+    /// Hosts that have reached a limit.
+    pub(crate) fn overloaded(&self) -> impl Iterator<Item = (&str, catalog::Load)> {
+        self.state.overloaded()
+    }
+
     /// Sets the offset from this host's time to the time that judges stamps of peers.
     pub fn judge_by(&mut self, exact: ClockOffset) {
         self.judged_by = exact;

@@ -37,6 +37,7 @@ use super::{
     initial_sync::InitialSync,
     introductions::NewMemberSync,
     metadata::{self, Kind},
+    quota::Quota,
     readiness::ReturningPeers,
     replica::{Commanded, RecordBroadcast, Replica},
     route_ack::{AckOutput, Applied, Expected, RouteAcks, RoutedState, StoredRecord, Subject},
@@ -120,7 +121,7 @@ pub struct Counters {
     pub records_received: AtomicU64,
     /// Records and documents that could not be decoded.
     pub records_undecodable: AtomicU64,
-    /// Records rejected for their stamp.
+    /// Records rejected for their stamp, or for the limit of their host.
     pub records_rejected: AtomicU64,
     /// Records sent, own and relayed.
     pub records_broadcast: AtomicU64,
@@ -149,6 +150,8 @@ fn add(counter: &AtomicU64, number: usize) {
 #[derive(Debug)]
 pub struct Core {
     replica: Replica,
+    quota: Quota,
+    limit_problems: Reporter,
     initial_sync: InitialSync,
     returning_peers: Option<ReturningPeers>,
     new_member_sync: NewMemberSync,
@@ -185,6 +188,8 @@ impl Core {
             sync_scheduler: SyncScheduler::default(),
             early_updates: EarlyUpdates::default(),
             replica,
+            quota: Quota::default(),
+            limit_problems: Reporter::default(),
             clock: ClusterClock::default(),
             route_acks: RouteAcks::default(),
             supporters: BTreeSet::new(),
@@ -236,6 +241,7 @@ impl Core {
     pub fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.replica.next_deadline(),
+            self.quota.next_deadline(),
             self.new_member_sync.next_deadline(),
             self.sync_scheduler.next_deadline(),
             self.clock.next_deadline(),
@@ -269,6 +275,9 @@ impl Core {
         if let Some(with) = self.sync_scheduler.take(now.monotonic) {
             self.actions.push(Action::CatchUp(with));
         }
+        for update in self.quota.take_admitted(now.monotonic) {
+            self.replica.local(update, now);
+        }
         self.replica.tick(now);
         self.apply_effects(now);
         self.complete_start(now);
@@ -278,7 +287,9 @@ impl Core {
     /// Handles an update from this host's own discovery and health checks.
     pub fn local(&mut self, update: LocalUpdate, own: Now) {
         let now = self.time(own);
-        self.replica.local(update, now);
+        if let Some(update) = self.quota.admit(update, now.monotonic) {
+            self.replica.local(update, now);
+        }
         self.apply_effects(now);
     }
 
@@ -425,6 +436,7 @@ impl Core {
     /// Writes tombstones for all own services.
     pub fn farewell(&mut self, own: Now) {
         let now = self.time(own);
+        self.quota = Quota::default();
         self.replica.farewell(now);
         info!(
             services = self.replica.effects.broadcasts.len(),
@@ -545,8 +557,15 @@ impl Core {
         reporter.set([problem]);
     }
 
+    /// Problems of hosts with too many instances or ports.
+    pub(crate) fn limit_problems(&self) -> Vec<Problem> {
+        self.quota.problems(self.replica.overloaded())
+    }
+
     /// Carries out what the replica has decided: writes log lines and counts, and turns the rest into actions.
     fn apply_effects(&mut self, now: Now) {
+        self.replica.enforce_limits(now);
+        self.limit_problems.set(self.limit_problems());
         self.replica.review_last(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
@@ -581,6 +600,10 @@ impl Core {
             .extend(effects.changes.into_iter().map(Action::Changed));
         let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
+            if why == Rejected::NoRoom {
+                // The host has a problem that says so.
+                continue;
+            }
             if matches!(why, Rejected::Unconfirmed(_)) {
                 let records = unconfirmed.entry(record.hostname.clone()).or_default();
                 records.push(record);

@@ -18,7 +18,7 @@ use std::{
     time::SystemTime,
 };
 
-use catalog::{Service, Timestamp};
+use catalog::{HOST_PORTS_MAX, Service, Timestamp};
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -83,6 +83,16 @@ pub enum StaticError {
         /// Position and expected value. The value itself may be a secret.
         problem: String,
     },
+    /// Each name of a host has its own limit of ports, so one file could multiply it.
+    #[error(
+        "static file {path:?} has {ports} ports of other hosts, expected at most {HOST_PORTS_MAX}"
+    )]
+    TooManyPorts {
+        /// The file.
+        path: PathBuf,
+        /// Number of the ports.
+        ports: usize,
+    },
 }
 
 impl StaticError {
@@ -104,7 +114,7 @@ impl StaticError {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
             Self::Missing { .. } | Self::NoFile { .. } | Self::Read { .. } => "unreachable",
-            Self::Invalid { .. } => "invalid",
+            Self::Invalid { .. } | Self::TooManyPorts { .. } => "invalid",
         }
     }
 }
@@ -171,6 +181,13 @@ pub fn parse(
         } else {
             content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry counts"));
         }
+    }
+    let services = content.instances.iter().map(|instance| &instance.service);
+    let of_others = services.filter(|service| service.hostname != config.hostname);
+    let ports = of_others.map(|service| service.port_list().len()).sum();
+    if ports > HOST_PORTS_MAX {
+        let path = config.path.clone();
+        return Err(StaticError::TooManyPorts { path, ports });
     }
     Ok(content)
 }

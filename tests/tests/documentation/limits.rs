@@ -19,10 +19,13 @@ age of a Go Sidecar's record | catalog/src/state.rs LIFESPAN
 the same while it drains | catalog/src/state.rs DRAINING_LIFESPAN
 age of a tombstone | catalog/src/state.rs TOMBSTONE_LIFESPAN
 tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
+instances of one host | catalog/src/load.rs HOST_INSTANCES_MAX
+ports of all these instances | catalog/src/load.rs HOST_PORTS_MAX
 name, image or other text | catalog/src/service.rs TEXT_BYTES_MAX
 ports of an instance | catalog/src/service.rs PORTS_MAX
 size of the static file | discovery/src/static_file.rs FILE_BYTES_MAX
 entries of the static file | discovery/src/static_file/schema.rs TARGETS_MAX
+its ports with another `Hostname` | catalog/src/load.rs HOST_PORTS_MAX
 argument of a static check | discovery/src/static_file/schema.rs ARGS_BYTES_MAX
 value of a `HealthCheck…` label | discovery/src/docker/labels.rs CHECK_BYTES_MAX
 header fields of a check | health/src/check/kinds.rs HEADERS_MAX
@@ -74,6 +77,7 @@ simultaneous requests for confirmation | cluster/src/route_ack.rs INQUIRIES_MAX
 simultaneous explanations | api/src/http/handlers.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX
+endpoints of the built-in proxy in `/metrics` | api/src/metrics/plane.rs ENDPOINTS_MAX
 duration of a profile | api/src/http/profile.rs SECONDS_MAX
 events in the history | history/src/store.rs EVENTS_MAX
 hosts asked for their history | history/src/collect.rs HOSTS_MAX

@@ -35,13 +35,8 @@ impl HostUpdate<'_> {
             None => (Arc::from(&*record.id), None),
         };
         let updated = record.updated;
-        let new = RecordEntry::new(record, self.presence, validity, old.as_ref());
-        let visible = old.as_ref().map(RecordEntry::visible);
-        if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
-            let previous = visible.map_or(Status::Unknown, |visible| visible.status);
-            self.changed.push((new.visible().clone(), previous));
-        }
-        self.update_summaries(&new.record, old.as_ref(), Some(&new));
+        let hides_ports = self.host.hides_ports_of(&record);
+        let new = RecordEntry::new(record, self.presence, validity, hides_ports, old.as_ref());
         let deadline = new.lifetime(self.presence).map(|span| received + span);
         self.deadlines.set(&self.host.name, Some(&id), deadline);
         self.host.last_updated = self.host.last_updated.max(updated);
@@ -51,15 +46,26 @@ impl HostUpdate<'_> {
         if new.record.is_tombstone() || validity == Validity::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
-        if old.is_none_or(|old| !old.shares_allocation(&new)) {
-            RecentChange::push(self.recent, &self.host.name, &id, self.host.entries.size());
-            self.host.entries.insert_mut(id, new);
-        }
+        self.replace(&id, old.as_ref(), new);
         while self.host.tombstones.size() > TOMBSTONES_MAX
             && let Some((updated, id)) = self.host.tombstones.first().cloned()
         {
             self.host.dropped_until = self.host.dropped_until.max(Some(updated));
             self.forget(&id);
+        }
+    }
+
+    /// Stores an entry, and notes the change for readers and in the summaries.
+    pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
+        let visible = old.map(RecordEntry::visible);
+        if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
+            let previous = visible.map_or(Status::Unknown, |visible| visible.status);
+            self.changed.push((new.visible().clone(), previous));
+        }
+        self.update_summaries(&new.record, old, Some(&new));
+        if old.is_none_or(|old| !old.shares_allocation(&new)) {
+            RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
+            self.host.entries.insert_mut(id.clone(), new);
         }
     }
 
@@ -75,7 +81,7 @@ impl HostUpdate<'_> {
         };
         let record = old.visible();
         if !record.is_tombstone() {
-            let tombstone = with_status(record, Status::Tombstone, None);
+            let tombstone = Arc::new(with_status(record, Status::Tombstone));
             self.changed.push((tombstone, record.status));
         }
         self.update_summaries(&old.record, Some(&old), None);
@@ -100,6 +106,7 @@ impl HostUpdate<'_> {
     ) {
         let [shown_before, shown] = [old, new].map(|entry| entry.map(|entry| &**entry.visible()));
         self.claims.replace(shown_before, shown);
+        self.host.count(old, new);
         let identity = IdentityHash::of(&record.hostname, &record.id);
         let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {

@@ -142,7 +142,9 @@ impl Core {
                 let ours = self.replica.snapshot();
                 let differing = ours.digest.differences(&digest);
                 let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERENCES_MAX;
-                if many_differ {
+                // No exchange ends the difference from a peer that keeps more records of a host than this one.
+                let is_lasting = self.replica.overloaded().any(|(_, load)| load.is_full());
+                if many_differ && !is_lasting {
                     // The peer may have missed many records, too.
                     self.sync_scheduler.request_sync(now.monotonic);
                 }

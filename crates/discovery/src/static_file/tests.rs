@@ -550,3 +550,13 @@ async fn stops_on_shutdown_or_closed_receiver() {
     drop(watched.events_rx);
     watched.task.await.unwrap();
 }
+
+#[test]
+fn ports_of_other_hosts_have_one_limit() {
+    let ports = vec![json!({ "Port": 80 }); 1024];
+    let entry = |number| json!({ "Service": { "Name": "a", "Hostname": format!("h{number}"), "Ports": ports } });
+    let text = Value::from_iter((0..33).map(entry)).to_string();
+    let error = parse(&text, &config("static.json"), Timestamp::EPOCH).unwrap_err();
+    let expected = "has 33792 ports of other hosts, expected at most 32768";
+    assert!(error.to_string().ends_with(expected), "{error}");
+}

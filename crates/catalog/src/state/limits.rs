@@ -1,0 +1,116 @@
+//! Enforcement of the limits for one host; [`crate::load`] has the rules.
+
+use std::sync::Arc;
+
+use super::{Change, Now, State, host_update::HostUpdate};
+use crate::{
+    HOST_INSTANCES_MAX, HostRecords, Load, Service,
+    entry::{Presence, RecordEntry},
+    load::{first_beyond_limit, rank},
+};
+
+impl State {
+    /// Brings all hosts within their limits, and shows ports for which there is room again. The writer calls it before it
+    /// publishes a snapshot. Visits only hosts that have reached a limit.
+    pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for name in std::mem::take(&mut self.limited) {
+            let Some(host) = self.view.hosts.get(&name) else {
+                continue;
+            };
+            let presence = self.presence(&name);
+            // A host that is down keeps its cut for its return. Own records are never dropped.
+            let has_surplus =
+                host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
+            if presence == Presence::Down || !(has_surplus || host.is_cut_due) {
+                self.limited.extend(host.is_limited().then_some(name));
+                continue;
+            }
+            changes.extend(
+                self.update_host(&name, (presence, presence), now.wall, |update| {
+                    if has_surplus {
+                        update.drop_surplus();
+                    }
+                    update.cut_ports();
+                }),
+            );
+        }
+        changes
+    }
+
+    /// Hosts with too many ports, or without room for another instance.
+    pub fn overloaded(&self) -> impl Iterator<Item = (&str, Load)> {
+        let hosts = self.limited.iter();
+        let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
+        let loads = hosts.map(|host| (&*host.name, host.load));
+        loads.filter(|(_, load)| load.is_full() || !load.has_room_for(0))
+    }
+}
+
+impl HostRecords {
+    /// Whether it has reached a limit, or still shows instances without their ports.
+    pub(super) fn is_limited(&self) -> bool {
+        self.load.is_full() || !self.load.has_room_for(0) || self.cut.is_some()
+    }
+
+    /// Whether the ports of this record are beyond the limit.
+    pub(super) fn hides_ports_of(&self, record: &Service) -> bool {
+        let cut = self.cut.as_deref();
+        cut.is_some_and(|cut| rank(record) >= rank(cut))
+    }
+
+    /// Whether this record would be the first to be dropped again.
+    pub(super) fn has_no_room_for(&self, record: &Service) -> bool {
+        let is_beyond = |last: &Arc<str>| **last < *record.id;
+        self.load.is_full() && !record.is_tombstone() && self.last_live_id().is_some_and(is_beyond)
+    }
+
+    fn last_live_id(&self) -> Option<&Arc<str>> {
+        let mut entries = self.entries.iter().rev();
+        let (id, _) = entries.find(|(_, entry)| entry.live().is_some())?;
+        Some(id)
+    }
+
+    /// Counts a changed entry, and notes whether that can move the cut.
+    pub(super) fn count(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
+        let [old, new] = [old, new].map(|entry| entry?.live().map(AsRef::as_ref));
+        if old.map(rank) == new.map(rank) {
+            return;
+        }
+        if let Some(old) = old {
+            self.load.remove(old.port_list().len());
+        }
+        if let Some(new) = new {
+            self.load.add(new.port_list().len());
+        }
+        let mut ranks = old.into_iter().chain(new).map(rank);
+        self.is_cut_due |= match &self.cut {
+            Some(cut) => ranks.any(|changed| changed <= rank(cut)),
+            None => !self.load.has_room_for(0),
+        };
+    }
+}
+
+impl HostUpdate<'_> {
+    fn drop_surplus(&mut self) {
+        while self.host.load.instances > HOST_INSTANCES_MAX
+            && let Some(id) = self.host.last_live_id().cloned()
+        {
+            self.forget(&id);
+        }
+    }
+
+    /// Decides anew which instances have ports. Visits all records.
+    fn cut_ports(&mut self) {
+        let entries = self.host.entries.clone();
+        let live = entries.values().filter_map(RecordEntry::live);
+        self.host.cut = first_beyond_limit(live.collect()).cloned();
+        self.host.is_cut_due = false;
+        for (id, old) in &entries {
+            let hides_ports = self.host.hides_ports_of(&old.record);
+            if old.live().is_some() && old.hides_ports() != hides_ports {
+                self.replace(id, Some(old), old.with_ports_hidden(hides_ports));
+            }
+        }
+    }
+}
