@@ -28,6 +28,8 @@ use health::LocalUpdate;
 
 /// Maximum inputs applied before one snapshot is published for all of them.
 const BATCH_MAX: usize = 1024;
+/// Time after which a batch ends, so that the large records of one host do not hold back the routes of all.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Commands of the agent to the writer.
 #[derive(Debug)]
@@ -171,8 +173,9 @@ impl Registry {
     pub async fn run(mut self, mut inputs: Inputs) {
         self.publish(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
+            let until = Instant::now() + BATCH_TIME_MAX;
             self.take(input, &mut inputs);
-            for _ in 1..BATCH_MAX {
+            for _ in (1..BATCH_MAX).take_while(|_| Instant::now() < until) {
                 let Some(input) = inputs.try_next() else {
                     break;
                 };
