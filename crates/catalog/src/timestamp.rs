@@ -116,6 +116,22 @@ impl FromStr for Timestamp {
 mod tests {
     use super::*;
 
+    /// Other hosts can ask for any time.
+    #[test]
+    fn arithmetic_stops_at_the_ends_of_the_range() {
+        let last = Timestamp::EPOCH.plus(Duration::MAX);
+        let first = Timestamp::EPOCH.minus(Duration::MAX);
+        assert_eq!(
+            (first.0, last.0),
+            (jiff::Timestamp::MIN, jiff::Timestamp::MAX)
+        );
+        assert_eq!(last.since(first), Duration::MAX);
+        for secs in [1 << 40, 1 << 62, 1 << 63, u64::MAX] {
+            assert_eq!(Timestamp::EPOCH.plus(Duration::from_secs(secs)), last);
+            assert_eq!(Timestamp::EPOCH.minus(Duration::from_secs(secs)), first);
+        }
+    }
+
     #[test]
     fn prints_like_go() {
         for (text, printed) in [

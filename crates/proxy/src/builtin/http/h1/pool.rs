@@ -81,7 +81,8 @@ struct IdleConnection {
 
 impl IdleConnection {
     fn new(link: H1Connection, KeepAlive(secs): KeepAlive, now: Instant) -> Self {
-        let kept = secs.map(Duration::from_secs);
+        // The endpoint may announce any number, and no connection is kept for longer.
+        let kept = secs.map(|secs| Duration::from_secs(secs).min(LOGIN_TIME_MAX));
         // A request takes a while to reach the endpoint.
         let most = match link.login {
             None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
@@ -205,7 +206,13 @@ impl H1Pool {
     }
 
     /// Adds a connection after the end of its response.
-    fn put(&self, link: H1Connection, keep_alive: KeepAlive, now: Instant, upstream: &Upstream) {
+    pub(super) fn put(
+        &self,
+        link: H1Connection,
+        keep_alive: KeepAlive,
+        now: Instant,
+        upstream: &Upstream,
+    ) {
         // Unsolicited data from an endpoint must not become the response to the next request.
         if !link.read_buffer.is_empty() {
             return;
@@ -285,6 +292,8 @@ mod tests {
             (Some(1), 500, 800),
             (Some(5), 1_000, 4_000),
             (Some(600), 1_000, 30_000),
+            (Some(u64::MAX / 2), 1_000, 30_000),
+            (Some(u64::MAX), 1_000, 30_000),
             (Some(0), 0, 0),
         ] {
             let upstream = Upstream::new(address.into());
