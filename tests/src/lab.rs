@@ -416,10 +416,16 @@ impl Drop for Lab {
         reason = "the test's own report, caught by the test harness"
     )]
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprint!("{}", self.logs());
+        let (logs, has_failed) = (self.logs(), std::thread::panicking());
+        // Agent and proxy survive a panic, so a test may pass in spite of one.
+        let panic = logs.lines().find(|line| line.contains("panicked"));
+        if has_failed || panic.is_some() {
+            eprint!("{logs}");
         }
         leftovers::remove_tagged(&self.tag);
+        if let Some(line) = panic.filter(|_| !has_failed) {
+            panic!("a program of the lab has panicked: {line}");
+        }
     }
 }
 

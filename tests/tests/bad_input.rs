@@ -172,8 +172,21 @@ fn garbage_at_the_gossip_port_is_dropped_quietly() {
             .try_for_each(|agent| agent.expect_members(&["solo", "peer"]))
     });
     let log = solo.log();
-    assert!(
-        log.lines().count() <= before + 50 && !log.contains("panicked"),
-        "{log}"
-    );
+    assert!(log.lines().count() <= before + 50, "{log}");
+}
+
+#[test]
+fn instance_with_an_endless_keep_alive_is_served() {
+    let lab = Lab::new(&["solo"]);
+    let instance = Responder::start(lab.host(0), (Ipv4Addr::UNSPECIFIED, 8400).into());
+    let agent = AgentBuilder::new(&lab, 0).services(&[target("web", 9700, "AlwaysSuccessful", "")]);
+    let agent = agent.start();
+    for secs in [u64::MAX / 2, u64::MAX] {
+        let head = format!("HTTP/1.1 200 OK\r\nKeep-Alive: timeout={secs}\r\nContent-Length: 3");
+        instance.set_raw("/", &format!("{head}\r\n\r\nweb"));
+        eventually("it is served", SETTLED, || serves(&agent.host, 9700, "web"));
+    }
+    for counter in ["sidecar_panics_total", "sidecar_proxy_panics_total"] {
+        assert_eq!(agent.metrics(counter).unwrap()[counter], 0.0);
+    }
 }

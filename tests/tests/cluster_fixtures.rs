@@ -127,8 +127,7 @@ pub(crate) fn expect_endpoints(agent: &Agent, service: &str, hosts: &[&str]) -> 
 /// Asserts that the agent could decode all gossip so far.
 pub(crate) fn assert_clean_gossip(agent: &Agent) {
     let malformed = metric(agent, "sidecar_gossip_malformed_total");
-    let panics = agent.mentions("panicked");
-    assert_eq!((malformed, panics), (Ok(0.0), 0), "{}", agent.log());
+    assert_eq!(malformed, Ok(0.0), "{}", agent.log());
 }
 
 /// Exit code and output of a command.

@@ -234,6 +234,5 @@ fn go_sidecars_follow_a_drain_and_an_undrain() {
     steadily("the undrain lasts", AFTERWARDS, || expect(Status::Alive));
     for agent in &cluster.agents {
         assert_eq!(agent.mentions("another agent announces"), 0);
-        assert_eq!(agent.mentions("panicked"), 0);
     }
 }

@@ -46,3 +46,11 @@ fn legacy_peer_panics_on_malformed_datagram() {
     socket.send_to(&[99], (host.ip, GOSSIP_PORT)).unwrap();
     eventually("the peer fails", SETTLED, || peer.expect_members(&[]));
 }
+
+#[test]
+#[should_panic(expected = "a program of the lab has panicked")]
+fn panic_in_a_log_fails_the_test() {
+    let lab = Lab::new(&["alpha"]);
+    let mut program = lab.program(0, "echo", &["busybox", "echo", "a task has panicked"]);
+    program.ends(SETTLED);
+}

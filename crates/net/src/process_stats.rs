@@ -4,6 +4,8 @@ use std::{sync::atomic::AtomicU64, time::Duration};
 
 /// Log lines that this process has dropped.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
+/// Panics in this process. Most end one task only.
+pub static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Memory in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects with `level`, `msg`
 //! and `time`.
 
+mod panics;
 mod queue;
 
 use std::{
@@ -29,7 +30,7 @@ pub fn start(level: Level, format: LogFormat) {
     start_with(level, format, || Stderr);
 }
 
-/// Installs another log output, which receives one line per write. Only the first call has an effect.
+/// Installs another log output, which receives one line per write, and sends panics to it. Only the first call has an effect.
 pub fn start_with(
     level: Level,
     format: LogFormat,
@@ -44,8 +45,9 @@ pub fn start_with(
         .with(filter(level))
         .with(lines)
         .try_init();
-    if started.is_err() {
-        tracing::debug!("log output was already set up");
+    match started {
+        Ok(()) => panics::install_hook(),
+        Err(_) => tracing::debug!("log output was already set up"),
     }
 }
 

@@ -30,6 +30,9 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     text.help("Lines missing from the access log because they could not be written fast enough.")
         .counter("sidecar_proxy_access_lines_dropped_total")
         .value(plane.access_lines_dropped);
+    text.help("Panics in the built-in proxy.")
+        .counter("sidecar_proxy_panics_total")
+        .value(plane.panics);
     text.help("UDP sessions that ended early to make room.")
         .counter("sidecar_proxy_udp_sessions_evicted_total")
         .value(plane.udp_sessions_evicted);

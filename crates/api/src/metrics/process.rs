@@ -17,6 +17,9 @@ impl Metrics {
         text.help("Log lines that were dropped because the reader of standard error was too slow.")
             .counter("sidecar_log_lines_dropped_total")
             .value(process_stats::DROPPED_LOG_LINES.load(Ordering::Relaxed));
+        text.help("Panics in the agent. Each is a bug; the log has details.")
+            .counter("sidecar_panics_total")
+            .value(process_stats::PANICS.load(Ordering::Relaxed));
         let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
         text.help("Start time of the agent, in seconds since 1970.")
             .gauge("process_start_time_seconds")

@@ -496,6 +496,7 @@ impl BuiltinPlane {
                 .access_log
                 .as_ref()
                 .map_or(0, AccessLog::dropped),
+            panics: net::process_stats::PANICS.load(Relaxed),
         };
         if new != *published {
             self.status_tx.send_replace(Arc::new(new));

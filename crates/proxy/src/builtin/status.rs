@@ -43,6 +43,8 @@ pub struct PlaneStatus {
     /// Lines of the access log that were dropped, since they came faster than they could be
     /// written.
     pub access_lines_dropped: u64,
+    /// Panics in the process of the data plane.
+    pub panics: u64,
     /// Tunnels; `None` without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<TunnelStatus>,

@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
     os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
     sync::Arc,
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -38,6 +39,9 @@ use proxy::{
     plane::Planes,
 };
 use routes::View;
+
+/// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
+const LAST_LINE_TIME: Duration = Duration::from_millis(100);
 
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
 ///
@@ -204,7 +208,12 @@ impl Worker {
                     sessions.spawn(self.session.clone().serve(stream));
                 }
                 Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
-                ended = &mut self.plane => return Ok(ended?),
+                ended = &mut self.plane => {
+                    if ended.is_err() {
+                        tokio::time::sleep(LAST_LINE_TIME).await;
+                    }
+                    return Ok(ended?);
+                }
             }
         }
     }
@@ -335,10 +344,7 @@ impl Session {
                 () = end.cancelled() => return,
                 line = self.logs.next() => FromWorker::Log(line),
                 Some(calls) = calls_rx.recv() => FromWorker::Calls(calls),
-                changed = status_rx.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
+                Ok(()) = status_rx.changed() => {
                     let newest = status_rx.borrow_and_update().clone();
                     let change = StatusChange::between(&last_sent, &newest);
                     last_sent = newest;
