@@ -1,7 +1,10 @@
 //! Program that uses a port, as far as this user may see. Linux only; elsewhere the result is `None`.
 
+use std::net::SocketAddr;
 #[cfg(target_os = "linux")]
-use std::fs;
+use std::{fs, net::IpAddr};
+
+use catalog::Protocol;
 
 /// Maximum number of processes to inspect.
 #[cfg(target_os = "linux")]
@@ -20,19 +23,16 @@ impl std::fmt::Display for Owner {
     }
 }
 
-/// The program that listens at the TCP port or has the UDP port.
+/// The program whose socket keeps others from binding `address` with this protocol.
 #[cfg(target_os = "linux")]
-pub fn of(port: u16) -> Option<Owner> {
-    let mut sockets = Vec::new();
-    for (table, is_tcp) in [
-        ("tcp", true),
-        ("tcp6", true),
-        ("udp", false),
-        ("udp6", false),
-    ] {
-        let text = fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
-        sockets.extend(inodes(&text, port, is_tcp));
-    }
+pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
+    let name = match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+    };
+    let read =
+        |version| fs::read_to_string(format!("/proc/net/{name}{version}")).unwrap_or_default();
+    let sockets = obstacles(&(read("") + &read("6")), protocol, address);
     if sockets.is_empty() {
         return None;
     }
@@ -69,44 +69,100 @@ pub fn socket_inodes(process: u32) -> impl Iterator<Item = u64> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn of(_port: u16) -> Option<Owner> {
+pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<Owner> {
     None
 }
 
-/// The inodes of the sockets in a table of `/proc/net` that have the port: column 2 is the local address, 4 the
-/// state (`0A` listens), 10 the inode.
+/// The inodes of the sockets in tables of `/proc/net` that conflict with `address`.
 #[cfg(target_os = "linux")]
-fn inodes(table: &str, port: u16, listening_only: bool) -> Vec<u64> {
-    let suffix = format!(":{port:04X}");
-    let lines = table.lines().skip(1);
-    lines
-        .filter_map(|line| {
-            let columns: Vec<&str> = line.split_whitespace().collect();
-            let (local, state, inode) = (columns.get(1)?, columns.get(3)?, columns.get(9)?);
-            let has_port = local.ends_with(&suffix) && (!listening_only || *state == "0A");
-            has_port.then(|| inode.parse().ok())?
-        })
-        .collect()
+fn obstacles(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
+    let wanted = address.ip().to_canonical();
+    let (mut certain, mut possible) = (Vec::new(), Vec::new());
+    let sockets = tables
+        .lines()
+        .filter_map(|line| bound_socket(line, protocol));
+    for (bound, inode) in sockets.filter(|(bound, _)| bound.port() == address.port()) {
+        let ips = [bound.ip().to_canonical(), wanted];
+        if ips[0].is_ipv4() != wanted.is_ipv4() {
+            // `::` includes IPv4, unless its socket is for IPv6 only. The tables do not show that.
+            if ips.iter().any(|ip| ip.is_ipv6() && ip.is_unspecified()) {
+                possible.push(inode);
+            }
+        } else if ips[0] == wanted || ips.iter().any(IpAddr::is_unspecified) {
+            certain.push(inode);
+        }
+    }
+    if certain.is_empty() {
+        possible
+    } else {
+        certain
+    }
+}
+
+/// Address and inode of the socket in a line: column 2 is the local address, 4 the state, 10 the inode. Of TCP sockets, only
+/// those count that listen (`0A`).
+#[cfg(target_os = "linux")]
+fn bound_socket(line: &str, protocol: Protocol) -> Option<(SocketAddr, u64)> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let (local, state, inode) = (columns.get(1)?, columns.get(3)?, columns.get(9)?);
+    if protocol == Protocol::Tcp && *state != "0A" {
+        return None;
+    }
+    let (ip, port) = local.split_once(':')?;
+    // The address is printed as words of 32 bits, in the byte order of this host.
+    let mut bytes = Vec::new();
+    for start in (0..ip.len()).step_by(8) {
+        let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(bytes) {
+        Ok(bytes) => IpAddr::from(bytes),
+        Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    };
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some((SocketAddr::new(ip, port), inode.parse().ok()?))
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 
+    #[cfg(target_endian = "little")]
     #[test]
-    fn tcp_port_belongs_to_the_listening_socket() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
-            0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0\n   \
-            1: 0100007F:1F90 0100007F:1234 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0\n";
-        assert_eq!(inodes(table, 8080, true), [4711]);
-        assert_eq!(inodes(table, 8080, false), [4711, 4712]);
-        assert_eq!(inodes(table, 8081, true), [0; 0]);
+    fn only_sockets_with_a_conflicting_address_count() {
+        let sockets = [
+            ("0100007F:0050", "0A"),
+            ("0100007F:0050", "01"),
+            ("00000000000000000000000000000000:0050", "0A"),
+            ("00000000:0051", "0A"),
+            ("00000000000000000000000001000000:0051", "0A"),
+            ("0000000000000000FFFF00000100007F:0052", "0A"),
+        ];
+        let lines = sockets.iter().zip(1..).map(|((local, state), inode)| {
+            format!("  0: {local} 00000000:0000 {state} 0:0 00:0 0 0 0 {inode} 1 0\n")
+        });
+        let tables = String::from_iter(lines);
+        for (protocol, address, inodes) in [
+            (Protocol::Tcp, "127.0.0.1:80", &[1][..]),
+            (Protocol::Udp, "127.0.0.1:80", &[1, 2]),
+            (Protocol::Tcp, "0.0.0.0:80", &[1]),
+            (Protocol::Tcp, "10.0.0.1:80", &[3]),
+            (Protocol::Tcp, "10.0.0.1:81", &[4]),
+            (Protocol::Tcp, "[::1]:81", &[5]),
+            (Protocol::Tcp, "[::2]:81", &[]),
+            (Protocol::Tcp, "127.0.0.1:82", &[6]),
+            (Protocol::Tcp, "[::]:82", &[6]),
+            (Protocol::Tcp, "10.0.0.1:82", &[]),
+        ] {
+            let seen = obstacles(&tables, protocol, address.parse().unwrap());
+            assert_eq!(seen, inodes, "{protocol:?} {address}");
+        }
     }
 
     #[test]
-    fn this_process_is_found_by_its_port() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let owner = of(listener.local_addr().unwrap().port()).unwrap();
+    fn this_process_is_found_by_its_protocol_and_address() {
+        let listener = std::net::TcpListener::bind("127.77.0.3:0").unwrap();
+        let owner = of(Protocol::Tcp, listener.local_addr().unwrap()).unwrap();
         let pid = format!("(pid {})", std::process::id());
         assert!(owner.to_string().ends_with(&pid), "{owner}");
     }

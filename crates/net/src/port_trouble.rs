@@ -5,6 +5,7 @@ use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
 };
 
+use catalog::Protocol;
 use problem::Problem;
 
 use super::port_owner;
@@ -47,13 +48,17 @@ impl AgentPort {
         let problem = failed("cannot be opened").because(error);
         match error.kind() {
             io::ErrorKind::AddrInUse => {
-                let owner = port_owner::of(address.port()).map(|owner| owner.to_string());
+                let mut protocols = self.protocols().iter();
+                let owner = protocols.find_map(|protocol| port_owner::of(*protocol, address));
+                let owner = owner.map(|owner| owner.to_string());
                 let owner = owner.as_deref();
                 let owner = owner.unwrap_or("another program, of another user or container");
-                let setting = free_port_after(address).map(|free| match of_number == of_address {
-                    true => format!("{of_number}={free}"),
-                    false => format!("{of_number}={}", free.port()),
-                });
+                let setting =
+                    self.free_port_after(address)
+                        .map(|free| match of_number == of_address {
+                            true => format!("{of_number}={free}"),
+                            false => format!("{of_number}={}", free.port()),
+                        });
                 let problem = failed("is in use").because(format!("{owner} holds it"));
                 if self == Self::Dns && address.port() == DNS_PORT {
                     return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
@@ -68,22 +73,33 @@ impl AgentPort {
             _ => problem.fix(format!("run as root, or choose another with {of_number}")),
         }
     }
-}
 
-/// Opens a port for UDP and TCP, and closes it again.
-///
-/// # Errors
-/// Those of the system.
-pub fn try_bind(address: SocketAddr) -> io::Result<()> {
-    UdpSocket::bind(address)?;
-    TcpListener::bind(address).map(drop)
-}
+    /// Opens the port with its protocols, and closes it again.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn try_bind(self, address: SocketAddr) -> io::Result<()> {
+        self.protocols()
+            .iter()
+            .try_for_each(|protocol| match protocol {
+                Protocol::Tcp => TcpListener::bind(address).map(drop),
+                Protocol::Udp => UdpSocket::bind(address).map(drop),
+            })
+    }
 
-/// Skips the direct neighbours, as the defaults of xDS and the API are next to each other.
-fn free_port_after(address: SocketAddr) -> Option<SocketAddr> {
-    let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
-    let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
-    addresses.find(|address| try_bind(*address).is_ok())
+    fn protocols(self) -> &'static [Protocol] {
+        match self {
+            Self::Gossip | Self::Dns => &[Protocol::Udp, Protocol::Tcp],
+            Self::Api | Self::Xds => &[Protocol::Tcp],
+        }
+    }
+
+    /// Skips the direct neighbours, as the defaults of xDS and the API are next to each other.
+    fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
+        let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
+        let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
+        addresses.find(|address| self.try_bind(*address).is_ok())
+    }
 }
 
 #[cfg(test)]
@@ -100,6 +116,14 @@ mod tests {
         assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
         let free = problem.command.strip_prefix("SIDECAR_HTTP_BIND=").unwrap();
         assert!(free.parse::<SocketAddr>().unwrap().port() > address.port());
+    }
+
+    #[test]
+    fn udp_socket_takes_only_the_ports_that_need_udp() {
+        let taken = UdpSocket::bind("127.77.0.4:0").unwrap();
+        let address = taken.local_addr().unwrap();
+        AgentPort::Api.try_bind(address).unwrap();
+        AgentPort::Gossip.try_bind(address).unwrap_err();
     }
 
     #[test]

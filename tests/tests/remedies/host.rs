@@ -73,6 +73,18 @@ fn agent_without_the_privilege_to_add_the_bind_address() {
 #[test]
 fn service_port_of_another_program() {
     let lab = Lab::new(&["solo"]);
+    // An older program has the same number with another protocol.
+    let script = format!(
+        "import socket, time\n\
+         udp = socket.socket(type=socket.SOCK_DGRAM)\n\
+         udp.bind(('', {SERVICE_PORT}))\n\
+         print('bound', flush=True)\n\
+         time.sleep(3600)"
+    );
+    let mut bystander = lab.program(0, "bystander", &["python3", "-c", &script]);
+    eventually("the bystander has its port", SETTLED, || {
+        plane_fixtures::contains(bystander.log(), "bound")
+    });
     let address = anywhere(SERVICE_PORT).to_string();
     let backend = env!("CARGO_BIN_EXE_lab-backend");
     let _other = lab.program(0, "other", &[backend, &address, "other"]);
@@ -83,6 +95,7 @@ fn service_port_of_another_program() {
     let _agent = plane_fixtures::without_capabilities(&lab, with_service(&lab), NO_BPF).start();
     Shell::new(&lab, 0).corrects("doctor", "web: cannot listen");
     expect_served(&lab);
+    assert_eq!(bystander.exit(), None);
 }
 
 #[test]

@@ -68,7 +68,9 @@ pub(super) struct AgentProcess(u32);
 impl AgentProcess {
     /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
     pub(super) fn of(config: &Config) -> Option<Self> {
-        Some(Self(net::port_owner::of(config.gossip_bind.port())?.pid))
+        // The proxy may have the TCP port.
+        let owner = net::port_owner::of(catalog::Protocol::Udp, config.gossip_bind)?;
+        Some(Self(owner.pid))
     }
 
     /// Returns whether an absolute path leads to the same file here as for the agent; `None` if the agent has none.

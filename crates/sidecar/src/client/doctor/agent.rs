@@ -1,9 +1,9 @@
 //! Report of a running agent about itself: the problems of its register, and a fact for each part without a failure.
 
 use api::schema::{Local, Overview};
-use net::port_owner;
 use problem::{Finding, Problem, Severity};
 
+use super::taken_ports;
 use crate::client::{Exit, api::Agent, settings::Settings};
 
 /// Documents of a running agent; all are empty if it rejects the requests.
@@ -33,7 +33,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     let is_here = agent.place.is_this_host();
     let mut problems = problems(&overview, &local);
     if is_here {
-        problems.iter_mut().for_each(add_port_owner);
+        taken_ports::name_owners(agent, &mut problems).await;
         problems.extend((overview.status.encrypted == Some(false)).then(plain_text));
     }
     let has_failed = |step: &str| {
@@ -81,16 +81,6 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
     failures
         .chain([older.fix("upgrade it, or run doctor in its version")])
         .collect()
-}
-
-/// Names the program that has a service port. An agent does not see the processes of other users.
-fn add_port_owner(problem: &mut Problem) {
-    let port = problem.subject.parse().ok();
-    let port = port.filter(|_| problem.cause == proxy::builtin::PORT_IN_USE);
-    if let Some(owner) = port.and_then(port_owner::of) {
-        problem.cause.push_str(&format!(": {owner}"));
-        problem.command = format!("sudo kill {}", owner.pid);
-    }
 }
 
 fn plain_text() -> Problem {

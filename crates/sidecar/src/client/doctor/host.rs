@@ -3,10 +3,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use net::{
-    bind_address,
-    port_trouble::{AgentPort, try_bind},
-};
+use net::{bind_address, port_trouble::AgentPort};
 use problem::{Finding, Problem};
 use proxy::kinds::Kind;
 
@@ -35,7 +32,7 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
 
 fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
     let [step, name, ..] = port.names();
-    let state = match try_bind(address) {
+    let state = match port.try_bind(address) {
         Ok(()) => "is free",
         // The `bind-ip` step reports the missing address, and an agent may add it.
         Err(error)

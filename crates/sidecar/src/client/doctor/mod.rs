@@ -12,6 +12,7 @@ pub(super) mod firewall;
 mod host;
 mod seeds;
 mod sources;
+mod taken_ports;
 #[cfg(test)]
 mod tests;
 
