@@ -7,8 +7,8 @@ use std::{
 };
 
 use blackbox::{
-    AgentBuilder, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Status, Timing, echo,
-    envoy_status, eventually, under_load, websocket_echo,
+    AgentBuilder, Answer, Bootstrap, Envoy, GOSSIP_PORT, Lab, LegacyPeer, LegacyPort, Status,
+    Timing, echo, envoy_status, eventually, under_load, websocket_echo,
 };
 use serde_json::{Value, json};
 
@@ -208,6 +208,27 @@ fn service_settings_reach_envoy_and_are_reloaded() {
         });
     }
     assert_eq!(envoy_status(&agent).unwrap()["nacks"], json!({}));
+}
+
+#[test]
+fn instance_is_ejected_after_gateway_failures() {
+    let lab = Lab::new(&[HOST]);
+    let host = lab.host(0);
+    let (_web, failing) = (respond(host, 8001, "web"), respond(host, 8004, ""));
+    failing.set("/", Answer::status(503));
+    let settings = json!({ "web": { "outlier_detection": {
+        "consecutive_5xx": 1_000_000, "consecutive_gateway_failure": 3,
+        "interval": "1h", "base_ejection_time": "1h", "max_ejection_percent": 50,
+    } } });
+    let file = lab.write("settings.json", &settings.to_string());
+    let other = with(target("web", "http", 8004, WEB), "Hostname", "elsewhere");
+    let agent = agent(&lab, &[web(), other]);
+    let agent = agent.env("SIDECAR_ENVOY_SETTINGS_FILE", &file.display().to_string());
+    let (_agent, _envoy) = (agent.start(), Envoy::start(&lab, 0, &Bootstrap::ours()));
+    wait("the failing instance gets no more requests", || {
+        host.answers(WEB, 20)?;
+        ensure(failing.request_times("/").len() >= 3, "it was not tried")
+    });
 }
 
 #[test]

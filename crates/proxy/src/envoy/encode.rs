@@ -1,7 +1,7 @@
 //! Encoding of single resources. The messages match those of Go Sidecar, so that existing setups around
 //! Envoy work unchanged. Additions are weights where they differ, the health status of draining
-//! endpoints, the detection of lost hosts, a cluster and a route for gRPC requests, and a panic threshold of 0,
-//! because Envoy would send traffic to draining endpoints in panic mode.
+//! endpoints, the detection of lost hosts, a cluster and a route for gRPC requests, no idle timeout of requests, and a
+//! panic threshold of 0, because Envoy would send traffic to draining endpoints in panic mode.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -197,6 +197,10 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
     Some(OutlierDetection {
         consecutive_5xx: number(wanted.consecutive_5xx),
         consecutive_gateway_failure: number(wanted.consecutive_gateway_failure),
+        // By default Envoy only counts these failures.
+        enforcing_consecutive_gateway_failure: number(
+            wanted.consecutive_gateway_failure.and(Some(100)),
+        ),
         interval: wanted.interval.map(duration),
         base_ejection_time: wanted.base_ejection_time.map(duration),
         max_ejection_percent: number(wanted.max_ejection_percent),
@@ -298,6 +302,8 @@ fn connection_manager(
             timeout: Some(duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
+            // 0 disables it. That of the connection manager still limits the wait for the head of a request.
+            idle_timeout: Some(duration(service_settings.idle_timeout.unwrap_or_default())),
             ..RouteAction::default()
         })),
         ..Route::default()

@@ -33,7 +33,7 @@ pub struct ServiceSettings {
     /// Request timeout, from the end of the request to the end of the response. Default: 0, no timeout.
     #[serde(default, deserialize_with = "duration")]
     pub request_timeout: Option<Duration>,
-    /// Idle timeout of a request or connection. Default: Envoy's 5 min, in mode tcp 1 h.
+    /// Idle timeout of a request or connection. Default: none, in mode tcp Envoy's 1 h.
     #[serde(default, deserialize_with = "duration")]
     pub idle_timeout: Option<Duration>,
     /// Maximum number of connections to all endpoints together. Default: Envoy's 1,024.
@@ -56,8 +56,7 @@ pub struct ServiceSettings {
 pub struct OutlierSettings {
     /// Consecutive 5xx responses before an ejection. Default: 5.
     pub consecutive_5xx: Option<u32>,
-    /// Consecutive 502, 503 or 504 responses before an ejection. Default: 5, which are then only
-    /// counted.
+    /// Consecutive 502, 503 or 504 responses before an ejection. Default: they count as 5xx only.
     pub consecutive_gateway_failure: Option<u32>,
     /// Interval between checks. Default: 10 s.
     #[serde(default, deserialize_with = "duration")]
@@ -90,15 +89,24 @@ impl SettingsByService {
         let service_settings: Self = serde_json::from_str(text)
             .map_err(|error| user_file::without_value(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
-            let percent = settings.outlier_detection.as_ref();
-            let percent = percent.and_then(|detection| detection.max_ejection_percent);
-            if percent.is_some_and(|percent| percent > 100) {
+            let detection = settings.outlier_detection.clone().unwrap_or_default();
+            if detection
+                .max_ejection_percent
+                .is_some_and(|percent| percent > 100)
+            {
                 return Err(format!(
                     "service {service:?}: max_ejection_percent is more than 100"
                 ));
             }
-            if settings.connect_timeout == Some(Duration::ZERO) {
-                return Err(format!("service {service:?}: connect_timeout is 0"));
+            // Envoy would reject the cluster.
+            for (key, time) in [
+                ("connect_timeout", settings.connect_timeout),
+                ("interval", detection.interval),
+                ("base_ejection_time", detection.base_ejection_time),
+            ] {
+                if time == Some(Duration::ZERO) {
+                    return Err(format!("service {service:?}: {key} is 0"));
+                }
             }
         }
         Ok(service_settings)
@@ -185,6 +193,10 @@ mod tests {
                 "invalid value: string, expected a duration such as 500ms, 20s or 1m30s at line 1 column 32",
             ),
             (r#"{"web": {"connect_timeout": "0"}}"#, "connect_timeout"),
+            (
+                r#"{"web": {"outlier_detection": {"interval": "0"}}}"#,
+                "interval is 0",
+            ),
             (
                 r#"{"web": {"outlier_detection": {"max_ejection_percent": 101}}}"#,
                 "more than 100",

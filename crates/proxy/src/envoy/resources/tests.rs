@@ -363,6 +363,18 @@ fn settings_change_the_resources_of_their_service() {
     }
 }
 
+#[test]
+fn requests_have_an_idle_timeout_only_by_a_setting() {
+    for (settings, seconds) in [("{}", 0), (r#"{"web": {"idle_timeout": "10m"}}"#, 600)] {
+        let mut composer = composed(&[web(1)]);
+        composer.update_service_settings(&Arc::new(SettingsByService::parse(settings).unwrap()));
+        let (_, routes) = manager(&composer, "web:80");
+        let routes = routes.virtual_hosts[0].routes.iter();
+        let timeouts = routes.map(|route| action(route).idle_timeout.unwrap().seconds);
+        assert_eq!(Vec::from_iter(timeouts), [seconds; 2]);
+    }
+}
+
 fn http_options(composer: &Composer, cluster: &str) -> Option<HttpProtocolOptions> {
     let cluster: Cluster = decoded(composer, Kind::Cluster, cluster);
     let mut options = cluster.typed_extension_protocol_options.into_values();
