@@ -538,3 +538,17 @@ fn agent_is_not_ready_until_haproxy_has_started() {
     wait_ready(&agent);
     serves(&agent.host, WEB, "web").unwrap();
 }
+
+/// The agent cannot know the threads and groups that settings of the operator, or a new version, give HAProxy.
+#[test]
+fn haproxy_starts_with_many_threads_and_few_file_descriptors() {
+    let site = Site::new();
+    let threads = site.lab.write("threads.cfg", "global\n    nbthread 64\n");
+    let script = format!("#!/bin/bash\nexec -a \"$0\" haproxy -f {threads:?} \"$@\"\n");
+    let script = site.lab.script("haproxy-wrapper", &script);
+    let agent = with_file_limit(site.agent(&[web(WEB)]), 4096);
+    let agent = agent.env("SIDECAR_HAPROXY_BINARY", &script.display().to_string());
+    let agent = agent.start();
+    wait_applied(&agent);
+    wait_served(&agent.host, WEB, "web");
+}

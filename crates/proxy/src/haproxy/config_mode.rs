@@ -221,9 +221,7 @@ fn capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
     }
     let ports = catalog.services.values().map(|service| service.ports.len());
     let ports = ports.sum::<usize>() + catalog.vacant.len() + STATISTICS_PORTS;
-    let mut capacity = ProcessLimits::of(None).capacity(ports as u64);
-    capacity.connections = capacity.connections.min(CONNECTIONS_MAX);
-    capacity
+    ProcessLimits::of(None).capacity(ports as u64, CONNECTIONS_MAX)
 }
 
 /// Returns the template's name and source.

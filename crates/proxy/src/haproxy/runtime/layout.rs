@@ -23,15 +23,18 @@ use crate::haproxy::{HaproxyConfig, HaproxyPools, error::HaproxyError};
 pub(super) const STATISTICS_PORT: u16 = 3212;
 /// Version of the configuration format. A new version makes the agent replace a running configuration.
 const FORMAT: u32 = 3;
-/// Maximum number of concurrent connections. Each needs two descriptors, so the process's limit may be
-/// lower.
+/// Number of concurrent connections, if the descriptors certainly suffice for it.
 const CONNECTIONS_MAX: u64 = 16_384;
-/// Descriptors reserved for uses other than listeners and connections, in all and for each thread.
+/// The `maxconn` with which HAProxy takes as many connections as its descriptors allow.
+const CONNECTIONS_AUTOMATIC: u64 = 0;
+/// Descriptors that HAProxy needs besides those of listeners and connections, in all and for each thread.
 const DESCRIPTORS_RESERVED: u64 = 256;
-const DESCRIPTORS_PER_THREAD: u64 = 8;
-/// Maximum number of threads in a thread group of HAProxy, and of thread groups.
-const GROUP_THREADS_MAX: u64 = 64;
+const DESCRIPTORS_PER_THREAD: u64 = 3;
+/// Maximum number of threads of HAProxy, and of thread groups.
+const THREADS_MAX: u64 = 1024;
 const GROUPS_MAX: u64 = 32;
+/// Number of threads that every version keeps in one group. HAProxy 3.4 divides more.
+const GROUP_THREADS_MAX: u64 = 16;
 
 /// Settings from which a layout is computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +73,7 @@ pub(super) struct Layout {
     pub(super) tcp: u16,
     /// Whether HAProxy can use the port of the statistics page.
     pub(super) has_statistics: bool,
-    /// Maximum number of concurrent connections.
+    /// Maximum number of concurrent connections, or [`CONNECTIONS_AUTOMATIC`].
     pub(super) connections: u64,
     /// Number of threads, if HAProxy must not choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,7 +86,7 @@ pub(super) struct Layout {
 /// Connections and threads for which the descriptors of a HAProxy suffice.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::haproxy) struct Capacity {
-    /// Maximum number of concurrent connections.
+    /// Maximum number of concurrent connections, or [`CONNECTIONS_AUTOMATIC`].
     pub(in crate::haproxy) connections: u64,
     /// Number of threads, if HAProxy must not choose it.
     pub(in crate::haproxy) threads: Option<u64>,
@@ -158,7 +161,7 @@ impl Layout {
         let Capacity {
             connections,
             threads,
-        } = limits.capacity(open.len() as u64);
+        } = limits.capacity(open.len() as u64, CONNECTIONS_MAX);
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
@@ -232,22 +235,25 @@ impl ProcessLimits {
         }
     }
 
-    /// Divides the descriptors between the listeners of these ports and connections.
-    pub(in crate::haproxy) fn capacity(self, ports: u64) -> Capacity {
-        let Self {
-            descriptors,
-            processors,
-        } = self;
-        // HAProxy opens every port once for each thread group. How many groups it makes of the processors
-        // depends on its version. With an explicit number of threads there is only one group.
-        let in_groups = ports * processors.clamp(1, GROUPS_MAX);
-        let fits = in_groups <= descriptors / 2;
-        let listeners = if fits { in_groups } else { ports };
-        let reserved = DESCRIPTORS_RESERVED + DESCRIPTORS_PER_THREAD * processors;
-        let left = descriptors.saturating_sub(listeners + reserved) / 2;
+    /// Returns the settings with which HAProxy starts with this number of ports, for `connections` if possible.
+    ///
+    /// HAProxy refuses to start if its descriptors do not suffice for its `maxconn`. It opens every port once for each thread
+    /// group, and only HAProxy knows its threads and groups: they depend on its version and on settings of the operator. So a
+    /// number is set only if it fits in any case.
+    pub(in crate::haproxy) fn capacity(self, ports: u64, connections: u64) -> Capacity {
+        let needed =
+            |threads: u64| ports * threads.min(GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads;
+        let always_fits =
+            DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
+        // At least half of the descriptors are for connections.
+        let needs_one_group = needed(self.processors) > self.descriptors / 2;
         Capacity {
-            connections: left.clamp(64, CONNECTIONS_MAX),
-            threads: (!fits).then_some(processors.clamp(1, GROUP_THREADS_MAX)),
+            connections: if always_fits {
+                connections
+            } else {
+                CONNECTIONS_AUTOMATIC
+            },
+            threads: needs_one_group.then_some(self.processors.clamp(1, GROUP_THREADS_MAX)),
         }
     }
 }
@@ -367,23 +373,24 @@ pub(super) mod tests {
     fn few_descriptors_are_shared_between_ports_and_connections() {
         let layout = decide(FREE, None, &[24_020], 1, 8).unwrap();
         assert_eq!(layout.open, [24_000..=24_002, 24_020..=24_020]);
-        assert_eq!(layout.connections, 64);
-        let layout = decide(FREE, None, &[], 1, 20_000).unwrap();
-        assert_eq!((layout.connections, layout.threads), (9_854, None));
+        assert_eq!(layout.connections, CONNECTIONS_AUTOMATIC);
     }
 
     #[test]
-    fn one_thread_group_is_used_if_the_ports_would_not_fit() {
+    fn connections_and_threads_fit_the_descriptors() {
         for (descriptors, processors, connections, threads) in [
-            (4096, 2, 1812, None),
-            (4096, 128, 1358, Some(64)),
+            (4096, 2, CONNECTIONS_AUTOMATIC, None),
+            (4096, 128, CONNECTIONS_AUTOMATIC, Some(16)),
+            // Enough for two threads, but the operator may have set more.
+            (34_000, 2, CONNECTIONS_AUTOMATIC, None),
+            (40_000, 2, 16_384, None),
             (1 << 20, 128, 16_384, None),
         ] {
             let limits = ProcessLimits {
                 descriptors,
                 processors,
             };
-            let capacity = limits.capacity(100);
+            let capacity = limits.capacity(100, CONNECTIONS_MAX);
             let seen = (capacity.connections, capacity.threads);
             assert_eq!(seen, (connections, threads), "{descriptors} {processors}");
         }
