@@ -8,7 +8,7 @@ use std::{
 use catalog::Protocol;
 use problem::Problem;
 
-use super::port_owner;
+use super::port_owner::{self, Owner};
 
 /// The only port that most resolvers can use.
 const DNS_PORT: u16 = 53;
@@ -44,34 +44,43 @@ impl AgentPort {
     /// one that uses the port.
     pub fn problem(self, address: SocketAddr, error: &io::Error) -> Problem {
         let [part, name, of_number, of_address] = self.names();
-        let failed = |state| Problem::failed(part, format!("{name} port {address} {state}"));
-        let problem = failed("cannot be opened").because(error);
+        let what = format!("{name} port {address} cannot be opened");
+        let problem = Problem::failed(part, what).because(error);
         match error.kind() {
-            io::ErrorKind::AddrInUse => {
-                let mut protocols = self.protocols().iter();
-                let owner = protocols.find_map(|protocol| port_owner::of(*protocol, address));
-                let owner = owner.map(|owner| owner.to_string());
-                let owner = owner.as_deref();
-                let owner = owner.unwrap_or("another program, of another user or container");
-                let setting =
-                    self.free_port_after(address)
-                        .map(|free| match of_number == of_address {
-                            true => format!("{of_number}={free}"),
-                            false => format!("{of_number}={}", free.port()),
-                        });
-                let problem = failed("is in use").because(format!("{owner} holds it"));
-                if self == Self::Dns && address.port() == DNS_PORT {
-                    return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
-                }
-                problem
-                    .fix("stop it, or start the agent with another port")
-                    .run(setting.unwrap_or_default())
-            }
+            io::ErrorKind::AddrInUse => self.in_use(address, self.owner(address)),
             io::ErrorKind::AddrNotAvailable => problem.fix(format!(
                 "set {of_address} to an address that `ip address` shows"
             )),
             _ => problem.fix(format!("run as root, or choose another with {of_number}")),
         }
+    }
+
+    /// Returns the program that keeps the agent from opening `address`. Blocks while it searches the processes of this host.
+    pub fn owner(self, address: SocketAddr) -> Option<Owner> {
+        let mut protocols = self.protocols().iter();
+        protocols.find_map(|protocol| port_owner::of(*protocol, address))
+    }
+
+    /// Explains that another program has the port.
+    pub fn in_use(self, address: SocketAddr, owner: Option<Owner>) -> Problem {
+        let [part, name, of_number, of_address] = self.names();
+        let owner = owner.map(|owner| owner.to_string());
+        let owner = owner.as_deref();
+        let owner = owner.unwrap_or("another program, of another user or container");
+        let problem = Problem::failed(part, format!("{name} port {address} is in use"))
+            .because(format!("{owner} holds it"));
+        if self == Self::Dns && address.port() == DNS_PORT {
+            return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
+        }
+        let setting = self
+            .free_port_after(address)
+            .map(|free| match of_number == of_address {
+                true => format!("{of_number}={free}"),
+                false => format!("{of_number}={}", free.port()),
+            });
+        problem
+            .fix("stop it, or start the agent with another port")
+            .run(setting.unwrap_or_default())
     }
 
     /// Opens the port with its protocols, and closes it again.

@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     os::{
         linux::net::SocketAddrExt as _,
         unix::net::{self, UnixDatagram},
@@ -23,7 +23,11 @@ pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> 
         .and_then(|address| UnixDatagram::bind_addr(&address));
     match socket {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            Err(AgentPort::Gossip.problem(gossip, &error))
+            // The other agent may have any address.
+            let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
+            let port = AgentPort::Gossip;
+            let owner = port.owner(gossip).or_else(|| port.owner(anywhere));
+            Err(port.in_use(gossip, owner))
         }
         socket => Ok(socket.ok()),
     }
