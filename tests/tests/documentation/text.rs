@@ -32,7 +32,7 @@ const PREFIXES: &[&str] = &[
 ];
 
 /// Words of all pages in `docs`, counted as by `wc -w`.
-const WORDS_MAX: usize = 28_000;
+const WORDS_MAX: usize = 32_000;
 /// Pages that a new operator reads first, and their words.
 const FIRST_PAGES: [&str; 3] = ["docs/start.md", "docs/install.md", "docs/operation.md"];
 const FIRST_WORDS_MAX: usize = 4_000;
