@@ -26,9 +26,8 @@ pub(super) fn is_one_off(container: &Container) -> bool {
 
 /// The project of a container; `None` if it belongs to none.
 pub(super) fn project(container: &Container) -> Option<&str> {
-    let of_compose = container
-        .label(CONTAINER_NUMBER)
-        .and(container.label(PROJECT));
+    let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
+    let of_compose = container.label(PROJECT).filter(|_| is_of_compose);
     let own = container.label(OWN_PROJECT).filter(|own| !own.is_empty());
     own.or(of_compose)
 }
