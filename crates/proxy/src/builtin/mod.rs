@@ -25,6 +25,8 @@ mod capacity;
 mod connection;
 mod copy;
 mod datagrams;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod http;
 mod latch;
 mod link;

@@ -365,7 +365,7 @@ async fn exchange(
 }
 
 /// Removes the first message from `bytes`, if it is complete.
-fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
+pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let length = Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE);
     let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;

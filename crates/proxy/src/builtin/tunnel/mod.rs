@@ -13,6 +13,8 @@
 
 mod channel;
 pub(super) mod datagrams;
+#[cfg(any(test, feature = "fuzz"))]
+pub(super) mod fuzz;
 mod handshake_queue;
 mod handshake_slots;
 mod inbound;

@@ -20,6 +20,8 @@ mod buffer;
 mod chunks;
 mod client;
 mod endpoint;
+#[cfg(any(test, feature = "fuzz"))]
+pub(in crate::builtin) mod fuzz;
 mod head;
 pub(in crate::builtin) mod pool;
 mod request;

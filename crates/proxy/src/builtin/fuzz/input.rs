@@ -1,0 +1,53 @@
+//! Meaning of the bytes that a fuzzer makes. Pure.
+
+/// Maximum number of pieces in which a text arrives, since each costs system calls.
+const PIECES_MAX: usize = 512;
+
+/// One case: 12 bytes of parameters, and a text.
+#[derive(Debug)]
+pub(in crate::builtin) struct Input {
+    /// Choices that each target interprets itself.
+    pub(in crate::builtin) choices: [u8; 4],
+    /// Lengths of the pieces, less one, in a cycle.
+    lengths: [u8; 4],
+    /// Bytes that the peer sends.
+    pub(in crate::builtin) text: Vec<u8>,
+}
+
+impl Input {
+    /// Returns `None` if the parameters are incomplete.
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let (&choices, rest) = bytes.split_first_chunk()?;
+        let (&lengths, rest) = rest.split_first_chunk()?;
+        let (&stretch, text) = rest.split_first_chunk()?;
+        Some(Self {
+            choices,
+            lengths,
+            text: stretched(text, stretch),
+        })
+    }
+
+    /// Cuts `bytes` into the pieces in which they arrive.
+    pub(in crate::builtin) fn pieces<'a>(&self, mut bytes: &'a [u8]) -> Vec<&'a [u8]> {
+        let scale = bytes.len() / PIECES_MAX + 1;
+        let mut pieces = Vec::new();
+        while !bytes.is_empty() {
+            let length = usize::from(self.lengths[pieces.len() % self.lengths.len()]) + 1;
+            let (piece, rest) = bytes.split_at(bytes.len().min(length * scale));
+            pieces.push(piece);
+            bytes = rest;
+        }
+        pieces
+    }
+}
+
+/// Repeats a part of `text`, so that a short input reaches the limits of buffers, heads and frames. Few inputs ask for it, since
+/// long texts are slow.
+fn stretched(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
+    if switch != b'*' {
+        return text.to_vec();
+    }
+    let (before, after) = text.split_at(text.len().min(at.into()));
+    let part = &after[..after.len().min(usize::from(length % 8) + 1)];
+    [before, &part.repeat(usize::from(times).pow(2)), after].concat()
+}

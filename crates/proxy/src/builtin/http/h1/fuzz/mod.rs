@@ -1,0 +1,258 @@
+//! Fuzz target for heads, bodies and the pool. Whatever a client or an endpoint sends:
+//!
+//! - The result does not depend on the pieces in which the bytes arrive.
+//! - A message ends where the [`reference`] reader finds its end, and is forwarded with the same data.
+//! - What is forwarded has one reading only, and a broken message never looks complete.
+//! - The pool returns a connection only if nothing followed the response, and within the time that the endpoint has announced.
+
+mod reference;
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::atomic::AtomicU64,
+    time::{Duration, Instant},
+};
+
+use self::reference::{Head, Kind};
+use super::{
+    body::BodyRelay,
+    chunks::BodyEncoding,
+    head::{Framing, Parsed},
+    pool::{H1Connection, KeepAlive},
+    request::{self, Request},
+    response::{self, ResponseMessage},
+    socket::{self, Reader},
+};
+use crate::builtin::{
+    fuzz::{
+        input::Input,
+        wire::{self, Wire},
+    },
+    link::Link,
+    upstream::Upstream,
+};
+
+const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
+/// Maximum number of messages that are read from one connection.
+const MESSAGES_MAX: usize = 8;
+/// Requests to which an endpoint responds.
+const REQUESTS: [&str; 4] = [
+    "GET / HTTP/1.1\r\nHost: w\r\n\r\n",
+    "GET / HTTP/1.1\r\nHost: w\r\nTE: trailers\r\n\r\n",
+    "HEAD / HTTP/1.1\r\nHost: w\r\n\r\n",
+    "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
+];
+
+/// A forwarded message.
+#[derive(Debug, PartialEq, Eq)]
+struct Forwarded {
+    /// Lines of the head, except for the date.
+    lines: Vec<Vec<u8>>,
+    /// `None` if the body broke off.
+    data: Option<Vec<u8>>,
+}
+
+/// The proxy's end of a connection, and its peer.
+struct Relay<'a> {
+    link: H1Connection,
+    wire: Wire<'a>,
+    text: &'a [u8],
+    /// Bytes that were read from the socket.
+    received: AtomicU64,
+    /// Length of the complete messages so far, according to the reference.
+    offset: usize,
+    forwarded: Vec<Forwarded>,
+}
+
+pub(in crate::builtin) async fn run(input: &Input) {
+    let at_once = forward(input, vec![&input.text]).await;
+    let in_pieces = forward(input, input.pieces(&input.text)).await;
+    assert_eq!(at_once, in_pieces);
+}
+
+async fn forward(input: &Input, pieces: Vec<&[u8]>) -> Vec<Forwarded> {
+    let (near, far) = wire::connection();
+    let mut relay = Relay {
+        link: H1Connection::fresh(Link::Tcp(near)),
+        wire: Wire::new(&far, pieces),
+        text: &input.text,
+        received: AtomicU64::new(0),
+        offset: 0,
+        forwarded: Vec::new(),
+    };
+    let [side, request, idle, _] = input.choices;
+    if side % 2 == 0 {
+        relay.requests().await;
+        return relay.forwarded;
+    }
+    let request = REQUESTS[usize::from(request) % REQUESTS.len()];
+    let parsed = read_request(request.as_bytes(), &mut Vec::new());
+    let (_, request) = parsed.ok().flatten().expect("a valid request");
+    if let Some(keep_alive) = relay.response(&request).await {
+        let idle_time = Duration::from_millis(u64::from(idle).pow(2));
+        let has_surplus = relay.wire.sent_bytes > relay.offset;
+        check_pool(relay.link, keep_alive, idle_time, has_surplus);
+    }
+    relay.forwarded
+}
+
+fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> Parsed<Request> {
+    request::read(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
+}
+
+fn check_pool(link: H1Connection, keep_alive: KeepAlive, idle_time: Duration, has_surplus: bool) {
+    let (upstream, now) = (Upstream::new(ADDRESS.into()), Instant::now());
+    let pool = &upstream.h1_pool;
+    pool.put(link, keep_alive, now, &upstream);
+    let is_reused = pool
+        .take(now + idle_time, false, None, Duration::ZERO)
+        .is_some();
+    let announced = keep_alive.0.map_or(Duration::MAX, Duration::from_secs);
+    let limit = announced.min(Duration::from_secs(30));
+    if has_surplus || idle_time > limit {
+        assert!(!is_reused, "{keep_alive:?} after {idle_time:?}");
+    } else if idle_time <= limit / 2 {
+        assert!(is_reused, "{keep_alive:?} after {idle_time:?}");
+    }
+}
+
+impl<'a> Relay<'a> {
+    /// Forwards requests until the proxy would close the connection.
+    async fn requests(&mut self) -> Option<()> {
+        for _ in 0..MESSAGES_MAX {
+            let mut out = Vec::new();
+            let (head, request) = self.head(|bytes| read_request(bytes, &mut out)).await?;
+            if request.refusal.is_some() {
+                assert!(out.is_empty(), "a refused request is not forwarded");
+                break;
+            }
+            let form = BodyEncoding::Chunks {
+                with_trailers: true,
+            };
+            let body = BodyRelay::new(request.framing, form);
+            self.body(&head, Kind::Request, body, out).await?;
+            if !request.keeps_alive {
+                break;
+            }
+            assert!(head.allows_another());
+        }
+        Some(())
+    }
+
+    /// Forwards a response and the informational ones before it. Returns `None` if the connection is not to be reused.
+    async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
+        for _ in 0..MESSAGES_MAX {
+            let mut out = Vec::new();
+            let read = |bytes: &[u8]| response::read(bytes, request, false, &mut out);
+            let (head, message) = self.head(read).await?;
+            let response = match message {
+                ResponseMessage::Response(response) => response,
+                ResponseMessage::Interim(interim) if interim.is_empty() => continue,
+                ResponseMessage::Interim(interim) => {
+                    let body = BodyRelay::new(Framing::Empty, BodyEncoding::Plain);
+                    self.body(&head, Kind::Bodiless, body, interim).await?;
+                    continue;
+                }
+            };
+            let is_bodiless = request.is_head || matches!(response.status, 101 | 204 | 304);
+            let kind = if is_bodiless {
+                Kind::Bodiless
+            } else {
+                Kind::Response
+            };
+            let ends_with_connection =
+                Head::read(&out).is_some_and(|sent| sent.is_open_ended(kind));
+            assert!(!(ends_with_connection && response.keeps_client));
+            let body = BodyRelay::new(response.framing, response.form);
+            self.body(&head, kind, body, out).await?;
+            let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
+            assert!(head.allows_another() && !head.is_open_ended(kind));
+            return Some(keep_alive);
+        }
+        None
+    }
+
+    /// Receives a head. Returns it as the reference and as `parse` read it; `None` if it is invalid or breaks off.
+    async fn head<T>(
+        &mut self,
+        mut parse: impl FnMut(&[u8]) -> Parsed<T>,
+    ) -> Option<(Head<'a>, T)> {
+        let (mut from, mut examined) = (reader(&mut self.link, &self.received), 0);
+        let parsed = loop {
+            if let Some(parsed) = from.buffer.parse_head(&mut examined, &mut parse).ok()? {
+                break parsed;
+            }
+            let count = self.wire.feed(|cx| from.poll_fill(cx, false)).await;
+            count.ok().filter(|count| *count > 0)?;
+        };
+        let head = Head::read(&self.text[self.offset..]).expect("a complete head");
+        self.offset += head.bytes.len();
+        self.assert_consumed();
+        Some((head, parsed))
+    }
+
+    /// Relays the body of `head` after the new head in `out`, and checks the whole message. Returns `None` if it breaks off.
+    async fn body(
+        &mut self,
+        head: &Head<'_>,
+        kind: Kind,
+        mut body: BodyRelay,
+        mut out: Vec<u8>,
+    ) -> Option<()> {
+        let head_bytes = out.len();
+        let mut from = reader(&mut self.link, &self.received);
+        while !body.is_over() {
+            let advancing = self
+                .wire
+                .feed(|cx| body.poll_advance(cx, &mut from, &mut out));
+            if advancing.await.is_err() {
+                break;
+            }
+        }
+        let sent_head = Head::read(&out).expect("a complete head");
+        assert_eq!(sent_head.bytes.len(), head_bytes);
+        sent_head.assert_canonical(kind);
+        let lines = sent_head.bytes.split(|byte| *byte == b'\n');
+        let lines = lines.filter(|line| !line.starts_with(b"date: "));
+        let lines = lines.map(<[u8]>::to_vec).collect();
+        let sent = sent_head.body(&out[head_bytes..], kind);
+        if !body.is_over() {
+            // Only a reset can tell the receiver of a body without framing.
+            assert!(
+                sent.is_none() || sent_head.is_open_ended(kind),
+                "a broken body looks complete"
+            );
+            self.forwarded.push(Forwarded { lines, data: None });
+            return None;
+        }
+        let sent = sent.expect("a complete body is forwarded");
+        let received = head
+            .body(&self.text[self.offset..], kind)
+            .expect("a complete body has arrived");
+        assert!(sent.is_canonical);
+        assert_eq!(head_bytes + sent.length, out.len());
+        assert_eq!(sent.data, received.data);
+        assert_eq!(body.data_bytes, received.data.len() as u64);
+        self.offset += received.length;
+        self.assert_consumed();
+        let data = Some(sent.data);
+        self.forwarded.push(Forwarded { lines, data });
+        Some(())
+    }
+
+    /// Panics unless the proxy has consumed as many bytes as the reference.
+    fn assert_consumed(&mut self) {
+        let consumed = *self.received.get_mut() as usize - self.link.read_buffer.bytes().len();
+        assert_eq!(consumed, self.offset);
+    }
+}
+
+fn reader<'a>(link: &'a mut H1Connection, received: &'a AtomicU64) -> Reader<'a> {
+    socket::split(
+        link.stream.socket(),
+        &mut link.read_buffer,
+        received,
+        received,
+    )
+    .0
+}

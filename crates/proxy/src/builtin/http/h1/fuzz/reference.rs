@@ -1,0 +1,186 @@
+//! A second reader of HTTP/1.1, which shares no code with the proxy and has all bytes at once. Pure.
+
+/// Head of a message, read leniently.
+#[derive(Debug)]
+pub(super) struct Head<'a> {
+    /// The head as it was sent, with its last line end.
+    pub(super) bytes: &'a [u8],
+    first_line: &'a [u8],
+    fields: Vec<(&'a [u8], &'a [u8])>,
+}
+
+/// Complete body.
+#[derive(Debug)]
+pub(super) struct Body {
+    pub(super) data: Vec<u8>,
+    /// Length with the framing.
+    pub(super) length: usize,
+    /// Whether its framing leaves no room for interpretation.
+    pub(super) is_canonical: bool,
+}
+
+/// Kind of a message, which decides on its body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// None, unless it is announced.
+    Request,
+    /// All bytes until the end of the connection, unless it is announced.
+    Response,
+    /// None, even if it is announced.
+    Bodiless,
+}
+
+impl<'a> Head<'a> {
+    /// Returns `None` unless `text` begins with a complete head.
+    pub(super) fn read(text: &'a [u8]) -> Option<Self> {
+        let (mut lines, mut length) = (Vec::new(), 0);
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
+            length += line.len();
+            if !matches!(line, b"\n" | b"\r\n") {
+                lines.push(line);
+            } else if let Some((first_line, fields)) = lines.split_first() {
+                return Some(Self {
+                    bytes: &text[..length],
+                    first_line,
+                    fields: fields.iter().map(|line| field(line)).collect(),
+                });
+            }
+        }
+        None
+    }
+
+    pub(super) fn values(&self, name: &str) -> Vec<&'a [u8]> {
+        let fields = self.fields.iter();
+        let named = fields.filter(|field| field.0.eq_ignore_ascii_case(name.as_bytes()));
+        named.map(|field| field.1).collect()
+    }
+
+    /// Returns whether a further message on the connection is safe.
+    pub(super) fn allows_another(&self) -> bool {
+        let lists = self.values("connection");
+        let mut words = lists
+            .iter()
+            .flat_map(|list| list.split(|byte| *byte == b','));
+        let closes = words.any(|word| word.trim_ascii().eq_ignore_ascii_case(b"close"));
+        let is_ambiguous = !self.values("content-length").is_empty()
+            && !self.values("transfer-encoding").is_empty();
+        !closes && !is_ambiguous
+    }
+
+    /// Returns whether only the end of the connection ends the body.
+    pub(super) fn is_open_ended(&self, kind: Kind) -> bool {
+        let is_absent = |name| self.values(name).is_empty();
+        kind == Kind::Response && is_absent("content-length") && is_absent("transfer-encoding")
+    }
+
+    /// Panics if two readers could understand the head differently.
+    pub(super) fn assert_canonical(&self, kind: Kind) {
+        let text = self.bytes.escape_ascii();
+        let mut lines = self.bytes.split_inclusive(|byte| *byte == b'\n');
+        assert!(lines.next().is_some_and(is_clean_line), "{text}");
+        assert!(lines.all(is_canonical_field), "{text}");
+        let (lengths, codings) = (
+            self.values("content-length"),
+            self.values("transfer-encoding"),
+        );
+        assert!(lengths.len() + codings.len() <= 1, "{text}");
+        if kind == Kind::Request {
+            let words = self.first_line.split(u8::is_ascii_whitespace);
+            assert_eq!(words.filter(|word| !word.is_empty()).count(), 3, "{text}");
+            assert_eq!(self.values("host").len(), 1, "{text}");
+        }
+    }
+
+    /// Reads the body from the bytes after the head, which end with the connection. Returns `None` if it is incomplete.
+    pub(super) fn body(&self, rest: &[u8], kind: Kind) -> Option<Body> {
+        let lengths = self.values("content-length");
+        let length = match (kind, &self.values("transfer-encoding")[..], lengths.last()) {
+            (Kind::Bodiless, ..) | (Kind::Request, [], None) => 0,
+            (Kind::Response, [], None) => rest.len(),
+            (_, [], Some(last)) => {
+                let length = number(last, 10)?;
+                assert!(
+                    lengths
+                        .iter()
+                        .all(|other| number(other, 10) == Some(length))
+                );
+                length
+            }
+            (_, codings, _) => {
+                assert!(matches!(codings, [only] if only.eq_ignore_ascii_case(b"chunked")));
+                return chunks(rest);
+            }
+        };
+        Some(Body {
+            data: rest.get(..length)?.to_vec(),
+            length,
+            is_canonical: true,
+        })
+    }
+}
+
+fn chunks(text: &[u8]) -> Option<Body> {
+    let (mut rest, mut data, mut is_canonical) = (text, Vec::new(), true);
+    loop {
+        let line = take_line(&mut rest)?;
+        let digits = line.split(|byte| !byte.is_ascii_hexdigit()).next()?;
+        let size = number(digits, 16)?;
+        is_canonical &= line == format!("{size:x}\r\n").as_bytes();
+        if size == 0 {
+            break;
+        }
+        let (chunk, after) = rest.split_at_checked(size)?;
+        data.extend_from_slice(chunk);
+        rest = after.strip_prefix(b"\r\n")?;
+    }
+    loop {
+        let line = take_line(&mut rest)?;
+        let is_framing = matches!(field(line).0, b"content-length" | b"transfer-encoding");
+        is_canonical &= is_canonical_field(line) && !is_framing;
+        if matches!(line, b"\n" | b"\r\n") {
+            let length = text.len() - rest.len();
+            return Some(Body {
+                data,
+                length,
+                is_canonical,
+            });
+        }
+    }
+}
+
+/// Removes the first line, with its end, from `text`.
+fn take_line<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let end = text.iter().position(|byte| *byte == b'\n')?;
+    text.split_off(..=end)
+}
+
+/// Name and value in a line.
+fn field(line: &[u8]) -> (&[u8], &[u8]) {
+    let mut parts = line.splitn(2, |byte| *byte == b':').map(<[u8]>::trim_ascii);
+    (
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    )
+}
+
+fn number(digits: &[u8], radix: u32) -> Option<usize> {
+    let is_plain = digits.iter().all(u8::is_ascii_hexdigit);
+    let digits = str::from_utf8(digits).ok().filter(|_| is_plain)?;
+    usize::from_str_radix(digits, radix).ok()
+}
+
+/// Returns whether a line ends with CR LF, and has no other control character than tabs.
+fn is_clean_line(line: &[u8]) -> bool {
+    let is_text = |byte: &u8| *byte == b'\t' || !byte.is_ascii_control();
+    line.strip_suffix(b"\r\n")
+        .is_some_and(|line| line.iter().all(is_text))
+}
+
+/// Returns whether a line is empty, or a field whose name is in lower case and directly before its colon.
+fn is_canonical_field(line: &[u8]) -> bool {
+    let is_in_name =
+        |byte: &&u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9') || b"!#$%&'*+-.^_`|~".contains(byte);
+    let name_bytes = line.iter().take_while(is_in_name).count();
+    let is_field = name_bytes > 0 && line[name_bytes..].starts_with(b": ");
+    line == b"\r\n" || (is_field && is_clean_line(line))
+}

@@ -1,0 +1,220 @@
+//! Fuzz target for the frames of a tunnel, behind a real handshake. Whatever a proxy with the key sends, and whatever happens to
+//! it on the way:
+//!
+//! - Streams and signals are those that [`decode`] finds, regardless of TLS records, pieces and the reader's buffer.
+//! - After damage, a stream is complete only if its end was in an intact record. No byte is invented.
+//! - A stream that is sent back has the same data.
+//! - Its data divides into datagrams without a gap, and a datagram is delivered only when it is complete.
+
+use std::{
+    future::poll_fn,
+    io::{Read as _, Write as _},
+    os::unix::net::UnixStream,
+    sync::LazyLock,
+};
+
+use super::{
+    Channel, Socket,
+    datagrams::next_message,
+    keys::{Keyring, derive_key},
+};
+use crate::builtin::{
+    fuzz::{
+        input::Input,
+        wire::{self, Wire},
+    },
+    link::is_blocked,
+};
+
+/// Maximum length of the plain text in a TLS record.
+const RECORD_BYTES_MAX: usize = 16 * 1024;
+
+static KEYRING: LazyLock<Keyring> =
+    LazyLock::new(|| Keyring::new(&[derive_key(b"fuzz")]).expect("a valid key"));
+
+/// Contents of a connection.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Contents {
+    complete: Vec<Vec<u8>>,
+    /// Data of the stream that has no end.
+    broken: Vec<u8>,
+    is_last: bool,
+    asks_acknowledgement: bool,
+}
+
+/// The other proxy.
+struct Peer<'a> {
+    tls: rustls::Connection,
+    socket: &'a UnixStream,
+    /// Plain text that it has received.
+    received: Vec<u8>,
+}
+
+pub(in crate::builtin) async fn run(input: &Input) {
+    let [damage, place, record, room] = input.choices;
+    let (near, far) = wire::connection();
+    let (mut peer, channel) = Peer::connect(near, &far).await;
+
+    let scale = input.text.len() / 256 + 1;
+    let record_bytes = ((usize::from(record) + 1) * scale).min(RECORD_BYTES_MAX);
+    let mut records = Vec::from_iter(
+        input
+            .text
+            .chunks(record_bytes)
+            .map(|plain| peer.encrypt(plain)),
+    );
+    let intact = inflict(&mut records, damage, place);
+    let encrypted = records.concat();
+
+    let mut wire = Wire::new(&far, input.pieces(&encrypted));
+    let mut buffer = vec![0; (usize::from(room) + 1) * scale];
+    let contents = echo(&channel, &mut wire, &mut peer, &mut buffer).await;
+
+    let expected = decode(&input.text[..input.text.len().min(intact * record_bytes)]);
+    if intact * record_bytes >= input.text.len() {
+        assert_eq!(contents, expected);
+    } else {
+        // Intact data may be lost with the damaged record after it.
+        assert!(expected.complete.starts_with(&contents.complete));
+        let next = expected.complete.get(contents.complete.len());
+        assert!(
+            next.unwrap_or(&expected.broken)
+                .starts_with(&contents.broken)
+        );
+    }
+    assert_eq!(decode(&peer.received).complete, contents.complete);
+    for stream in &contents.complete {
+        check_datagrams(stream);
+    }
+}
+
+/// Damages one record, or none. Returns the number of records before the first damaged one.
+fn inflict(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
+    let number = usize::from(place);
+    let Some(record) = records.get_mut(number) else {
+        return records.len();
+    };
+    let at = usize::from(damage / 4) * record.len() / 64;
+    match damage % 4 {
+        0 => return records.len(),
+        // The TLS library ignores type and version in the header of a record, and authenticates the constants instead.
+        1 if at < 3 => return records.len(),
+        1 => record[at] ^= 1,
+        2 => {
+            record.truncate(at);
+            records.truncate(number + 1);
+        }
+        _ => drop(records.remove(number)),
+    }
+    number
+}
+
+/// Reads streams until the connection fails, and sends each complete one back.
+async fn echo(
+    channel: &Channel,
+    wire: &mut Wire<'_>,
+    peer: &mut Peer<'_>,
+    buffer: &mut [u8],
+) -> Contents {
+    let (socket, mut contents) = (Socket::Tunnel(channel), Contents::default());
+    while let Ok(count) = wire.feed(|cx| socket.poll_read(cx, buffer)).await {
+        contents.broken.extend_from_slice(&buffer[..count]);
+        if count > 0 {
+            continue;
+        }
+        let mut sent = 0;
+        let sending = poll_fn(|cx| {
+            let polled = socket.poll_write_all(cx, &contents.broken, &mut sent);
+            peer.receive();
+            polled
+        });
+        sending.await.expect("the peer reads");
+        let finishing = poll_fn(|cx| channel.poll_finish(cx));
+        finishing.await.expect("both sides have ended the stream");
+        peer.receive();
+        contents.complete.push(std::mem::take(&mut contents.broken));
+    }
+    contents.is_last = channel.is_retired();
+    contents.asks_acknowledgement = channel.take_acknowledgement_request();
+    contents
+}
+
+/// A second decoder of frames, which has all bytes at once. Its numbers are those of the released protocol.
+fn decode(mut plain: &[u8]) -> Contents {
+    let mut contents = Contents::default();
+    while let Some((&header, rest)) = plain.split_first_chunk() {
+        plain = rest;
+        match u32::from_be_bytes(header) {
+            0 => contents.complete.push(std::mem::take(&mut contents.broken)),
+            length @ 1..=0x1_0000 => {
+                let (data, rest) = plain.split_at(plain.len().min(length as usize));
+                contents.broken.extend_from_slice(data);
+                plain = rest;
+            }
+            0xffff_fffe => contents.asks_acknowledgement = true,
+            0xffff_ffff => contents.is_last = true,
+            _ => {}
+        }
+    }
+    contents
+}
+
+fn check_datagrams(stream: &[u8]) {
+    let mut rest = stream;
+    loop {
+        let before = rest;
+        let Some((number, datagram)) = next_message(&mut rest) else {
+            return assert_eq!(rest, before);
+        };
+        let length = datagram.map_or(u16::MAX, |datagram| datagram.len() as u16);
+        let (number, length) = (number.to_be_bytes(), length.to_be_bytes());
+        let encoded = [&number[..], &length, datagram.unwrap_or_default()].concat();
+        assert_eq!(encoded, before[..before.len() - rest.len()]);
+        assert_eq!(next_message(&mut &encoded[..encoded.len() - 1]), None);
+    }
+}
+
+impl<'a> Peer<'a> {
+    /// Completes the handshake as the client. Returns the server's side, too.
+    async fn connect(near: tokio::net::TcpStream, mut socket: &'a UnixStream) -> (Self, Channel) {
+        let tls = KEYRING.clients().next().and_then(Result::ok);
+        let mut tls = tls.expect("a client");
+        tls.set_buffer_limit(None);
+        let greeting = async {
+            while tls.is_handshaking() || tls.wants_write() {
+                let progress = tls.complete_io(&mut socket);
+                assert!(progress.is_ok() || is_blocked(&progress), "{progress:?}");
+                tokio::task::yield_now().await;
+            }
+        };
+        let server = KEYRING.server().expect("a server");
+        let accepting = Channel::establish(near, server, ([127, 0, 0, 1], 0).into());
+        let ((), channel) = tokio::join!(greeting, accepting);
+        let received = Vec::new();
+        (
+            Self {
+                tls,
+                socket,
+                received,
+            },
+            channel.expect("a common key"),
+        )
+    }
+
+    /// Returns one TLS record.
+    fn encrypt(&mut self, plain: &[u8]) -> Vec<u8> {
+        let mut record = Vec::new();
+        self.tls.writer().write_all(plain).expect("no limit");
+        self.tls.write_tls(&mut record).expect("a vector has room");
+        record
+    }
+
+    /// Empties the socket.
+    fn receive(&mut self) {
+        while let Ok(1..) = self.tls.read_tls(&mut self.socket) {
+            self.tls.process_new_packets().expect("intact records");
+            let read = self.tls.reader().read_to_end(&mut self.received);
+            assert!(is_blocked(&read), "{read:?}");
+        }
+    }
+}
