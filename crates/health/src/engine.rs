@@ -18,7 +18,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     HealthConfig, LocalUpdate,
-    check::{self, Check, CheckDefaults, CheckPlan},
+    check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
     probe::{Probe, ProbeFailure, ProbeSuccess},
@@ -478,10 +478,13 @@ impl MonitoredInstance {
                 ended: crash.ended,
             };
         }
+        // The owner of an unlabelled container has not said what health means for it. A failure must raise no alert, and
+        // an open port must not pass for a healthy instance of a service with the name of its image.
+        let tells_nothing = self.is_unlabelled
+            && (self.state.status == Status::Unhealthy || self.plan.kind == CheckKind::Tcp);
         let status = match self.state.status {
+            _ if tells_nothing => Status::Unknown,
             Status::Alive if self.is_leaving => Status::Draining,
-            // Alerts count unhealthy instances, and its owner has not said what health means for it.
-            Status::Unhealthy if self.is_unlabelled => Status::Unknown,
             status => status,
         };
         let service = Service {

@@ -14,12 +14,13 @@ const REMEDIES_MAX: usize = 4;
 /// ServicePort in remedies for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
 /// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and 9092, are left out.
-const NOT_HTTP: [u16; 30] = [
+const NOT_HTTP: [u16; 34] = [
     21, 22, 23, 53, 389, 445, 636, // FTP, SSH, Telnet, DNS, LDAP, SMB
     25, 110, 143, 465, 587, 993, 995, // mail
     1433, 1521, 3306, 33060, 5432, 6432, // SQL Server, Oracle, MySQL, PostgreSQL, PgBouncer
     6379, 26379, 9042, 11211, 27017, // Redis, Cassandra, Memcached, MongoDB
     1883, 2181, 4222, 5671, 5672, // MQTT, ZooKeeper, NATS, AMQP
+    514, 2003, 5044, 24224, // syslog, Graphite, Beats, Fluentd: they would store the request
 ];
 
 /// Host and port of the instance's [`default_port`]. A port without an address of its own is checked at

@@ -76,9 +76,15 @@ async fn fallback_is_shown_and_outlasts_a_change_of_the_instance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unlabelled_container_is_never_unhealthy() {
-    let mut engine = Engine::new();
-    engine.discover(&without_check(true)).await;
-    play(&mut engine, "tcp:refused").await;
-    assert_eq!(engine.update().await, "a Unknown checked 32768");
+async fn unlabelled_container_is_unknown_unless_its_request_passes() {
+    for (script, status) in [
+        ("tcp:refused", "Unknown"),
+        ("tcp:ok get:greeting tcp:ok", "Unknown"),
+        ("tcp:ok get:ok", "Alive"),
+    ] {
+        let mut engine = Engine::new();
+        engine.discover(&without_check(true)).await;
+        play(&mut engine, script).await;
+        assert_eq!(engine.update().await, format!("a {status} checked 32768"));
+    }
 }
