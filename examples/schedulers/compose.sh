@@ -34,6 +34,9 @@ old=$(replicas)
 number=$(echo "$old" | wc -w)
 if [ "$number" -eq 0 ]; then
   $compose up --detach
+  for id in $(replicas); do
+    sidecar wait "$id" --timeout 60s
+  done
   exit
 fi
 

@@ -5,6 +5,10 @@ set -eu
 
 image=$1
 number=${2:-1}
+if ! [ "$number" -gt 0 ] 2> /dev/null; then
+  echo "NUMBER is \"$number\", expected a number from 1" >&2
+  exit 2
+fi
 
 # Takes a container out of the routes of all hosts, and removes it.
 retire() {

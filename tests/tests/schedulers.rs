@@ -154,6 +154,8 @@ fn script_replaces_containers_or_keeps_the_old_ones() {
     let script = format!("set -- $1 2\n{}", example("deploy.sh"));
     site.deploy_twice(2, &script);
     site.deploy_beside_job_and_restart_loop(&script);
+    let mistyped = format!("set -- $1 two\n{}", example("deploy.sh"));
+    assert_parts(site.run(&mistyped, 2), "expected a number");
     site.break_image();
     assert_parts(site.deploy_fails(&script), "the old containers stay");
     site.await_instances(2);
