@@ -13,7 +13,7 @@ const PROCESSES_MAX: usize = 32_768;
 /// A process that has a port. It is displayed as `nginx (pid 12)`.
 #[derive(Debug)]
 pub struct Owner {
-    name: String,
+    pub name: String,
     pub pid: u32,
 }
 

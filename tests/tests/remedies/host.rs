@@ -115,6 +115,15 @@ fn gossip_and_api_ports_of_other_programs() {
 }
 
 #[test]
+fn api_port_of_a_web_server() {
+    let lab = Lab::new(&["solo"]);
+    let _server = Responder::start(lab.host(0), anywhere(API_PORT));
+    let problems = Shell::new(&lab, 0).problems("doctor").unwrap();
+    let owner = format!("(pid {}) holds it", std::process::id());
+    plane_fixtures::contains(format!("{problems:?}"), &owner).unwrap();
+}
+
+#[test]
 fn dns_and_xds_ports_of_other_programs() {
     let lab = Lab::new(&["solo"]);
     let _others = [5300, 7776].map(|port| lab.host(0).listen(anywhere(port)));

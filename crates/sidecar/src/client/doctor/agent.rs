@@ -1,10 +1,13 @@
 //! Report of a running agent about itself: the problems of its register, and a fact for each part without a failure.
 
+use std::net::SocketAddr;
+
 use api::schema::{Local, Overview};
+use net::port_trouble::AgentPort;
 use problem::{Finding, Problem, Severity};
 
 use super::taken_ports;
-use crate::client::{Exit, api::Agent, settings::Settings};
+use crate::client::{Exit, address::Place, api::Agent, settings::Settings};
 
 /// Documents of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
@@ -26,7 +29,11 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
             let (cause, remedy) = rest.split_once("; ").unwrap_or((rest, ""));
             let problem = Problem::failed("agent", what).because(cause).fix(remedy);
             // An agent that rejects the request still owns its ports.
-            let has_answered = failure.exit != Exit::Unreachable;
+            let has_answered = match failure.exit {
+                Exit::Unreachable => false,
+                Exit::Refused => true,
+                _ => !is_other_program(&agent.place),
+            };
             return (vec![problem.into()], has_answered.then(Running::default));
         }
     };
@@ -81,6 +88,18 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
     failures
         .chain([older.fix("upgrade it, or run doctor in its version")])
         .collect()
+}
+
+/// Whether a program of this host other than an agent listens at the address of the API.
+fn is_other_program(place: &Place) -> bool {
+    let Ok(ip) = place.address.host.parse() else {
+        return false;
+    };
+    let address = SocketAddr::new(ip, place.address.port);
+    let owner = place.is_this_host().then(|| AgentPort::Api.owner(address));
+    owner
+        .flatten()
+        .is_some_and(|owner| !owner.name.starts_with("sidecar"))
 }
 
 fn plain_text() -> Problem {
