@@ -61,7 +61,10 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
     let (problem, state) = (problem.about(subject), container.state_for_people());
     Some(if compose::is_one_off(container) {
         let problem = problem.because("it is a one-off container of docker compose run");
-        problem.fix("start the service with docker compose up")
+        problem.fix(
+            "start the service with docker compose up; if its image is a commit of such a container, run it with \
+             -l com.docker.compose.oneoff=False",
+        )
     } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("start it without the label")
