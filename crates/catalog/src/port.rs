@@ -113,6 +113,12 @@ impl Port {
         Protocol::parse(&self.kind)
     }
 
+    /// Whether it is published in the range from which engines choose by default. The record does not tell who has chosen.
+    pub(crate) fn is_assigned(&self) -> bool {
+        const ASSIGNED_MIN: u16 = 32_768;
+        !self.is_private() && self.port >= ASSIGNED_MIN
+    }
+
     /// Whether its address is valid only on its own host, as that of a container without a published port.
     pub fn is_private(&self) -> bool {
         self.access != Access::Public

@@ -188,6 +188,11 @@ impl Service {
         self.status == Status::Alive
     }
 
+    /// Returns whether it has a port that its engine may give to another container after a restart.
+    pub fn has_assigned_port(&self) -> bool {
+        self.port_list().iter().any(Port::is_assigned)
+    }
+
     /// Returns whether the instance is gone.
     pub fn is_tombstone(&self) -> bool {
         self.status == Status::Tombstone

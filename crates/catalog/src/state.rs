@@ -241,8 +241,8 @@ impl State {
     }
 
     /// Marks a member that is down as up, with an agent that has `started` at this time. Readers see older records of
-    /// healthy instances as unknown, until newer ones replace them. Peers get them unchanged. Does nothing unless the member
-    /// is down.
+    /// healthy instances with an assigned port as unknown, until newer ones replace them. Peers get them unchanged. Does
+    /// nothing unless the member is down.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
         if self.presence(name) != Presence::Down {
             return Vec::new();
@@ -428,7 +428,7 @@ impl State {
     }
 
     /// Re-evaluates all records of a host after a change of its presence, as if they had just been received. Those
-    /// from before `valid_since` are unconfirmed.
+    /// with an assigned port from before `valid_since` are unconfirmed.
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
@@ -441,7 +441,9 @@ impl State {
         self.update_host(name, presences, now.wall, |update| {
             for record in records {
                 let validity = match valid_since {
-                    Some(since) if record.updated < since => Validity::Unconfirmed,
+                    Some(since) if record.updated < since && record.has_assigned_port() => {
+                        Validity::Unconfirmed
+                    }
                     _ => Validity::Valid,
                 };
                 update.put(record, validity, now.monotonic);

@@ -40,7 +40,7 @@ pub use self::local::Commanded;
 use self::{
     local::{LocalInstance, refresh_interval, spread},
     name_conflict::NameConflict,
-    start::Start,
+    start::{Start, Uptime},
 };
 use super::{
     clock::ClockOffset,
@@ -113,6 +113,7 @@ pub struct Replica {
     name_conflict: Option<NameConflict>,
     /// Start of this agent as its metadata tells it, if that has room.
     start: Option<Start>,
+    uptime: Option<Uptime>,
     /// Newest stamp issued or received for an own record since this host's time last went back.
     last_stamp: Timestamp,
     /// Newest stamp issued before this host's time ever went back. A record that is not newer may
@@ -168,6 +169,7 @@ impl Replica {
             sole_owner_since: now.wall,
             name_conflict: None,
             start: None,
+            uptime: None,
             last_stamp: now.wall,
             echo_stamp_max: Timestamp::EPOCH,
             judged_by: ClockOffset::default(),
@@ -265,6 +267,9 @@ impl Replica {
                 self.announce(&key, false, now);
             }
             self.remove_stale_records(now);
+            for record in Vec::from_iter(self.state.records_of(&self.hostname).cloned()) {
+                self.doubt_if_before_boot(&record, now);
+            }
         }
     }
 

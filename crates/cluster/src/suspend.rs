@@ -69,7 +69,8 @@ fn overslept(seen: Duration, now: Duration) -> bool {
     now.saturating_sub(seen) >= SLEEP_MAX
 }
 
-fn boot_time() -> Duration {
+/// Time since the boot of this host.
+pub fn boot_time() -> Duration {
     Duration::try_from(clock_gettime(BOOT_TIME)).unwrap_or_default()
 }
 

@@ -301,13 +301,15 @@ impl Replica {
         if alive && !buried && self.settled() {
             self.effects.foreign.push(record.clone());
         }
-        self.apply_without_broadcast(record, now);
+        self.apply_without_broadcast(record.clone(), now);
         if buried {
             let mut newer_than = self.min_stamp_after_reset(now);
             if known_dead {
                 newer_than = newer_than.max(self.min_stamp_after_previous_run(now));
             }
             self.write_tombstone(key, newer_than, now);
+        } else {
+            self.doubt_if_before_boot(&record, now);
         }
     }
 

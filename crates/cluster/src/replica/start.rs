@@ -1,15 +1,19 @@
-//! Records from before the start of an agent whose host was dead.
+//! Records with assigned ports from before the start of an agent.
 //!
-//! That host may have rebooted, and its engine may have given the published ports to other containers. The new agent corrects
-//! its records only after it is a member and has a listing. So it tells the time of its start in its metadata, which arrives
-//! together with its return. Hosts that had it as dead do not route to older records, and the agent writes a newer record of
-//! each instance that it finds. Records of a host that was only cut off are newer than its start, and count at once.
+//! After a restart of the engine, such a port may belong to another container. The new agent corrects its records only once
+//! it is a member and has a listing, so two rules cover the time before:
+//!
+//! - The agent tells its start in its metadata, which arrives together with its return. Hosts that had it as dead do not
+//!   route to older records, and the agent writes a newer record of each instance that it finds. Records of a host that was
+//!   only cut off are newer than its start, and count at once.
+//! - The agent announces records from before the boot of its host as unknown. That also reaches the hosts that did not see
+//!   it dead, and older agents.
 
 use std::time::{Duration, Instant};
 
-use catalog::{Now, Service, Timestamp};
+use catalog::{Now, Service, Status, Timestamp};
 
-use super::Replica;
+use super::{Replica, key_of};
 
 /// A start further in the future comes from a wrong clock, and tells nothing about the age of a record.
 const START_AHEAD_MAX: Duration = Duration::from_secs(5);
@@ -29,7 +33,43 @@ impl Start {
     }
 }
 
+/// Time for which this host had run at some moment. Unlike the time of its boot, that needs no correct clock.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Uptime {
+    length: Duration,
+    at: Instant,
+}
+
 impl Replica {
+    /// Sets the time since the boot of this host.
+    #[must_use]
+    pub fn with_uptime(self, length: Duration, now: Now) -> Self {
+        let at = now.monotonic;
+        let uptime = Some(Uptime { length, at });
+        Self { uptime, ..self }
+    }
+
+    /// Announces a healthy record of this host as unknown if it has an assigned port, precedes the boot, and no source has
+    /// found its instance yet.
+    pub(super) fn doubt_if_before_boot(&mut self, record: &Service, now: Now) {
+        let Some(Uptime { length, at }) = self.uptime else {
+            return;
+        };
+        let booted = now
+            .wall
+            .minus(length + now.monotonic.saturating_duration_since(at));
+        let is_in_doubt =
+            record.is_alive() && record.has_assigned_port() && record.updated < booted;
+        let may_write = self.joined && self.name_conflict.is_none();
+        if is_in_doubt && may_write && !self.instances.contains_key(&key_of(record)) {
+            let unknown = Service {
+                status: Status::Unknown,
+                ..record.clone()
+            };
+            self.publish(unknown, now, Timestamp::EPOCH);
+        }
+    }
+
     /// Handles the start that an agent tells as it joins or returns. Has to precede [`Replica::member_up`].
     pub fn member_started(&mut self, name: &str, started: Timestamp, now: Now) {
         if name == self.hostname {
@@ -42,8 +82,8 @@ impl Replica {
 
     /// Whether peers may take an own record for one of the previous agent, and a new stamp would end that.
     pub(super) fn precedes_start(&self, record: &Service, now: Now) -> bool {
-        self.start
-            .is_some_and(|start| record.updated < start.time && start.time <= now.wall)
+        let is_later = |start: Start| record.updated < start.time && start.time <= now.wall;
+        self.start.is_some_and(is_later) && record.has_assigned_port()
     }
 
     /// Renews the own records when the cluster's time reaches a start that was in the future. From then on, peers believe it.
@@ -135,6 +175,44 @@ mod tests {
             assert_eq!(statuses(&replica), [Alive, Alive, Draining], "{started}");
         }
         assert_eq!(statuses(&with_dead_peer()), [Tombstone; 3]);
+    }
+
+    /// An instance with a fixed port, and one without any.
+    fn without_assigned_ports(host: &str) -> [Service; 2] {
+        let [mut fixed, mut portless] = ["8", "9"].map(|id| service(host, id, 110, Alive));
+        fixed.ports.as_mut().unwrap()[0].port = 8080;
+        portless.ports = None;
+        [fixed, portless]
+    }
+
+    #[test]
+    fn instances_without_assigned_ports_return_with_their_host() {
+        let mut replica = with_dead_peer();
+        for record in without_assigned_ports("peer") {
+            replica.remote(record, now(200));
+        }
+        meet(&mut replica, 300, 301);
+        assert_eq!(statuses(&replica)[3..], [Alive; 2]);
+    }
+
+    #[test]
+    fn agent_announces_assigned_ports_from_before_the_boot_as_unknown() {
+        // The host has booted at second 200 or 100, and the engine does not answer.
+        for (uptime, expected) in [(100, Unknown), (200, Alive)] {
+            let replica = Replica::new("me", "c", [SourceName::Docker], now(300));
+            let mut replica = replica.with_uptime(Duration::from_secs(uptime), now(300));
+            replica.remote(service("me", "1", 110, Alive), now(300));
+            replica.joined(now(301));
+            replica.remote(service("me", "2", 110, Alive), now(302));
+            replica.remote(service("me", "3", 110, Draining), now(302));
+            for record in without_assigned_ports("me") {
+                replica.remote(record, now(302));
+            }
+            let seen = statuses(&replica);
+            assert_eq!(seen, [expected, expected, Draining, Alive, Alive]);
+            let announced = if expected == Unknown { 2 } else { 0 };
+            assert_eq!(replica.effects.broadcasts.len(), announced);
+        }
     }
 
     /// Starts an agent at second 300 that finds the instance of its predecessor unchanged.

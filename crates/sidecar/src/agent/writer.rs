@@ -118,6 +118,7 @@ impl Agent {
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
         let mut replica = Replica::new(name, cluster, sources, registry::now())
             .with_drains(stored.drains.clone(), registry::now())
+            .with_uptime(cluster::suspend::boot_time(), registry::now())
             .with_tenures(stored.tenures.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
         let mut core = Core::new(replica, counters.clone(), rand::random());
