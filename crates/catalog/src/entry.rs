@@ -73,14 +73,14 @@ impl RecordEntry {
             let derived = None;
             return Self { record, derived };
         }
-        let mut shown = with_status(&record, status);
+        let mut visible = with_status(&record, status);
         if hides_ports {
-            shown.ports = Some(Vec::new());
+            visible.ports = Some(Vec::new());
         }
         // Snapshots find their differences by allocations.
         let derived = match before.map(Self::visible) {
-            Some(previous) if **previous == shown => previous.clone(),
-            _ => Arc::new(shown),
+            Some(previous) if **previous == visible => previous.clone(),
+            _ => Arc::new(visible),
         };
         Self {
             derived: Some(derived),

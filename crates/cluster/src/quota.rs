@@ -225,8 +225,8 @@ mod tests {
         lab.run(Duration::from_secs(60));
         assert_eq!(activity(&lab), before);
         for host in &lab.hosts {
-            let shown = host.core.snapshot().hosts["old"].services();
-            let ports = Vec::from_iter(shown.map(|service| service.port_list().len()));
+            let services = host.core.snapshot().hosts["old"].services();
+            let ports = Vec::from_iter(services.map(|service| service.port_list().len()));
             assert_eq!(ports, [&[LARGE; FITTING + 1][..], &[0; 3]].concat());
             assert_eq!(host.core.limit_problems()[0].subject, "old");
         }

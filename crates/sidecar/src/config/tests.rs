@@ -530,14 +530,18 @@ fn comment_in_any_value_is_refused_or_reported() {
             ("SIDECAR_API_TLS_KEY", "key.pem"),
             (variable.name, &*value),
         ];
-        let said = match resolve(&variables) {
+        let messages = match resolve(&variables) {
             Ok(config) => config.warnings,
             Err(errors) => errors.iter().map(ToString::to_string).collect(),
         };
         let explains =
             |text: &String| text.starts_with(variable.name) && text.contains("a line of its own");
-        assert!(said.iter().any(explains), "{}: {said:?}", variable.name);
-        let is_repeated = said.concat().contains("production");
+        assert!(
+            messages.iter().any(explains),
+            "{}: {messages:?}",
+            variable.name
+        );
+        let is_repeated = messages.concat().contains("production");
         assert!(!(is_repeated && net::command::SECRETS.contains(&variable.name)));
     }
 }
