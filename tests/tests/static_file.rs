@@ -102,17 +102,27 @@ fn ports_beyond_the_limit_are_a_problem_until_the_file_is_corrected() {
     };
     let entries = (0..34).map(large).chain([web()]);
     lab.write(FILE, &Value::from_iter(entries).to_string());
-    let problems = || document(&agent, "/api/v2/local")["problems"].to_string();
-    eventually("the excess is reported", SETTLED, || {
-        let problems = problems();
-        ensure(problems.contains("2 of its instances"), problems)
+    // A debug build on a busy machine may miss the timeout of a request while it reads so many ports.
+    let read = |path| match agent.api(path) {
+        Ok(response) => Ok(response.body),
+        Err(error) => Err(error.to_string()),
+    };
+    let local = eventually("the excess is reported", SETTLED, || {
+        let local = read("/api/v2/local")?;
+        ensure(local.contains("2 of its instances"), &local)?;
+        Ok(local)
     });
-    assert_parts(problems(), "solo has reached the limit of one host");
-    assert_eq!(record(&agent, "web")["Ports"][0]["ServicePort"], 9700);
+    assert_parts(local, "solo has reached the limit of one host");
+    let web_json = eventually("web is listed", SETTLED, || read("/api/services/web.json"));
+    let listed: Value = serde_json::from_str(&web_json).unwrap();
+    assert_eq!(
+        listed["Services"]["web"][0]["Ports"][0]["ServicePort"],
+        9700
+    );
     lab.write(FILE, &json!([web()]).to_string());
     eventually("the problem ends", SETTLED, || {
-        let problems = problems();
-        ensure(!problems.contains("the limit of one host"), problems)
+        let local = read("/api/v2/local")?;
+        ensure(!local.contains("the limit of one host"), local)
     });
 }
 
