@@ -79,7 +79,11 @@ pub fn write(cluster_name: &str, locality: &Locality) -> Result<String, NameTooL
 
 /// Returns metadata from [`write`] for a host that accepts tunnels, if there is room for it.
 pub fn with_tunnels(meta: &str, is_private: bool) -> String {
-    let field = if is_private { TUNNELS_ONLY } else { TUNNELS };
+    with_field(meta, if is_private { TUNNELS_ONLY } else { TUNNELS })
+}
+
+/// Inserts a field before those whose place is fixed, if there is room for it.
+fn with_field(meta: &str, field: &str) -> String {
     let count = usize::from(meta.len() + field.len() <= META_BYTES_MAX);
     meta.replacen(QUERIES, &format!("{field}{QUERIES}"), count)
 }
@@ -88,10 +92,7 @@ pub fn with_tunnels(meta: &str, is_private: bool) -> String {
 pub fn with_start(meta: &[u8], started: Timestamp) -> Bytes {
     let seconds = started.since(Timestamp::EPOCH).as_secs();
     let field = format!("{STARTED}{seconds}");
-    let count = usize::from(meta.len() + field.len() <= META_BYTES_MAX);
-    let text = String::from_utf8_lossy(meta);
-    text.replacen(QUERIES, &format!("{field}{QUERIES}"), count)
-        .into()
+    with_field(&String::from_utf8_lossy(meta), &field).into()
 }
 
 /// Returns the start of the agent with this metadata. Go Sidecar and older agents announce none.
