@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn this_process_is_found_by_its_protocol_and_address() {
-        let listener = std::net::TcpListener::bind("127.77.0.3:0").unwrap();
+        let listener = std::net::TcpListener::bind("127.77.9.3:0").unwrap();
         let owner = of(Protocol::Tcp, listener.local_addr().unwrap()).unwrap();
         let pid = format!("(pid {})", std::process::id());
         assert!(owner.to_string().ends_with(&pid), "{owner}");
