@@ -26,7 +26,7 @@ pub(crate) enum Validity {
     /// It was not refreshed in time.
     Overdue,
     /// Its host has returned with a new agent, which has not repeated it yet.
-    Unconfirmed,
+    Doubted,
 }
 
 /// Stored record with its derived view. Independent of the time of receipt, so that hosts with the same knowledge
@@ -36,7 +36,7 @@ pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
     pub(crate) record: Arc<Service>,
     /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue, one of unknown status
-    /// while it is unconfirmed, and one without ports when the host has too many.
+    /// while it is doubted, and one without ports when the host has too many.
     derived: Option<Arc<Service>>,
 }
 
@@ -51,7 +51,7 @@ impl RecordEntry {
     ) -> Self {
         let status = match (validity, presence) {
             (Validity::Overdue, _) | (_, Presence::Down) => Status::Tombstone,
-            (Validity::Unconfirmed, _) if record.is_alive() => Status::Unknown,
+            (Validity::Doubted, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
         Self::shown_as(record, status, hides_ports, before)

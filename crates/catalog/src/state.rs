@@ -428,7 +428,7 @@ impl State {
     }
 
     /// Re-evaluates all records of a host after a change of its presence, as if they had just been received. Those
-    /// with an assigned port from before `valid_since` are unconfirmed.
+    /// with an assigned port from before `valid_since` are doubted.
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
@@ -442,7 +442,7 @@ impl State {
             for record in records {
                 let validity = match valid_since {
                     Some(since) if record.updated < since && record.has_assigned_port() => {
-                        Validity::Unconfirmed
+                        Validity::Doubted
                     }
                     _ => Validity::Valid,
                 };

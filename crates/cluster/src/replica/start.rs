@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn unconfirmed_records_are_exchanged_as_they_were_written() {
+    fn doubted_records_are_exchanged_as_they_were_written() {
         let (mut doubting, mut trusting) = (with_dead_peer(), with_dead_peer());
         meet(&mut doubting, 300, 301);
         trusting.member_up("peer", Kind::Ours, now(301));
