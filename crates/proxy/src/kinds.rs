@@ -1,6 +1,6 @@
 //! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of [`Kind`].
 
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 use routes::Routes;
 use tokio_util::task::TaskTracker;
@@ -8,7 +8,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     envoy,
     haproxy::{HaproxyConfig, HaproxyPlane},
-    plane::{Plane, Planes, Report},
+    plane::{Plane, Planes},
 };
 
 /// A choice of data planes for a host.
@@ -163,6 +163,6 @@ fn start_haproxy(setup: Setup<'_>) {
 
 /// The xDS server runs beside every kind, so only Envoy's counters are added here.
 fn start_envoy(setup: Setup<'_>) {
-    let report = Report::of(setup.envoy_admin);
-    setup.planes.reports.publish("envoy-admin", report);
+    let counters = Arc::new(setup.envoy_admin);
+    setup.planes.reports.register("envoy-admin", Some(counters));
 }

@@ -172,7 +172,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     use futures_util::future::BoxFuture;
-    use proxy::plane::{Detail, Report};
+    use proxy::plane::Counters;
     use tokio::time::sleep;
 
     use super::*;
@@ -185,7 +185,7 @@ mod tests {
         readings: Arc<AtomicU64>,
     }
 
-    impl Detail for Plane {
+    impl Counters for Plane {
         fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
@@ -214,7 +214,7 @@ mod tests {
             takes,
             readings: readings.clone(),
         };
-        recorder.planes.publish("plane", Report::of(plane));
+        recorder.planes.register("plane", Some(Arc::new(plane)));
         let run = recorder.run(traffic.clone());
         tokio::spawn(async move { (run.await, sources_tx) });
         (traffic, readings)

@@ -19,7 +19,7 @@ use super::listener::Port;
 use crate::{
     calls::{AtomicHistogram, Calls, Reading, Source, Unit},
     kernel, lock,
-    plane::Detail,
+    plane::Counters,
 };
 
 /// Maximum number of meters. Further sources count as programs of this host, which take one more meter for each port.
@@ -132,7 +132,7 @@ impl Meters {
     }
 }
 
-impl Detail for Meters {
+impl Counters for Meters {
     fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
         Box::pin(async move { Ok(self.take(reading.has_host_network)) })
     }

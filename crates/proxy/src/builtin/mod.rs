@@ -86,7 +86,7 @@ pub use self::{
 use crate::{
     admission::{Admission, NamedClient},
     is_listener, lock,
-    plane::{NextCheck, Plane, Report, Schedule},
+    plane::{Counters, NextCheck, Plane, Report, Schedule},
 };
 use net::{backoff::Backoff, descriptors, repeated_failure::RepeatedFailure};
 use routes::{PortKey, Routes, View};
@@ -368,6 +368,10 @@ impl Plane for BuiltinPlane {
 
     fn report(&self) -> Report {
         self.status_tx.borrow().report()
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(Arc::new(self.meters()))
     }
 
     async fn event(&mut self) -> NextCheck {

@@ -7,9 +7,8 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use futures_util::future::BoxFuture;
 use problem::Problem;
-use routes::{Destination, PortMap, Routes, Tunneled};
+use routes::{Destination, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
 use super::request_metrics::RequestStatus;
@@ -129,7 +128,7 @@ impl Detail for PlaneStatus {
             .collect()
     }
 
-    fn count<'a>(&'a self, _: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+    fn add_to(&self, traffic: &mut Traffic) {
         for (number, status) in &self.ports {
             // The open connections of another data plane at the same port are unknown.
             let is_alone = !traffic.ports.contains_key(number);
@@ -153,7 +152,6 @@ impl Detail for PlaneStatus {
                 });
             }
         }
-        Box::pin(async {})
     }
 }
 

@@ -74,6 +74,11 @@ pub struct Reading<'a> {
     pub has_host_network: bool,
 }
 
+/// Returns the increase of a counter since it was `earlier`. One that has fallen was reset, by a restart or by an operator.
+pub(crate) fn increase(count: u64, earlier: u64) -> u64 {
+    count.checked_sub(earlier).unwrap_or(count)
+}
+
 /// Converter from counters that only grow to their increase between two readings.
 #[derive(Debug)]
 pub(crate) struct Increase<K>(Option<BTreeMap<K, u64>>);
@@ -85,15 +90,14 @@ impl<K> Default for Increase<K> {
 }
 
 impl<K: Ord + Clone> Increase<K> {
-    /// Returns the counters that have grown, with their increase. The first reading has none: its counts are of any age. A
-    /// counter that has fallen was reset.
+    /// Returns the counters that have grown, with their increase. The first reading has none: its counts are of any age.
     pub(crate) fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let Some(before) = self.0.replace(counters) else {
             return Vec::new();
         };
         let increases = self.0.iter().flatten().filter_map(|(key, count)| {
             let earlier = before.get(key).copied().unwrap_or(0);
-            let increase = count.checked_sub(earlier).unwrap_or(*count);
+            let increase = increase(*count, earlier);
             (increase > 0).then(|| (key.clone(), increase))
         });
         increases.collect()

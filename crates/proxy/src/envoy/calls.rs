@@ -128,15 +128,26 @@ impl Bucket {
     }
 }
 
-/// Returns the route and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`. Envoy replaces colons and other
-/// signs in the name of a cluster. The cluster of a former service at the port has no route.
+/// Returns the route and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
 fn route_of<'a, 'b>(name: &'a str, routes: &'b Routes) -> Option<(&'b Route, &'a str)> {
     let (cluster, stat) = name.strip_prefix("cluster.")?.rsplit_once(".upstream_")?;
-    let listener = cluster.strip_suffix("_grpc").unwrap_or(cluster);
-    let (service, port) = listener.rsplit_once('_')?;
-    let route = routes.by_port.get(&port.parse().ok()?)?;
-    let letters = |name: &str| name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "");
-    (letters(service) == letters(&route.service)).then_some((route, stat))
+    Some((route_of_cluster(cluster, routes)?.1, stat))
+}
+
+/// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
+/// signs in the names of statistics. The cluster of a former service at the port has no route.
+pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
+    const SEPARATORS: [char; 2] = [':', '_'];
+    let of_grpc = cluster.strip_suffix("grpc");
+    let listener = of_grpc.and_then(|rest| rest.strip_suffix(SEPARATORS));
+    let (service, port) = listener.unwrap_or(cluster).rsplit_once(SEPARATORS)?;
+    let port = port.parse().ok()?;
+    let route = routes.by_port.get(&port)?;
+    (letters(service) == letters(&route.service)).then_some((port, route))
+}
+
+fn letters(name: &str) -> String {
+    name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "")
 }
 
 #[cfg(test)]

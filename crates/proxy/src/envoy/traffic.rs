@@ -16,14 +16,11 @@ use routes::Routes;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
-use super::{
-    calls::{self, LastStats, Stats},
-    resources::listener_of,
-};
+use super::calls::{self, LastStats, Stats, route_of_cluster};
 use crate::{
     calls::{Calls, Reading},
     lock,
-    plane::Detail,
+    plane::Counters,
     traffic::{EndpointTraffic, Traffic},
 };
 
@@ -97,7 +94,7 @@ impl Host {
     }
 }
 
-impl Detail for Admin {
+impl Counters for Admin {
     fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
         Box::pin(async {
             match self.read().await {
@@ -171,13 +168,7 @@ impl Admin {
 impl Clusters {
     fn count(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
         for cluster in &self.cluster_statuses {
-            // The agent's clusters are named after their listener, `<service>:<ServicePort>`. Skip all others.
-            let named = listener_of(&cluster.name).rsplit_once(':');
-            let Some((number, route)) = named.and_then(|(service, port)| {
-                let port: u16 = port.parse().ok()?;
-                let route = routes.by_port.get(&port)?;
-                (route.service == service).then_some((port, route))
-            }) else {
+            let Some((number, route)) = route_of_cluster(&cluster.name, routes) else {
                 continue;
             };
             let is_tcp = route.mode == ProxyMode::Tcp;

@@ -5,48 +5,22 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
-    path::PathBuf,
     time::Duration,
 };
 
-use routes::Routes;
-use tokio::{
-    sync::Mutex,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 
-use super::{
-    HaproxyConfig, HaproxyMode,
-    runtime::{AdminSession, SocketError, identity, ports_of_pools},
-    stat::{Table, named_port},
-};
-use crate::calls::{Calls, Unit};
-
-/// Timeout of a reading, and of one that delays a reload.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
-const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
-/// 1,536, used or not.
-const POOLS_READ_SINGLY_MAX: usize = 64;
-/// Selects the frontends and backends (types 1 and 2) of all proxies.
-const PROXIES: &str = "show stat -1 3 -1";
-
-/// Reader of the calls of a HAProxy on this host.
-#[derive(Debug, Default)]
-pub struct CallCounters {
-    socket: PathBuf,
-    has_pools: bool,
-    ledger: Mutex<Ledger>,
-}
+use super::stat::{Table, named_port};
+use crate::calls::{Calls, Unit, increase};
 
 /// State of the last reading.
 #[derive(Debug)]
-struct Ledger {
+pub(super) struct Ledger {
     /// Process ID and uptime of the process that was read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
     /// ServicePorts by pool, in runtime mode.
-    pools: HashMap<String, u16>,
+    pub(super) pools: HashMap<String, u16>,
     /// By the name of the backend, or of a frontend without one.
     proxies: HashMap<String, Counts>,
     /// Calls that no reader has taken yet, by service.
@@ -54,78 +28,12 @@ struct Ledger {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Counts {
+pub(super) struct Counts {
     service: Option<String>,
     unit: Unit,
     total: u64,
     errors: u64,
     open: u64,
-}
-
-impl CallCounters {
-    pub(super) fn new(config: &HaproxyConfig) -> Self {
-        Self {
-            socket: config.admin_socket(),
-            has_pools: config.mode == HaproxyMode::Runtime,
-            ledger: Mutex::default(),
-        }
-    }
-
-    /// Returns the calls since the last time.
-    pub(super) async fn take(&self, routes: &Routes) -> Result<Vec<Calls>, String> {
-        let ledger = &mut *self.ledger.lock().await;
-        match timeout(READ_TIMEOUT, self.read(ledger, routes)).await {
-            Ok(Ok(())) => Ok(ledger.take()),
-            Ok(Err(error)) if error.is_absence() && !self.has_pools => Err(format!(
-                "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
-                self.socket.display()
-            )),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("HAProxy has not answered within {READ_TIMEOUT:?}")),
-        }
-    }
-
-    /// Saves the calls of a process that is about to be replaced, if they have a reader.
-    pub(super) async fn collect(&self, routes: &Routes) {
-        let collecting = async {
-            let ledger = &mut *self.ledger.lock().await;
-            if ledger.process.is_some() {
-                // The next reader learns of a lasting error.
-                let _ = self.read(ledger, routes).await;
-            }
-        };
-        let _ = timeout(RELOAD_DELAY_MAX, collecting).await;
-    }
-
-    /// Changes the ledger only after the last response, so it can be cancelled.
-    async fn read(&self, ledger: &mut Ledger, routes: &Routes) -> Result<(), SocketError> {
-        let began = Instant::now();
-        let mut session = AdminSession::open(&self.socket).await?;
-        let worker = identity(&mut session).await?;
-        let process = (worker.pid, worker.uptime);
-        let mut pools = HashMap::new();
-        if self.has_pools {
-            pools = ports_of_pools(&mut session).await?;
-        }
-        let is_few = self.has_pools && pools.len() <= POOLS_READ_SINGLY_MAX;
-        let is_partial = is_few && ledger.is_of(process) && ledger.pools == pools;
-        let mut tables = Vec::new();
-        if is_partial {
-            for pool in pools.keys() {
-                tables.push(session.send(&format!("show stat {pool} 2 -1")).await?);
-            }
-        } else {
-            tables.push(session.send(PROXIES).await?);
-        }
-        let service_of = |proxy: &str| {
-            let port = pools.get(proxy).copied().or_else(|| named_port(proxy))?;
-            Some(routes.by_port.get(&port)?.service.clone())
-        };
-        let proxies = tables.iter().flat_map(|table| parse(table, service_of));
-        ledger.enter(process, began, proxies.collect(), is_partial);
-        ledger.pools = pools;
-        Ok(())
-    }
 }
 
 impl Default for Ledger {
@@ -141,14 +49,18 @@ impl Default for Ledger {
 }
 
 impl Ledger {
+    pub(super) fn has_reader(&self) -> bool {
+        self.process.is_some()
+    }
+
     /// Whether the last reading was of this process. In a container, a new process may have the ID of the last one.
-    fn is_of(&self, (pid, uptime): (u32, Duration)) -> bool {
+    pub(super) fn is_of(&self, (pid, uptime): (u32, Duration)) -> bool {
         self.process
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
     }
 
     /// Enters a reading that `began` at this time. If it `is_partial`, the other proxies have no service and no new calls.
-    fn enter(
+    pub(super) fn enter(
         &mut self,
         process: (u32, Duration),
         began: Instant,
@@ -174,8 +86,6 @@ impl Ledger {
                 (None, Some(service)) => service.clone(),
                 (None, None) => continue,
             };
-            // An operator can clear the counters.
-            let increase = |count: u64, earlier| count.checked_sub(earlier).unwrap_or(count);
             let calls = self.untaken.entry(service).or_default();
             calls.total += increase(counts.total, earlier.total);
             calls.errors += increase(counts.errors, earlier.errors);
@@ -190,7 +100,7 @@ impl Ledger {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    fn take(&mut self) -> Vec<Calls> {
+    pub(super) fn take(&mut self) -> Vec<Calls> {
         let untaken = std::mem::take(&mut self.untaken).into_iter();
         untaken
             .map(|(service, calls)| Calls { service, ..calls })
@@ -199,7 +109,10 @@ impl Ledger {
 }
 
 /// Returns the counts of the backends in a table. A frontend counts if its port has no backend: it answers by itself.
-fn parse(table: &str, service_of: impl Fn(&str) -> Option<String>) -> HashMap<String, Counts> {
+pub(super) fn parse(
+    table: &str,
+    service_of: impl Fn(&str) -> Option<String>,
+) -> HashMap<String, Counts> {
     let mut proxies = HashMap::new();
     for row in Table::new(table).rows() {
         let (name, is_backend) = (row.text("pxname"), row.text("svname") == "BACKEND");
@@ -232,7 +145,6 @@ fn parse(table: &str, service_of: impl Fn(&str) -> Option<String>) -> HashMap<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_data::assert_contains;
 
     const HEAD: &str = "# pxname,svname,scur,stot,econ,mode,hrsp_5xx,req_tot,\n";
 
@@ -308,16 +220,5 @@ stats,BACKEND,0,9,0,http,0,9,";
             let calls = read(&mut ledger, (1, 0), &row, |_| service);
             assert_eq!(calls, Vec::from_iter(expected));
         }
-    }
-
-    #[tokio::test]
-    async fn missing_admin_socket_is_named() {
-        let dir = tempfile::tempdir().unwrap();
-        let counters = CallCounters {
-            socket: dir.path().join("haproxy_stats.sock"),
-            ..CallCounters::default()
-        };
-        let error = counters.take(&Routes::default()).await.unwrap_err();
-        assert_contains(&error, "has no admin socket: stats socket /");
     }
 }

@@ -136,7 +136,7 @@ impl ClassicMode {
             content.push('\n');
         }
         let (file, running) = (ConfigFile::new(&config.config_file), process.pids());
-        let collect = haproxy.status.calls.collect(routes);
+        let collect = haproxy.counters.collect(routes);
         if let Err(error) = install(process, &file, &content, collect).await {
             file.discard();
             file.restore();

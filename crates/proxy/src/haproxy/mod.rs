@@ -15,6 +15,7 @@ mod calls;
 mod command;
 mod config_file;
 mod config_mode;
+mod counters;
 mod error;
 mod instances;
 mod plane;
@@ -35,12 +36,10 @@ use std::{
 };
 
 pub use self::{
-    calls::CallCounters,
     error::missing_program,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
     status::{HaproxyStatus, State},
-    traffic::Counters,
 };
 use super::is_listener;
 use routes::{Endpoint, Routes};

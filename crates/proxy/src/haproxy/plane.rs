@@ -7,15 +7,14 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     HaproxyConfig, HaproxyMode, HaproxyStatus, State,
-    calls::CallCounters,
     config_mode::ClassicMode,
+    counters::HaproxyCounters,
     error::HaproxyError,
     process::Process,
     runtime::{RuntimeMode, needed_by_containers},
     syslog,
-    traffic::Counters,
 };
-use crate::plane::{NextCheck, Plane, Planes, Report, Schedule, Served};
+use crate::plane::{Counters, NextCheck, Plane, Planes, Report, Schedule, Served};
 use net::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
@@ -41,6 +40,7 @@ pub(super) struct Haproxy {
     pub(super) has_syslog: bool,
     pub(super) status: HaproxyStatus,
     pub(super) served: Served,
+    pub(super) counters: Arc<HaproxyCounters>,
 }
 
 #[derive(Debug)]
@@ -75,10 +75,9 @@ impl HaproxyPlane {
         };
         let status = HaproxyStatus {
             mode: name,
-            counters: Arc::new(Counters::new(config)),
-            calls: Arc::new(CallCounters::new(config)),
             ..HaproxyStatus::default()
         };
+        let counters = Arc::new(HaproxyCounters::new(config));
         Self {
             haproxy: Haproxy {
                 process,
@@ -86,6 +85,7 @@ impl HaproxyPlane {
                 has_syslog: true,
                 status,
                 served: Served::default(),
+                counters,
             },
             mode,
             view: None,
@@ -155,6 +155,10 @@ impl Plane for HaproxyPlane {
             trouble: self.haproxy.status.problem.clone(),
             detail: Arc::new(self.haproxy.status.clone()),
         }
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(self.haproxy.counters.clone())
     }
 
     fn schedule(&self) -> Schedule {

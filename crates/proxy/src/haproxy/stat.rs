@@ -2,6 +2,16 @@
 
 use std::collections::HashMap;
 
+use routes::{Route, Routes};
+
+/// Mapping from the names of proxies to their routes.
+#[derive(Debug)]
+pub(super) struct ProxyRoutes<'a> {
+    /// ServicePorts by pool, in runtime mode.
+    pub(super) pools: HashMap<String, u16>,
+    pub(super) routes: &'a Routes,
+}
+
 /// A response to `show stat`.
 #[derive(Debug)]
 pub(super) struct Table<'a> {
@@ -14,6 +24,18 @@ pub(super) struct Table<'a> {
 pub(super) struct Row<'a> {
     columns: &'a HashMap<&'a str, usize>,
     fields: Vec<&'a str>,
+}
+
+impl<'a> ProxyRoutes<'a> {
+    /// Returns the ServicePort and the route of a proxy.
+    pub(super) fn of(&self, proxy: &str) -> Option<(u16, &'a Route)> {
+        let port = self
+            .pools
+            .get(proxy)
+            .copied()
+            .or_else(|| named_port(proxy))?;
+        Some((port, self.routes.by_port.get(&port)?))
+    }
 }
 
 impl<'a> Table<'a> {

@@ -1,18 +1,11 @@
 //! Status of the HAProxy data plane: for display only.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
-use futures_util::future::BoxFuture;
-use routes::Routes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{calls::CallCounters, traffic::Counters};
-use crate::{
-    calls::{Calls, Reading},
-    plane::Detail,
-    traffic::Traffic,
-};
+use crate::plane::Detail;
 
 /// Status of HAProxy in `/api/v2/local`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -28,12 +21,6 @@ pub struct HaproxyStatus {
     /// The same with its remedy.
     #[serde(skip)]
     pub problem: Option<problem::Problem>,
-    /// Source of the traffic counters.
-    #[serde(skip)]
-    pub counters: Arc<Counters>,
-    /// Source of the calls.
-    #[serde(skip)]
-    pub calls: Arc<CallCounters>,
     /// Whether a HAProxy process runs; `None` if unknown.
     pub is_running: Option<bool>,
     /// Time of the last reload or start, RFC 3339.
@@ -62,19 +49,7 @@ impl HaproxyStatus {
     }
 }
 
-impl Detail for HaproxyStatus {
-    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
-        Box::pin(async {
-            if let Err(error) = self.counters.read(routes, traffic).await {
-                traffic.trouble = Some(error.to_string());
-            }
-        })
-    }
-
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
-        Box::pin(self.calls.take(reading.routes))
-    }
-}
+impl Detail for HaproxyStatus {}
 
 /// Whether HAProxy runs the newest configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,64 +1,19 @@
 //! Traffic counters of HAProxy, read from its admin socket (`show stat`, Management Guide, 9.1).
 
-use std::{collections::HashMap, path::PathBuf};
+use std::collections::HashMap;
 
-use routes::Routes;
-use tokio::sync::Mutex;
-
-use super::{
-    HaproxyConfig, HaproxyMode,
-    runtime::{AdminSession, SocketError, ports_of_pools},
-    stat::{Table, named_port},
+use super::stat::Table;
+use crate::{
+    calls::increase,
+    traffic::{EndpointTraffic, Traffic},
 };
-use crate::traffic::{EndpointTraffic, Traffic};
-
-/// Selects all servers (type 4, ID -1) of all proxies (ID -1).
-const SERVERS: &str = "show stat -1 4 -1";
-
-/// Traffic counters of a HAProxy on this host.
-#[derive(Debug, Default)]
-pub struct Counters {
-    socket: PathBuf,
-    has_pools: bool,
-    sums: Mutex<Sums>,
-}
 
 /// Number and total milliseconds of responses, by backend and server. HAProxy reports only the mean time of the last
 /// 1,024 responses, so the times are accumulated here.
-type Sums = HashMap<String, (u64, f64)>;
-
-impl Counters {
-    pub(super) fn new(config: &HaproxyConfig) -> Self {
-        Self {
-            socket: config.admin_socket(),
-            has_pools: config.mode == HaproxyMode::Runtime,
-            sums: Mutex::default(),
-        }
-    }
-
-    /// Adds the traffic so far.
-    pub(super) async fn read(
-        &self,
-        routes: &Routes,
-        traffic: &mut Traffic,
-    ) -> Result<(), SocketError> {
-        let mut session = AdminSession::open(&self.socket).await?;
-        let table = session.send(SERVERS).await?;
-        let sums = &mut *self.sums.lock().await;
-        if self.has_pools {
-            let ports = ports_of_pools(&mut session).await?;
-            count(&table, |pool| ports.get(pool).copied(), sums, traffic);
-        } else {
-            let is_routed = |port: &u16| routes.by_port.contains_key(port);
-            let port_of = |backend: &str| named_port(backend).filter(is_routed);
-            count(&table, port_of, sums, traffic);
-        }
-        Ok(())
-    }
-}
+pub(super) type Sums = HashMap<String, (u64, f64)>;
 
 /// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.
-fn count(
+pub(super) fn count(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,
     sums: &mut Sums,
@@ -73,8 +28,7 @@ fn count(
         let (total, is_http) = (number("stot"), field("mode") == "http");
         let server = format!("{}/{}", field("pxname"), field("svname"));
         let (counted, mut sum_ms) = earlier.get(&server).copied().unwrap_or_default();
-        // A lower count means that HAProxy was restarted.
-        sum_ms += total.checked_sub(counted).unwrap_or(total) as f64 * number("rtime") as f64;
+        sum_ms += increase(total, counted) as f64 * number("rtime") as f64;
         sums.insert(server, (total, sum_ms));
         let endpoint = EndpointTraffic {
             address,
@@ -91,7 +45,7 @@ fn count(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::stat::named_port, *};
 
     /// Some of the columns of HAProxy 2.6.
     const TABLE: &str = "\

@@ -12,13 +12,15 @@ use std::{
 
 use aya::maps::MapError;
 use catalog::Protocol;
+use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 use tokio::task::spawn_blocking;
 
 use super::tables::{CALLS, OVERFLOW_CALLS, Table, decode_service_key, open};
 use crate::{
-    calls::{Calls, Source},
+    calls::{Calls, Reading, Source},
     lock,
+    plane::Counters,
 };
 
 /// `struct call_key`: control group, and `struct service_key` with padding.
@@ -28,7 +30,7 @@ type CallCounts = [u64; 2];
 
 /// Reader of the calls in the maps of one attachment.
 #[derive(Debug)]
-pub struct CallCounters(Mutex<Reader>);
+pub(super) struct CallCounters(Arc<Mutex<Reader>>);
 
 #[derive(Debug)]
 struct Reader {
@@ -51,15 +53,19 @@ impl CallCounters {
             routes: Routes::default(),
         };
         reader.read(Routes::default())?;
-        Ok(Self(Mutex::new(reader)))
+        Ok(Self(Arc::new(Mutex::new(reader))))
     }
+}
 
-    /// Returns the calls since the last reading. Each entry takes two system calls.
-    pub(super) async fn take(self: Arc<Self>, routes: &Routes) -> Result<Vec<Calls>, String> {
-        let routes = routes.clone();
-        let read = spawn_blocking(move || lock(&self.0).read(routes)).await;
-        let read = read.map_err(|error| error.to_string())?;
-        read.map_err(|error| format!("cannot read the kernel's counters: {error}"))
+impl Counters for CallCounters {
+    /// Each entry takes two system calls.
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        let (reader, routes) = (self.0.clone(), reading.routes.clone());
+        Box::pin(async {
+            let read = spawn_blocking(move || lock(&reader).read(routes)).await;
+            let read = read.map_err(|error| error.to_string())?;
+            read.map_err(|error| format!("cannot read the kernel's counters: {error}"))
+        })
     }
 }
 

@@ -23,7 +23,7 @@ use super::{
     host_test::lost_hosts,
     status::{KernelState, KernelStatus, Mechanism},
 };
-use crate::plane::{NextCheck, Plane, Report, Schedule, Served};
+use crate::plane::{Counters, NextCheck, Plane, Report, Schedule, Served};
 use routes::View;
 
 /// Interval between counter reads.
@@ -201,10 +201,6 @@ impl Plane for KernelPlane {
         let status = KernelStatus {
             trouble: problem.map(|problem| problem.cause.clone()),
             remedy: problem.map(Problem::advice),
-            calls: self
-                .balancer
-                .as_ref()
-                .map(|balancer| balancer.calls.clone()),
             ..self.status.clone()
         };
         Report {
@@ -212,6 +208,10 @@ impl Plane for KernelPlane {
             trouble: problem.cloned(),
             detail: Arc::new(status),
         }
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(self.balancer.as_ref()?.calls.clone())
     }
 
     /// The departure of this host is no reason to close connections.

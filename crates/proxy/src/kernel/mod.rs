@@ -48,7 +48,6 @@ pub use self::status::{KernelEndpoint, KernelPort, KernelState, KernelStatus, Me
 pub use self::{
     attachment::{can_detach, check_requirements, detach},
     balancer::Balancer,
-    calls::CallCounters,
     driver::KernelPlane,
     error::KernelError,
 };

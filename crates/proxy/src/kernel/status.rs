@@ -2,14 +2,10 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use problem::Problem;
-use routes::Routes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-#[cfg(target_os = "linux")]
-use crate::calls::{Calls, Reading};
 use crate::{
     plane::Detail,
     traffic::{EndpointTraffic, Traffic},
@@ -66,10 +62,6 @@ pub struct KernelStatus {
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
     /// The same for UDP ports.
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
-    /// Source of the calls; `None` while no programs are attached.
-    #[cfg(target_os = "linux")]
-    #[serde(skip)]
-    pub calls: Option<Arc<super::CallCounters>>,
 }
 
 impl Detail for KernelStatus {
@@ -83,7 +75,7 @@ impl Detail for KernelStatus {
     }
 
     /// The kernel reports neither latencies nor open connections.
-    fn count<'a>(&'a self, _: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+    fn add_to(&self, traffic: &mut Traffic) {
         for (number, port) in self.ports.iter() {
             for endpoint in &port.endpoints {
                 let endpoint = EndpointTraffic {
@@ -97,15 +89,6 @@ impl Detail for KernelStatus {
                 };
                 traffic.port(*number).add(endpoint, true);
             }
-        }
-        Box::pin(async {})
-    }
-
-    #[cfg(target_os = "linux")]
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
-        match &self.calls {
-            Some(calls) => Box::pin(calls.clone().take(reading.routes)),
-            None => Box::pin(async { Ok(Vec::new()) }),
         }
     }
 }

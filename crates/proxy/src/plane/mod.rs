@@ -7,6 +7,7 @@
 //! all views and selects its routes. Each has its own task, so a slow reload of HAProxy delays no UDP route. A host
 //! serves the oldest routes that one of them reports.
 
+mod counters;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,10 @@ use routes::View;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-pub use self::report::{Detail, Report, Reports, Served};
+pub use self::{
+    counters::Counters,
+    report::{Detail, Report, Reports, Served},
+};
 
 /// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check
 /// replaces the request.
@@ -43,6 +47,11 @@ pub trait Plane: Send + 'static {
 
     /// Returns the current state.
     fn report(&self) -> Report;
+
+    /// Returns its current counters, if it has any.
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        None
+    }
 
     /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be cancel safe.
     fn event(&mut self) -> impl Future<Output = NextCheck> + Send {
@@ -111,6 +120,7 @@ impl Planes {
 
     /// Publishes the first report of `plane`, and returns the task that drives it until the shutdown.
     pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
+        self.reports.register(P::NAME, plane.counters());
         self.reports.publish(P::NAME, plane.report());
         self.clone().run(plane)
     }
@@ -167,6 +177,7 @@ impl Planes {
                     .chain(report.detail.problems()),
             );
         }
+        self.reports.register(P::NAME, plane.counters());
         self.reports.publish(P::NAME, report);
         has_failed
     }

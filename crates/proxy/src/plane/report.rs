@@ -4,16 +4,18 @@ use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use problem::Problem;
 use routes::{PortKey, Routes};
 use tokio::sync::watch;
 
+use super::Counters;
 use crate::{
     calls::{Calls, Reading},
+    lock,
     traffic::Traffic,
 };
 
@@ -64,26 +66,21 @@ pub trait Detail: Any + Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Adds its counters to the traffic, within 2 s. Runs outside of the loop, and only while the counters have a reader.
-    fn count<'a>(&'a self, _routes: &'a Routes, _traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
-    }
-
-    /// Returns its calls since the last reading, or the reason why it cannot, within 2 s. Runs outside of the loop, for
-    /// one reader.
-    fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
+    /// Adds the counters that it contains to the traffic.
+    fn add_to(&self, _traffic: &mut Traffic) {}
 }
 
-/// Newest report of each data plane, by name. Clones share the reports.
+/// Newest report and the counters of each data plane, by name. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Reports(watch::Sender<BTreeMap<&'static str, Report>>);
+pub struct Reports {
+    reports_tx: watch::Sender<BTreeMap<&'static str, Report>>,
+    counters: Arc<Mutex<BTreeMap<&'static str, Arc<dyn Counters>>>>,
+}
 
 impl Reports {
     /// Replaces the report of a data plane.
     pub fn publish(&self, name: &'static str, report: Report) {
-        self.0.send_if_modified(|reports| {
+        self.reports_tx.send_if_modified(|reports| {
             let is_same =
                 |old: &Report| old.served == report.served && old.trouble == report.trouble;
             let is_same = reports.get(name).is_some_and(is_same);
@@ -92,9 +89,22 @@ impl Reports {
         });
     }
 
+    /// Replaces or removes the counters of a data plane.
+    pub fn register(&self, name: &'static str, counters: Option<Arc<dyn Counters>>) {
+        let mut registered = lock(&self.counters);
+        match counters {
+            Some(counters) => registered.insert(name, counters),
+            None => registered.remove(name),
+        };
+    }
+
+    fn counters(&self) -> Vec<Arc<dyn Counters>> {
+        lock(&self.counters).values().cloned().collect()
+    }
+
     /// Returns a receiver that wakes when served routes or problems change.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, Report>> {
-        self.0.subscribe()
+        self.reports_tx.subscribe()
     }
 
     /// Waits until the condition holds for the name and report of each data plane.
@@ -108,12 +118,12 @@ impl Reports {
 
     /// Returns all reports.
     pub fn all(&self) -> BTreeMap<&'static str, Report> {
-        self.0.borrow().clone()
+        self.reports_tx.borrow().clone()
     }
 
     /// Returns the report of one data plane, if it runs.
     pub fn get(&self, name: &str) -> Option<Report> {
-        self.0.borrow().get(name).cloned()
+        self.reports_tx.borrow().get(name).cloned()
     }
 
     /// Returns the status of one kind of data plane, if it runs.
@@ -139,10 +149,8 @@ impl Reports {
 
     /// Returns the calls of all data planes since the last reading, and the reason if one of them cannot be read.
     pub async fn take_calls(&self, reading: Reading<'_>) -> (Vec<Calls>, Option<String>) {
-        let (reports, mut calls, mut trouble) = (self.all(), Vec::new(), None);
-        let readings = reports
-            .values()
-            .map(|report| report.detail.take_calls(reading));
+        let (counters, mut calls, mut trouble) = (self.counters(), Vec::new(), None);
+        let readings = counters.iter().map(|counters| counters.take_calls(reading));
         for outcome in join_all(readings).await {
             match outcome {
                 Ok(more) => calls.extend(more),
@@ -155,8 +163,11 @@ impl Reports {
     /// Returns the traffic of all data planes until now.
     pub async fn traffic(&self, routes: &Routes) -> Traffic {
         let mut traffic = Traffic::default();
+        for counters in self.counters() {
+            counters.count(routes, &mut traffic).await;
+        }
         for report in self.all().into_values() {
-            report.detail.count(routes, &mut traffic).await;
+            report.detail.add_to(&mut traffic);
         }
         traffic
     }

@@ -10,7 +10,7 @@ use super::OVERLAP;
 use crate::{
     builtin::{BuiltinPlane, Intake},
     kinds::Share,
-    plane::{NextCheck, Plane, Planes, Report},
+    plane::{Counters, NextCheck, Plane, Planes, Report},
 };
 
 /// Maximum time for which HAProxy or Envoy waits for the built-in proxy. Its other routes wait, too.
@@ -148,6 +148,10 @@ impl<P: Plane> Plane for Relay<P> {
 
     async fn end(self, leaving: bool) {
         self.proxy.end(leaving).await;
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        self.proxy.counters()
     }
 
     fn report(&self) -> Report {

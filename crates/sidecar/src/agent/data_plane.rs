@@ -10,7 +10,7 @@ use proxy::{
     builtin,
     envoy::{self, EnvoyPlane},
     kinds::{Kind, Setup, Share},
-    plane::{Plane, Planes, Report},
+    plane::{Plane, Planes},
     succession::{self, Predecessor, Relay, Succession},
 };
 use routes::View;
@@ -110,7 +110,7 @@ impl Agent {
         planes: &Planes,
         predecessor_rx: watch::Receiver<Predecessor>,
     ) {
-        let builtin = self.builtin(bind, planes);
+        let builtin = self.builtin(bind);
         match self.config.proxy.share() {
             Share::All => self.tasks.spawn(planes.drive(builtin)),
             share => {
@@ -150,7 +150,7 @@ impl Agent {
     }
 
     /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
-    fn builtin(&self, bind: IpAddr, planes: &Planes) -> impl Plane + use<> {
+    fn builtin(&self, bind: IpAddr) -> impl Plane + use<> {
         let options = builtin::Options {
             limits: builtin::Limits {
                 response_timeout: self.config.proxy_response_timeout,
@@ -178,8 +178,6 @@ impl Agent {
         };
         #[cfg(not(target_os = "linux"))]
         let plane = builtin::BuiltinPlane::new(&options, bind, None);
-        let meters = Report::of(plane.meters());
-        planes.reports.publish("proxy-calls", meters);
         plane
     }
 

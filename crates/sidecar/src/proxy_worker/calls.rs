@@ -1,15 +1,11 @@
 //! Calls of the built-in proxy. The worker sends them only on request, so each reading is exact at its time.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use net::lock;
 use proxy::{
     calls::{Calls, Reading},
-    plane::Detail,
+    plane::Counters,
 };
 use tokio::{sync::mpsc, time::timeout};
 
@@ -17,34 +13,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of replies that wait for the next reading because they came late.
 const LATE_MAX: usize = 8;
 
-/// Counters of the proxy that runs now, if any. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub struct CurrentCounters(Arc<Mutex<Option<Arc<dyn Detail>>>>);
-
 /// Counters in a worker.
 #[derive(Debug)]
 pub(super) struct RemoteCounters {
     /// Takes [`Reading::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<Vec<Calls>>>,
-}
-
-impl CurrentCounters {
-    pub(super) fn set(&self, counters: impl Detail) {
-        *lock(&self.0) = Some(Arc::new(counters));
-    }
-}
-
-impl Detail for CurrentCounters {
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
-        let counters = lock(&self.0).clone();
-        Box::pin(async move {
-            match counters {
-                Some(counters) => counters.take_calls(reading).await,
-                None => Ok(Vec::new()),
-            }
-        })
-    }
 }
 
 impl RemoteCounters {
@@ -60,7 +34,7 @@ impl RemoteCounters {
     }
 }
 
-impl Detail for RemoteCounters {
+impl Counters for RemoteCounters {
     fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;

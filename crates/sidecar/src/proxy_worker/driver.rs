@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::{
     OWN_EXECUTABLE, Settings, build,
-    calls::{CurrentCounters, RemoteCounters},
+    calls::RemoteCounters,
     gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
@@ -36,7 +36,7 @@ use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     calls::Calls,
     kernel,
-    plane::{NextCheck, Plane, Report},
+    plane::{Counters, NextCheck, Plane, Report},
     succession::Predecessor,
 };
 use routes::{Routes, View};
@@ -97,7 +97,8 @@ pub struct WorkerPlane {
     has_connected: bool,
     restarts: Backoff,
     exits: RepeatedFailure,
-    counters: CurrentCounters,
+    /// Those of the last proxy. While no other runs, a reading fails.
+    counters: Option<Arc<dyn Counters>>,
 }
 
 #[derive(Debug)]
@@ -165,6 +166,10 @@ impl Plane for WorkerPlane {
         }
     }
 
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        self.counters.clone()
+    }
+
     async fn event(&mut self) -> NextCheck {
         match &mut self.link {
             Link::Down(_) => std::future::pending().await,
@@ -195,13 +200,8 @@ impl WorkerPlane {
             has_connected: false,
             restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
             exits: RepeatedFailure::default(),
-            counters: CurrentCounters::default(),
+            counters: None,
         }
-    }
-
-    /// Returns the counters of calls.
-    pub fn meters(&self) -> CurrentCounters {
-        self.counters.clone()
     }
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
@@ -239,7 +239,7 @@ impl WorkerPlane {
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
                 let (counters, requests_rx, calls_tx) = RemoteCounters::new();
-                self.counters.set(counters);
+                self.counters = Some(Arc::new(counters));
                 let receiver = tokio::spawn(receive(from, status_tx, calls_tx));
                 Link::Up(Connection {
                     to,
@@ -253,7 +253,7 @@ impl WorkerPlane {
             Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
                 let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
-                self.counters.set(proxy.meters());
+                self.counters = proxy.counters();
                 let tunnels = tokio::spawn(gossip_port::serve(
                     settings.gossip_port,
                     proxy.acceptor(),
