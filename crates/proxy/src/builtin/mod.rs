@@ -40,7 +40,6 @@ mod session_budget;
 mod source_ports;
 #[cfg(target_os = "linux")]
 mod splice;
-mod status;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -76,12 +75,11 @@ use self::{
 };
 pub use self::{
     meters::Meters,
-    request_metrics::{BUCKET_BOUNDS_MICROS, RequestStatus},
-    status::{
-        EndpointStatus, Intake, ListenError, ListenState, PORT_IN_USE, PlaneStatus, PortStatus,
-        TunnelStatus,
-    },
     tunnel::{Acceptor, derive_key},
+};
+pub use crate::plane::status::builtin::{
+    BUCKET_BOUNDS_MICROS, EndpointStatus, Intake, ListenError, ListenState, PORT_IN_USE,
+    PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
 };
 use crate::{
     admission::{Admission, NamedClient},

@@ -5,14 +5,7 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
-
-/// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache to times beyond
-/// any client's patience. The last bucket has no bound.
-pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
-    500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000, 10_000_000,
-];
+use super::{BUCKET_BOUNDS_MICROS, RequestStatus};
 
 /// Request metrics of one endpoint. They increase for as long as the endpoint is known.
 #[derive(Debug, Default)]
@@ -21,20 +14,6 @@ pub(super) struct RequestMetrics {
     failed: AtomicU64,
     buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
     sum_micros: AtomicU64,
-}
-
-/// Request metrics at one moment.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RequestStatus {
-    /// Responses by the first digit of their status: 1xx to 5xx.
-    pub by_class: [u64; 5],
-    /// Requests that were sent, at least in part, and got no response.
-    pub failed: u64,
-    /// Histogram of the time from the selection of the endpoint to the response head: one count for each of
-    /// [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
-    pub buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
-    /// Sum of these times, in microseconds.
-    pub sum_micros: u64,
 }
 
 impl RequestMetrics {

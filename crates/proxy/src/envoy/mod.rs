@@ -11,6 +11,7 @@
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
+mod board;
 pub mod bootstrap;
 mod calls;
 mod draining;
@@ -19,7 +20,6 @@ mod hostnames;
 pub mod resources;
 mod server;
 pub mod service_settings;
-mod status;
 pub mod subscription;
 mod traffic;
 
@@ -36,16 +36,14 @@ use problem::{Problem, Reporter};
 use routes::View;
 use tokio::time::Instant;
 
+pub use self::{board::Board, traffic::Admin};
 use self::{
     hostnames::{HostResolver, LOOKUP_TTL},
     resources::Composer,
     server::XdsServer,
     service_settings::SettingsFile,
 };
-pub use self::{
-    status::{Board, EnvoyStatus, RejectedStatus, StreamStatus},
-    traffic::Admin,
-};
+pub use crate::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
 use crate::plane::{NextCheck, Plane, Report};
 
 /// Time within which an Envoy that starts together with the agent connects.

@@ -31,8 +31,8 @@ use tonic::{
 use tracing::debug;
 
 use super::{
+    board::Board,
     resources::{Kind, Resource, Resources},
-    status::Board,
     subscription::{Protocol, Request, Response, Subscription, shortened},
 };
 

@@ -23,7 +23,6 @@ pub(crate) mod process;
 pub(crate) mod runtime;
 mod settings;
 mod stat;
-mod status;
 mod syslog;
 mod template;
 #[cfg(test)]
@@ -39,9 +38,9 @@ pub use self::{
     error::missing_program,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
-    status::{HaproxyStatus, State},
 };
 use super::is_listener;
+pub use crate::plane::status::haproxy::{HaproxyStatus, State};
 use routes::{Endpoint, Routes};
 
 /// Removes the ports at which HAProxy must not listen, and instances that announce their own ServicePort on the bind

@@ -12,7 +12,7 @@ use catalog::{Protocol, ProxyMode, Snapshot};
 use tracing::debug;
 
 use super::{
-    Settings,
+    KernelEndpoint, KernelPort, Settings,
     attachment::Attachment,
     calls::CallCounters,
     closing,
@@ -21,7 +21,6 @@ use super::{
     error::KernelError,
     masquerade::Masquerade,
     round_robin::Turns,
-    status::{KernelEndpoint, KernelPort},
     tables::Tables,
 };
 use crate::sock_diag;

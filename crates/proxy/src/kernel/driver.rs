@@ -15,13 +15,8 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tracing::{info, warn};
 
 use super::{
-    Settings,
-    attachment::detach,
-    balancer::Balancer,
-    closing,
-    error::KernelError,
-    host_test::lost_hosts,
-    status::{KernelState, KernelStatus, Mechanism},
+    KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
+    closing, error::KernelError, host_test::lost_hosts,
 };
 use crate::plane::{Counters, NextCheck, Plane, Report, Schedule, Served};
 use routes::View;

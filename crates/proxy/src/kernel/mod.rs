@@ -37,19 +37,20 @@ pub(crate) mod host_test;
 mod masquerade;
 #[cfg(target_os = "linux")]
 mod round_robin;
-mod status;
 #[cfg(target_os = "linux")]
 mod tables;
 
 use std::{net::IpAddr, path::PathBuf};
 
-pub use self::status::{KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism};
 #[cfg(target_os = "linux")]
 pub use self::{
     attachment::{can_detach, check_requirements, detach},
     balancer::Balancer,
     driver::KernelPlane,
     error::KernelError,
+};
+pub use crate::plane::status::kernel::{
+    KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
 };
 #[cfg(target_os = "linux")]
 pub use crate::sock_diag::close_listener;

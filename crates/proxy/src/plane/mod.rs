@@ -9,6 +9,7 @@
 
 mod counters;
 mod report;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 

@@ -1,4 +1,4 @@
-//! Status of the xDS server: for display only.
+//! State that the streams of the xDS server share: their status, and the routes that they serve.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,11 +8,12 @@ use std::{
 
 use catalog::Protocol::Tcp;
 use problem::Problem;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::plane::{Detail, Served};
+use crate::plane::{
+    Detail, Served,
+    status::envoy::{Counts, EnvoyStatus, RejectedStatus, StreamStatus},
+};
 
 use super::{
     resources::{Kind, Resources, port_of},
@@ -21,73 +22,6 @@ use super::{
 
 /// Maximum number of rejected resources in the status.
 const REJECTED_MAX: usize = 1024;
-
-/// Numbers by resource type.
-type Counts = BTreeMap<&'static str, u64>;
-
-/// Status of the xDS server in `/api/v2/local`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct EnvoyStatus {
-    /// Address of the server; `None` while it cannot listen.
-    pub listening: Option<SocketAddr>,
-    /// Reason why the server cannot listen; `None` if it does.
-    pub trouble: Option<String>,
-    /// Whether routing has begun. The server sends no responses before.
-    pub routing: bool,
-    /// Number of resources, by type.
-    #[serde(skip_deserializing)]
-    pub resources: BTreeMap<&'static str, usize>,
-    /// Open streams, one for each Envoy.
-    pub streams: Vec<StreamStatus>,
-    /// Number of streams that were rejected because of the limit.
-    pub streams_refused: u64,
-    /// Resources that at least one Envoy rejects, at most 1,024 of them.
-    pub rejected: Vec<RejectedStatus>,
-    /// Number of sent responses, by resource type.
-    #[serde(skip_deserializing)]
-    pub responses: Counts,
-    /// Number of accepted responses, by resource type.
-    #[serde(skip_deserializing)]
-    pub acks: Counts,
-    /// Number of rejected responses, by resource type.
-    #[serde(skip_deserializing)]
-    pub nacks: Counts,
-}
-
-/// An open stream.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct StreamStatus {
-    /// Node ID of the Envoy; empty until it has sent one.
-    pub node: String,
-    /// `sotw` or `delta`.
-    #[serde(skip_deserializing)]
-    pub protocol: &'static str,
-    /// Whether the Envoy has received all current resources.
-    pub settled: bool,
-    /// Number of resources that the Envoy has accepted, by type.
-    #[serde(skip_deserializing)]
-    pub held: BTreeMap<&'static str, usize>,
-    /// Number of the resources at which it settled.
-    #[serde(skip)]
-    settled_at: Option<u64>,
-    #[serde(skip)]
-    rejected: Vec<Rejection>,
-}
-
-/// A rejected resource.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct RejectedStatus {
-    /// `cluster`, `endpoints` or `listener`.
-    pub kind: String,
-    /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
-    pub name: String,
-    /// Reason, as an error message from Envoy.
-    pub words: String,
-    /// Nodes that reject it.
-    pub nodes: BTreeSet<String>,
-}
 
 /// Status that all streams update.
 #[derive(Debug, Default)]
@@ -102,10 +36,18 @@ struct BoardContent {
     status: EnvoyStatus,
     /// Number of the newest routes, and of the resources that follow from them.
     newest: Option<(u64, u64)>,
-    streams: BTreeMap<u64, StreamStatus>,
+    streams: BTreeMap<u64, Stream>,
     /// Routes that all connected Envoys had last.
     served: Served,
     next: u64,
+}
+
+#[derive(Debug, Default)]
+struct Stream {
+    status: StreamStatus,
+    /// Number of the resources at which it settled.
+    settled_at: Option<u64>,
+    rejected: Vec<Rejection>,
 }
 
 impl Detail for Board {
@@ -158,11 +100,15 @@ impl Board {
                         words: rejection.message.clone(),
                         nodes: BTreeSet::new(),
                     });
-                entry.nodes.insert(stream.node.clone());
+                entry.nodes.insert(stream.status.node.clone());
             }
         }
         EnvoyStatus {
-            streams: content.streams.values().cloned().collect(),
+            streams: content
+                .streams
+                .values()
+                .map(|stream| stream.status.clone())
+                .collect(),
             rejected: rejected.into_values().take(REJECTED_MAX).collect(),
             ..content.status.clone()
         }
@@ -192,13 +138,17 @@ impl Board {
         }
         let number = content.next;
         content.next += 1;
-        let stream = StreamStatus {
+        let status = StreamStatus {
             protocol: match protocol {
                 Protocol::Sotw => "sotw",
                 Protocol::Delta => "delta",
             },
             held: by_kind(|_| 0),
             ..StreamStatus::default()
+        };
+        let stream = Stream {
+            status,
+            ..Stream::default()
         };
         content.streams.insert(number, stream);
         Some(number)
@@ -212,7 +162,7 @@ impl Board {
 
     pub(super) fn named(&self, number: u64, node: &str) {
         if let Some(stream) = self.lock().streams.get_mut(&number) {
-            node.clone_into(&mut stream.node);
+            node.clone_into(&mut stream.status.node);
         }
     }
 
@@ -229,8 +179,8 @@ impl Board {
         let rejected = subscription.rejections().take(REJECTED_MAX).collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
-            (stream.settled, stream.held, stream.rejected) = (settled, counts, rejected);
-            stream.settled_at = settled_at;
+            (stream.status.settled, stream.status.held) = (settled, counts);
+            (stream.settled_at, stream.rejected) = (settled_at, rejected);
         }
         self.progress.notify_one();
     }

@@ -11,11 +11,17 @@ use problem::Problem;
 use routes::{Destination, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
-use super::request_metrics::RequestStatus;
 use crate::{
     plane::{Detail, Report, Served},
     traffic::{EndpointTraffic, Traffic},
 };
+
+/// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache to times beyond
+/// any client's patience. The last bucket has no bound.
+pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
+    500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
+    2_500_000, 5_000_000, 10_000_000,
+];
 
 /// Status of the whole data plane. Counts grow from the start of the listener they belong to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -272,6 +278,20 @@ impl EndpointStatus {
     }
 }
 
+/// Request metrics at one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RequestStatus {
+    /// Responses by the first digit of their status: 1xx to 5xx.
+    pub by_class: [u64; 5],
+    /// Requests that were sent, at least in part, and got no response.
+    pub failed: u64,
+    /// Histogram of the time from the selection of the endpoint to the response head: one count for each of
+    /// [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
+    pub buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
+    /// Sum of these times, in microseconds.
+    pub sum_micros: u64,
+}
+
 /// State of the listener of a ServicePort.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ListenState {
@@ -365,17 +385,17 @@ impl ListenError {
             .fix(remedy)
     }
 
-    pub(super) fn used_here(address: SocketAddr) -> Self {
+    pub(crate) fn used_here(address: SocketAddr) -> Self {
         let reason = USED_HERE.to_owned();
         Self::Other { address, reason }
     }
 
-    pub(super) fn not_redirected(address: SocketAddr, cause: &str) -> Self {
+    pub(crate) fn not_redirected(address: SocketAddr, cause: &str) -> Self {
         let reason = format!("{NOT_REDIRECTED}: {cause}");
         Self::Other { address, reason }
     }
 
-    pub(super) fn new(address: SocketAddr, error: &std::io::Error) -> Self {
+    pub(crate) fn new(address: SocketAddr, error: &std::io::Error) -> Self {
         use std::io::ErrorKind;
         match error.kind() {
             ErrorKind::AddrInUse => Self::InUse { address },

@@ -1,0 +1,71 @@
+//! Status of the xDS server: for display only.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Numbers by resource type.
+pub(crate) type Counts = BTreeMap<&'static str, u64>;
+
+/// Status of the xDS server in `/api/v2/local`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EnvoyStatus {
+    /// Address of the server; `None` while it cannot listen.
+    pub listening: Option<SocketAddr>,
+    /// Reason why the server cannot listen; `None` if it does.
+    pub trouble: Option<String>,
+    /// Whether routing has begun. The server sends no responses before.
+    pub routing: bool,
+    /// Number of resources, by type.
+    #[serde(skip_deserializing)]
+    pub resources: BTreeMap<&'static str, usize>,
+    /// Open streams, one for each Envoy.
+    pub streams: Vec<StreamStatus>,
+    /// Number of streams that were rejected because of the limit.
+    pub streams_refused: u64,
+    /// Resources that at least one Envoy rejects, at most 1,024 of them.
+    pub rejected: Vec<RejectedStatus>,
+    /// Number of sent responses, by resource type.
+    #[serde(skip_deserializing)]
+    pub responses: Counts,
+    /// Number of accepted responses, by resource type.
+    #[serde(skip_deserializing)]
+    pub acks: Counts,
+    /// Number of rejected responses, by resource type.
+    #[serde(skip_deserializing)]
+    pub nacks: Counts,
+}
+
+/// An open stream.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct StreamStatus {
+    /// Node ID of the Envoy; empty until it has sent one.
+    pub node: String,
+    /// `sotw` or `delta`.
+    #[serde(skip_deserializing)]
+    pub protocol: &'static str,
+    /// Whether the Envoy has received all current resources.
+    pub settled: bool,
+    /// Number of resources that the Envoy has accepted, by type.
+    #[serde(skip_deserializing)]
+    pub held: BTreeMap<&'static str, usize>,
+}
+
+/// A rejected resource.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RejectedStatus {
+    /// `cluster`, `endpoints` or `listener`.
+    pub kind: String,
+    /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
+    pub name: String,
+    /// Reason, as an error message from Envoy.
+    pub words: String,
+    /// Nodes that reject it.
+    pub nodes: BTreeSet<String>,
+}
