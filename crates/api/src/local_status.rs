@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use cluster::status::ClusterStatus;
 use discovery::Sources;
 use health::Checks;
-use proxy::{builtin::PlaneStatus, envoy, plane::Reports};
+use proxy::{builtin::PlaneStatus, plane::Reports};
 
 use crate::{
     schema::{Local, SourceStatus},
@@ -38,7 +38,7 @@ pub struct LocalStatus {
 impl LocalStatus {
     /// Status of the built-in proxy; empty if it does not run.
     pub(crate) fn proxy(&self) -> Arc<PlaneStatus> {
-        self.planes.detail().unwrap_or_default()
+        self.planes.builtin().unwrap_or_default()
     }
 
     /// The status of parts that do not run.
@@ -73,9 +73,9 @@ impl LocalStatus {
             checks: self.checks_rx.borrow().by_instance.clone(),
             listeners: self.listeners_rx.borrow().clone(),
             cluster: Some(self.cluster_rx.borrow().clone()),
-            envoy: planes.detail::<envoy::Board>().map(|board| board.status()),
-            haproxy: planes.detail().map(Arc::unwrap_or_clone),
-            kernel: planes.detail().map(Arc::unwrap_or_clone),
+            envoy: planes.envoy().map(Arc::unwrap_or_clone),
+            haproxy: planes.haproxy().map(Arc::unwrap_or_clone),
+            kernel: planes.kernel().map(Arc::unwrap_or_clone),
             dns: self.dns.as_ref().map(|board| board.status()),
         }
     }

@@ -21,7 +21,7 @@ use std::{
 
 use catalog::ProxyMode;
 use proxy::{
-    haproxy::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools, HaproxyStatus, State},
+    haproxy::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools, State},
     plane::Planes,
 };
 use routes::{Endpoint, Route, Routes, View};
@@ -68,7 +68,7 @@ async fn main() {
     let planes = Planes::new(views_rx, CancellationToken::new());
     let plane = HaproxyPlane::new(config(dir.path()), IpAddr::from(BIND), Vec::new(), &planes);
     let plane = tokio::spawn(planes.drive(plane));
-    let status = || planes.reports.detail::<HaproxyStatus>().unwrap();
+    let status = || planes.reports.haproxy().unwrap();
     publish(services.routes());
     let begun = Instant::now();
     while status().state != State::Applied {

@@ -11,12 +11,6 @@ use routes::{Endpoint, Route, Routes};
 /// Timeout of each step, far longer than any of them takes; reached only when something hangs.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Status of a data plane that has none.
-#[derive(Debug)]
-pub(crate) struct NoDetail;
-
-impl crate::plane::Detail for NoDetail {}
-
 #[track_caller]
 pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in {text:?}");

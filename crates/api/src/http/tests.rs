@@ -36,7 +36,7 @@ use health::{CheckEvidence, CheckStatus, Checks};
 use net::journal::{Cursor, Journal, SharedJournal};
 use proxy::{
     builtin::PlaneStatus,
-    plane::{Report, Reports},
+    plane::{Detail, Report, Reports},
 };
 use routes::Routes;
 

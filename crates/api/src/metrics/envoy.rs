@@ -1,11 +1,11 @@
 //! Metrics of the xDS server.
 
 use super::{Metrics, MetricsText};
-use proxy::envoy::{Board, resources::Kind};
+use proxy::envoy::resources::Kind;
 
 impl Metrics {
     pub(super) fn envoy(&self, text: &mut MetricsText) {
-        let Some(envoy) = self.status.planes.detail().as_deref().map(Board::status) else {
+        let Some(envoy) = self.status.planes.envoy() else {
             return;
         };
         text.help("Whether the xDS server is listening.")

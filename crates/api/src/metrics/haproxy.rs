@@ -1,11 +1,11 @@
 //! Metrics of the HAProxy that the agent controls.
 
 use super::{Metrics, MetricsText};
-use proxy::haproxy::{HaproxyStatus, State};
+use proxy::haproxy::State;
 
 impl Metrics {
     pub(super) fn haproxy(&self, text: &mut MetricsText) {
-        let Some(haproxy) = self.status.planes.detail::<HaproxyStatus>() else {
+        let Some(haproxy) = self.status.planes.haproxy() else {
             return;
         };
         text.help("Whether HAProxy runs the current configuration.")

@@ -1,11 +1,11 @@
 //! Metrics of the kernel data plane.
 
 use super::{Metrics, MetricsText, UDP, label};
-use proxy::kernel::{KernelState, KernelStatus};
+use proxy::kernel::KernelState;
 
 impl Metrics {
     pub(super) fn kernel(&self, text: &mut MetricsText) {
-        let Some(kernel) = self.status.planes.detail::<KernelStatus>() else {
+        let Some(kernel) = self.status.planes.kernel() else {
             return;
         };
         text.help("Whether the kernel has the current routes.")

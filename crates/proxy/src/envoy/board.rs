@@ -7,11 +7,10 @@ use std::{
 };
 
 use catalog::Protocol::Tcp;
-use problem::Problem;
 use tokio::sync::Notify;
 
 use crate::plane::{
-    Detail, Served,
+    Served,
     status::envoy::{Counts, EnvoyStatus, RejectedStatus, StreamStatus},
 };
 
@@ -25,7 +24,7 @@ const REJECTED_MAX: usize = 1024;
 
 /// Status that all streams update.
 #[derive(Debug, Default)]
-pub struct Board {
+pub(super) struct Board {
     content: Mutex<BoardContent>,
     /// Notified when the served routes may have changed.
     pub(super) progress: Notify,
@@ -48,20 +47,6 @@ struct Stream {
     /// Number of the resources at which it settled.
     settled_at: Option<u64>,
     rejected: Vec<Rejection>,
-}
-
-impl Detail for Board {
-    fn problems(&self) -> Vec<Problem> {
-        let rejected = self.status().rejected.into_iter();
-        let problems = rejected.map(|resource| {
-            let what = format!("Envoy rejected a resource: {} {}", resource.kind, resource.name);
-            Problem::failed("envoy", what)
-                .about(resource.name)
-                .because(resource.words)
-                .fix("correct the labels or settings of that service; other resources are not affected")
-        });
-        problems.collect()
-    }
 }
 
 impl Board {
@@ -87,7 +72,7 @@ impl Board {
     }
 
     /// Returns the current status.
-    pub fn status(&self) -> EnvoyStatus {
+    pub(super) fn status(&self) -> EnvoyStatus {
         let content = self.lock();
         let mut rejected = BTreeMap::new();
         for stream in content.streams.values() {

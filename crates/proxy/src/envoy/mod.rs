@@ -36,7 +36,7 @@ use problem::{Problem, Reporter};
 use routes::View;
 use tokio::time::Instant;
 
-pub use self::{board::Board, traffic::Admin};
+pub use self::traffic::Admin;
 use self::{
     hostnames::{HostResolver, LOOKUP_TTL},
     resources::Composer,
@@ -44,7 +44,7 @@ use self::{
     service_settings::SettingsFile,
 };
 pub use crate::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
-use crate::plane::{NextCheck, Plane, Report};
+use crate::plane::{Detail, NextCheck, Plane, Report};
 
 /// Time within which an Envoy that starts together with the agent connects.
 const EXPECTED_WITHIN: Duration = Duration::from_secs(5);
@@ -172,7 +172,7 @@ impl Plane for EnvoyPlane {
         Report {
             served: self.is_needed.then(|| board.served()),
             trouble: self.server.problem.clone().filter(|_| self.is_needed),
-            detail: board.clone(),
+            detail: Detail::Envoy(Arc::new(board.status())),
         }
     }
 

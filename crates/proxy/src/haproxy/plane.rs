@@ -14,7 +14,7 @@ use super::{
     runtime::{RuntimeMode, needed_by_containers},
     syslog,
 };
-use crate::plane::{Counters, NextCheck, Plane, Planes, Report, Schedule, Served};
+use crate::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
 use net::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
@@ -153,7 +153,7 @@ impl Plane for HaproxyPlane {
         Report {
             served: Some(self.haproxy.served.clone()),
             trouble: self.haproxy.status.problem.clone(),
-            detail: Arc::new(self.haproxy.status.clone()),
+            detail: Detail::Haproxy(Arc::new(self.haproxy.status.clone())),
         }
     }
 

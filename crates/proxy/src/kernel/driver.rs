@@ -18,7 +18,7 @@ use super::{
     KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
     closing, error::KernelError, host_test::lost_hosts,
 };
-use crate::plane::{Counters, NextCheck, Plane, Report, Schedule, Served};
+use crate::plane::{Counters, Detail, NextCheck, Plane, Report, Schedule, Served};
 use routes::View;
 
 /// Interval between counter reads.
@@ -201,7 +201,7 @@ impl Plane for KernelPlane {
         Report {
             served: Some(served),
             trouble: problem.cloned(),
-            detail: Arc::new(status),
+            detail: Detail::Kernel(Arc::new(status)),
         }
     }
 

@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     counters::Counters,
-    report::{Detail, Report, Reports, Served},
+    report::{Report, Reports, Served},
+    status::Detail,
 };
 
 /// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check

@@ -1,9 +1,7 @@
 //! Reports of the data planes, in one form for all of them.
 
 use std::{
-    any::Any,
     collections::{BTreeMap, BTreeSet},
-    fmt::Debug,
     sync::{Arc, Mutex},
 };
 
@@ -12,7 +10,13 @@ use problem::Problem;
 use routes::{PortKey, Routes};
 use tokio::sync::watch;
 
-use super::Counters;
+use super::{
+    Counters,
+    status::{
+        Detail, builtin::PlaneStatus, envoy::EnvoyStatus, haproxy::HaproxyStatus,
+        kernel::KernelStatus,
+    },
+};
 use crate::{
     calls::{Calls, Reading},
     lock,
@@ -27,16 +31,16 @@ pub struct Report {
     /// Problem of the last step, which the loop retries.
     pub trouble: Option<Problem>,
     /// Status that only this kind of data plane has.
-    pub detail: Arc<dyn Detail>,
+    pub detail: Detail,
 }
 
 impl Report {
     /// Creates a report without routes and without a problem.
-    pub fn of(detail: impl Detail) -> Self {
+    pub fn of(detail: Detail) -> Self {
         Self {
             served: None,
             trouble: None,
-            detail: Arc::new(detail),
+            detail,
         }
     }
 
@@ -57,17 +61,6 @@ pub struct Served {
     pub missing_instances: BTreeSet<(String, String)>,
     /// Whether the proxy is a program of the operator that has not connected. The agent is ready without it.
     pub is_absent: bool,
-}
-
-/// Status of one kind of data plane: for display only.
-pub trait Detail: Any + Debug + Send + Sync {
-    /// Returns its problems that no retry of the loop ends.
-    fn problems(&self) -> Vec<Problem> {
-        Vec::new()
-    }
-
-    /// Adds the counters that it contains to the traffic.
-    fn add_to(&self, _traffic: &mut Traffic) {}
 }
 
 /// Newest report and the counters of each data plane, by name. Clones share them.
@@ -126,10 +119,48 @@ impl Reports {
         self.reports_tx.borrow().get(name).cloned()
     }
 
-    /// Returns the status of one kind of data plane, if it runs.
-    pub fn detail<D: Detail>(&self) -> Option<Arc<D>> {
-        let mut reports = self.all().into_values();
-        reports.find_map(|report| Arc::downcast(report.detail).ok())
+    /// Returns the status of the built-in proxy, if it runs.
+    pub fn builtin(&self) -> Option<Arc<PlaneStatus>> {
+        self.reports_tx
+            .borrow()
+            .values()
+            .find_map(|report| match &report.detail {
+                Detail::Builtin(status) => Some(status.clone()),
+                _ => None,
+            })
+    }
+
+    /// Returns the status of the kernel data plane, if it runs.
+    pub fn kernel(&self) -> Option<Arc<KernelStatus>> {
+        self.reports_tx
+            .borrow()
+            .values()
+            .find_map(|report| match &report.detail {
+                Detail::Kernel(status) => Some(status.clone()),
+                _ => None,
+            })
+    }
+
+    /// Returns the status of the HAProxy data plane, if it runs.
+    pub fn haproxy(&self) -> Option<Arc<HaproxyStatus>> {
+        self.reports_tx
+            .borrow()
+            .values()
+            .find_map(|report| match &report.detail {
+                Detail::Haproxy(status) => Some(status.clone()),
+                _ => None,
+            })
+    }
+
+    /// Returns the status of the xDS server, if it runs.
+    pub fn envoy(&self) -> Option<Arc<EnvoyStatus>> {
+        self.reports_tx
+            .borrow()
+            .values()
+            .find_map(|report| match &report.detail {
+                Detail::Envoy(status) => Some(status.clone()),
+                _ => None,
+            })
     }
 
     /// Returns the routes that all data planes serve. Without a data plane, all routes count as served.

@@ -6,7 +6,6 @@ use routes::Routes;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::test_data::NoDetail;
 
 fn report(routes: Option<u64>) -> Report {
     Report {
@@ -15,7 +14,7 @@ fn report(routes: Option<u64>) -> Report {
             ..Served::default()
         }),
         trouble: None,
-        detail: Arc::new(NoDetail),
+        detail: Detail::Builtin(Arc::default()),
     }
 }
 

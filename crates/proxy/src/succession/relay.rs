@@ -227,8 +227,7 @@ mod tests {
     use super::*;
     use crate::{
         builtin::{Options, PlaneStatus},
-        plane::Served,
-        test_data::NoDetail,
+        plane::{Detail, Served},
     };
 
     #[tokio::test(start_paused = true)]
@@ -237,7 +236,7 @@ mod tests {
         let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
         let planes = Planes::new(views_rx, CancellationToken::new());
         let serve = |routes| {
-            let mut report = Report::of(NoDetail);
+            let mut report = Report::of(Detail::Builtin(Arc::default()));
             report.served = Some(Served {
                 routes,
                 ..Served::default()

@@ -21,7 +21,7 @@ use super::{
     mirror::{ApplyOutcome, PostedState, StateMirror},
     source::STATE_BYTES_MAX,
 };
-use proxy::haproxy::{HaproxyStatus, State};
+use proxy::haproxy::State;
 
 /// State that requests read and change.
 #[derive(Debug, Clone)]
@@ -73,7 +73,7 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
 }
 
 async fn health(Shared(api): Shared<Api>) -> Response {
-    let haproxy = api.reports.detail::<HaproxyStatus>().unwrap_or_default();
+    let haproxy = api.reports.haproxy().unwrap_or_default();
     let mut troubles = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
         troubles.push("No HAproxy running!".to_owned());

@@ -2,7 +2,7 @@
 //! `/api/v2`.
 
 use problem::Problem;
-use proxy::{haproxy::HaproxyStatus, plane::Served};
+use proxy::plane::Served;
 
 use super::{commands::done, *};
 
@@ -114,14 +114,14 @@ async fn readiness_lists_the_awaited_parts() {
 #[tokio::test]
 async fn readiness_reports_the_trouble_of_a_lagging_data_plane() {
     let (handler, agent) = handler(empty());
-    let mut haproxy = Report::of(HaproxyStatus::default());
+    let mut haproxy = Report::of(Detail::Haproxy(Arc::default()));
     haproxy.served = Some(Served::default());
     haproxy.trouble = Some(Problem::failed("haproxy", "\"/run\" is read-only"));
     agent.reports.publish("haproxy", haproxy);
     agent.ready_tx.send_replace(vec!["proxy"]);
     let expected = r#"{"status":"waiting","awaited":["proxy"],"trouble":"\"/run\" is read-only"}"#;
     assert_eq!(handler.get("/ready").await.text(), expected);
-    let haproxy = Report::of(HaproxyStatus::default());
+    let haproxy = Report::of(Detail::Haproxy(Arc::default()));
     agent.reports.publish("haproxy", haproxy);
     let mut proxy = Arc::<PlaneStatus>::default().report();
     proxy.trouble = Some(Problem::failed("proxy", "no answer"));

@@ -11,7 +11,7 @@ use proxy::{
     },
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
-    plane::{Report, Reports},
+    plane::{Detail, Report, Reports},
 };
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
@@ -46,10 +46,10 @@ fn status() -> LocalStatus {
         ..KernelStatus::default()
     };
     let planes = Reports::default();
-    planes.publish("proxy", Report::of(plane()));
-    planes.publish("haproxy", Report::of(haproxy));
-    planes.publish("kernel", Report::of(kernel));
-    planes.publish("envoy", Report::of(proxy::envoy::Board::default()));
+    planes.publish("proxy", Report::of(Detail::Builtin(plane().into())));
+    planes.publish("haproxy", Report::of(Detail::Haproxy(haproxy.into())));
+    planes.publish("kernel", Report::of(Detail::Kernel(kernel.into())));
+    planes.publish("envoy", Report::of(Detail::Envoy(Arc::default())));
     LocalStatus {
         problems: || vec![Problem::failed("docker", "down")],
         sources_rx: sources("following"),

@@ -260,7 +260,7 @@ async fn host_with_another_key_gets_no_stream_and_reports_it() {
     let status = pair.far.until(|status| status.rejected_total == 1).await;
     assert_eq!((status.streams_total, status.handshakes_total), (0, 0));
     pair.near.until(|status| !status.failures.is_empty()).await;
-    let problems = crate::plane::Detail::problems(&**pair.near.rig.status_rx.borrow());
+    let problems = pair.near.rig.status_rx.borrow().report().detail.problems();
     assert_eq!(problems[0].command, "sidecar join-token");
 
     // The first key that both have is used.

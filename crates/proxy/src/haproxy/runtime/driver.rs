@@ -428,7 +428,9 @@ mod tests {
         let status = plane.report();
         let trouble = status.trouble.unwrap().cause;
         assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");
-        let detail = std::sync::Arc::downcast::<crate::haproxy::HaproxyStatus>(status.detail);
-        assert_eq!(detail.unwrap().state, crate::haproxy::State::Failed);
+        let crate::plane::Detail::Haproxy(detail) = status.detail else {
+            panic!("not the status of HAProxy: {:?}", status.detail);
+        };
+        assert_eq!(detail.state, crate::haproxy::State::Failed);
     }
 }

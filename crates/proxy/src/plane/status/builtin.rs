@@ -101,7 +101,7 @@ impl PlaneStatus {
         Report {
             served: Some(served),
             trouble: None,
-            detail: self.clone(),
+            detail: Detail::Builtin(self.clone()),
         }
     }
 
@@ -112,10 +112,8 @@ impl PlaneStatus {
             Protocol::Udp => &self.udp,
         }
     }
-}
 
-impl Detail for PlaneStatus {
-    fn problems(&self) -> Vec<Problem> {
+    pub(super) fn problems(&self) -> Vec<Problem> {
         let ports = self.ports.iter().chain(self.udp.iter());
         let failures = self.tunnels.iter().flat_map(|tunnels| &tunnels.failures);
         let failures = failures.map(|(address, reason)| {
@@ -134,7 +132,7 @@ impl Detail for PlaneStatus {
             .collect()
     }
 
-    fn add_to(&self, traffic: &mut Traffic) {
+    pub(super) fn add_to(&self, traffic: &mut Traffic) {
         for (number, status) in &self.ports {
             // The open connections of another data plane at the same port are unknown.
             let is_alone = !traffic.ports.contains_key(number);

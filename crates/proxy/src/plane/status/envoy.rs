@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
+use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +40,20 @@ pub struct EnvoyStatus {
     /// Number of rejected responses, by resource type.
     #[serde(skip_deserializing)]
     pub nacks: Counts,
+}
+
+impl EnvoyStatus {
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let rejected = self.rejected.iter();
+        let problems = rejected.map(|resource| {
+            let what = format!("Envoy rejected a resource: {} {}", resource.kind, resource.name);
+            Problem::failed("envoy", what)
+                .about(&resource.name)
+                .because(&resource.words)
+                .fix("correct the labels or settings of that service; other resources are not affected")
+        });
+        problems.collect()
+    }
 }
 
 /// An open stream.

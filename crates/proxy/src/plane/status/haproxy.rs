@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::plane::Detail;
-
 /// Status of HAProxy in `/api/v2/local`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -48,8 +46,6 @@ impl HaproxyStatus {
         }
     }
 }
-
-impl Detail for HaproxyStatus {}
 
 /// Whether HAProxy runs the newest configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

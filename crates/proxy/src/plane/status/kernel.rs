@@ -6,10 +6,7 @@ use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::{
-    plane::Detail,
-    traffic::{EndpointTraffic, Traffic},
-};
+use crate::traffic::{EndpointTraffic, Traffic};
 
 /// Status of the kernel data plane in `/api/v2/local`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -64,8 +61,8 @@ pub struct KernelStatus {
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
 }
 
-impl Detail for KernelStatus {
-    fn problems(&self) -> Vec<Problem> {
+impl KernelStatus {
+    pub(super) fn problems(&self) -> Vec<Problem> {
         Vec::from_iter(self.cannot_close.then(|| {
             Problem::warning("kernel", "connections to dead instances stay open")
                 .because("this kernel lacks CONFIG_INET_DIAG_DESTROY")
@@ -75,7 +72,7 @@ impl Detail for KernelStatus {
     }
 
     /// The kernel reports neither latencies nor open connections.
-    fn add_to(&self, traffic: &mut Traffic) {
+    pub(super) fn add_to(&self, traffic: &mut Traffic) {
         for (number, port) in self.ports.iter() {
             for endpoint in &port.endpoints {
                 let endpoint = EndpointTraffic {

@@ -4,3 +4,43 @@ pub(crate) mod builtin;
 pub(crate) mod envoy;
 pub(crate) mod haproxy;
 pub(crate) mod kernel;
+
+use std::sync::Arc;
+
+use problem::Problem;
+
+use crate::traffic::Traffic;
+
+/// Status of one kind of data plane.
+#[derive(Debug, Clone)]
+pub enum Detail {
+    /// The built-in proxy.
+    Builtin(Arc<builtin::PlaneStatus>),
+    /// The BPF programs.
+    Kernel(Arc<kernel::KernelStatus>),
+    /// HAProxy.
+    Haproxy(Arc<haproxy::HaproxyStatus>),
+    /// The xDS server.
+    Envoy(Arc<envoy::EnvoyStatus>),
+}
+
+impl Detail {
+    /// Returns the problems that no retry of the loop ends.
+    pub fn problems(&self) -> Vec<Problem> {
+        match self {
+            Self::Builtin(status) => status.problems(),
+            Self::Kernel(status) => status.problems(),
+            Self::Envoy(status) => status.problems(),
+            Self::Haproxy(_) => Vec::new(),
+        }
+    }
+
+    /// Adds the traffic that the status displays. HAProxy and Envoy have theirs in their [counters](super::Counters).
+    pub(super) fn add_to(&self, traffic: &mut Traffic) {
+        match self {
+            Self::Builtin(status) => status.add_to(traffic),
+            Self::Kernel(status) => status.add_to(traffic),
+            Self::Haproxy(_) | Self::Envoy(_) => {}
+        }
+    }
+}
