@@ -19,6 +19,8 @@ pub use self::{
     collect::ClusterTraffic,
     recorder::{HostTraffic, Recorder},
     report::{Question, WINDOWS},
-    summary::{CallerTraffic, ServiceTraffic, TrafficHost, TrafficSummary},
+    summary::{
+        CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,
+    },
     table::CallerKind,
 };

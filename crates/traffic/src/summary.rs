@@ -12,6 +12,10 @@ use crate::{
     table::{CallerKind, CallerRow, ServiceRow, Table},
 };
 
+/// Share and number of errors from which the calls of a service, version or instance count as failing.
+const FAILING_SHARE: f64 = 0.05;
+const FAILING_ERRORS: u64 = 3;
+
 /// Calls to the services over all hosts. A call is a request, a connection in mode tcp, or a UDP session.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TrafficSummary {
@@ -63,6 +67,12 @@ pub struct ServiceTraffic {
     pub errors: u64,
     /// Their share of the calls, from 0 to 1; null without calls.
     pub error_share: Option<f64>,
+    /// Whether its calls fail: at least 5 % of them, and at least 3.
+    pub failing: bool,
+    /// Errors that a data plane cannot see. Each phrase completes "Errors of this service do not include …".
+    pub unseen_errors: Vec<String>,
+    /// Requests that are without a response now, and have been for over a second. The percentiles include their time so far.
+    pub waiting: u64,
     /// Connections that are open now.
     pub open: u64,
     /// Median time until the head of a response, within 4.5 %; null if unknown.
@@ -75,6 +85,58 @@ pub struct ServiceTraffic {
     pub curve: Vec<f64>,
     /// Its callers, the busiest first.
     pub callers: Vec<CallerTraffic>,
+    /// Its instances with calls, by host and ID. Empty unless the service has errors, or the question names it.
+    pub instances: Vec<InstanceTraffic>,
+    /// The sums of these by version.
+    pub versions: Vec<VersionTraffic>,
+}
+
+/// Calls that ended at one instance: those that it answered, or failed as the last one tried.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct InstanceTraffic {
+    /// Its host.
+    pub host: String,
+    /// Its ID.
+    pub id: String,
+    /// Tag of its image; empty if there is none.
+    pub version: String,
+    /// Number of calls.
+    pub total: u64,
+    /// Calls per second.
+    pub per_second: f64,
+    /// Calls that failed.
+    pub errors: u64,
+    /// Their share, from 0 to 1; null if unknown.
+    pub error_share: Option<f64>,
+    /// Median time until the head of a response; null if unknown.
+    pub p50_ms: Option<f64>,
+    /// The same for the 99th percentile.
+    pub p99_ms: Option<f64>,
+    /// Whether the calls fail, by the rule for services.
+    pub failing: bool,
+}
+
+/// Calls that ended at the instances of one version.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct VersionTraffic {
+    /// Tag of their image; empty if there is none.
+    pub version: String,
+    /// Number of calls.
+    pub total: u64,
+    /// Calls per second.
+    pub per_second: f64,
+    /// Calls that failed.
+    pub errors: u64,
+    /// Their share, from 0 to 1; null if unknown.
+    pub error_share: Option<f64>,
+    /// Median time until the head of a response; null if unknown.
+    pub p50_ms: Option<f64>,
+    /// The same for the 99th percentile.
+    pub p99_ms: Option<f64>,
+    /// Whether the calls fail, by the rule for services.
+    pub failing: bool,
 }
 
 /// Calls of one caller to one service.
@@ -182,6 +244,7 @@ impl ServiceTraffic {
             per_second: significant(row.callers.iter().map(rate).sum(), 4),
             errors,
             error_share: (total > 0).then(|| share(errors)),
+            failing: is_failing(errors, share(errors)),
             open: row.sum(|caller| caller.open),
             p50_ms: row.latency.quantile(0.5).map(millis),
             p99_ms: row.latency.quantile(0.99).map(millis),
@@ -191,8 +254,13 @@ impl ServiceTraffic {
             },
             curve: curve.take(CURVE_STEPS).collect(),
             callers,
+            ..Self::default()
         }
     }
+}
+
+fn is_failing(errors: u64, share: f64) -> bool {
+    errors >= FAILING_ERRORS && share >= FAILING_SHARE
 }
 
 #[cfg(test)]

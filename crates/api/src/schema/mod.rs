@@ -19,7 +19,10 @@ pub use cluster::status::{
 pub use discovery::{Remarked, SourceStatus};
 pub use health::CheckStatus;
 pub use proxy::calls::Unit;
-pub use traffic::{CallerKind, CallerTraffic, ServiceTraffic, TrafficHost, TrafficSummary};
+pub use traffic::{
+    CallerKind, CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary,
+    VersionTraffic,
+};
 
 pub use self::{
     agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*, routing::*,
