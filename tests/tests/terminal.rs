@@ -128,6 +128,9 @@ fn no_command_is_wider_than_the_terminal() {
     let invalid = "SIDECAR_PROXY=nginx SIDECAR_GOSSIP_KEY=a sidecar";
     fitting(&lab, invalid, "not usable");
 
+    let history = on_terminal(&lab, "sidecar history");
+    let has_event = |row: &str| row.starts_with("20") && row.contains("Alive → Unhealthy");
+    assert!(history.lines().any(has_event), "{history}");
     let narrow = on_terminal(&lab, "COLUMNS=60 sidecar history");
     assert!(
         narrow.lines().all(|row| row.chars().count() <= 60),

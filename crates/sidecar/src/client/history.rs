@@ -62,6 +62,7 @@ fn table(events: &[ClusterEvent]) -> Table {
     let mut table = Table::new([
         "TIME", "HOST", "SERVICE", "ID", "VERSION", "EVENT", "KNOWN", "REASON",
     ]);
+    table.prefer(&["TIME", "EVENT", "SERVICE", "HOST"]);
     for ClusterEvent { event, reached } in events {
         let spread = match reached {
             Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
@@ -129,5 +130,15 @@ mod tests {
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
             2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events).lines(usize::MAX).join("\n"));
+        expect![[r#"
+            TIME                      HOST    SERVICE  ID        VERSION  EVENT
+            2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started
+                known: to web-01
+            2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy
+                known: to 3 hosts after 12 ms; reason: status 503: busy\u{1b}[2J
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died"#]]
+        .assert_eq(&table(&events).lines(80).join("\n"));
+        let narrow = "2026-02-03T12:00:01.000Z  web      Alive → Unhealthy".to_owned();
+        assert!(table(&events).lines(55).contains(&narrow));
     }
 }

@@ -11,13 +11,26 @@ const GAP: usize = 2;
 #[derive(Debug)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
+    /// All columns, in the order in which they get room in a narrow terminal.
+    priority: Vec<usize>,
 }
 
 impl Table {
     pub(super) fn new<'a>(heading: impl IntoIterator<Item = &'a str>) -> Self {
+        let heading = Vec::from_iter(heading.into_iter().map(str::to_owned));
         Self {
-            rows: vec![heading.into_iter().map(str::to_owned).collect()],
+            priority: (0..heading.len()).collect(),
+            rows: vec![heading],
         }
+    }
+
+    /// Gives the columns with these headings room before the others. By default, the left ones get it first.
+    pub(super) fn prefer(&mut self, headings: &[&str]) {
+        self.priority.sort_by_key(|column| {
+            let heading = &self.rows[0][*column];
+            let position = headings.iter().position(|preferred| preferred == heading);
+            position.unwrap_or(headings.len())
+        });
     }
 
     /// Adds a row, with a cell for each heading.
@@ -36,42 +49,64 @@ impl Table {
     /// Formats the heading and the rows, one line each if they fit into `width`. Otherwise columns without any value
     /// are left out, and the values of those that still do not fit follow below their row, each after its heading.
     pub(super) fn lines(&self, width: usize) -> Vec<String> {
-        let headings = &self.rows[0];
-        let cells = |column: usize| self.rows.iter().map(move |row| row[column].as_str());
-        let widest = |column| cells(column).map(columns).max().unwrap_or_default();
-        let widths: Vec<usize> = (0..headings.len()).map(widest).collect();
+        self.lines_by_row(width).concat()
+    }
+
+    /// Like [`Table::lines`], but keeps the lines of each row together. The first row is the heading.
+    pub(super) fn lines_by_row(&self, width: usize) -> Vec<Vec<String>> {
+        let widest = |column| self.cells(column).map(columns).max().unwrap_or_default();
+        let widths = Vec::from_iter((0..self.priority.len()).map(widest));
+        let (aligned, folded) = self.layout(&widths, width);
+        let mut rows = Vec::new();
+        for (index, row) in self.rows.iter().enumerate() {
+            let mut line = String::new();
+            for &column in &aligned {
+                line.push_str(&row[column]);
+                line.push_str(&" ".repeat(widths[column] + GAP - columns(&row[column])));
+            }
+            let mut lines = vec![line.trim_end().to_owned()];
+            if index > 0 {
+                lines.extend(self.below(row, &folded, width));
+            }
+            rows.push(lines);
+        }
+        rows
+    }
+
+    /// Returns the columns that stand in the line of a row, and those that follow below it, both from left to right.
+    fn layout(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
             let needed: usize = visible.iter().map(|column| widths[*column] + GAP).sum();
             needed - GAP <= width
         };
-        let mut visible: Vec<usize> = (0..headings.len()).collect();
-        if !fit(&visible) {
-            visible.retain(|column| *column == 0 || cells(*column).skip(1).any(has_value));
+        let mut aligned = self.priority.clone();
+        if !fit(&aligned) {
+            aligned.retain(|column| *column == 0 || self.cells(*column).skip(1).any(has_value));
         }
-        let aligned = (2..=visible.len()).rfind(|count| fit(&visible[..*count]));
-        let (aligned, folded) = visible.split_at(aligned.unwrap_or(1));
-        let mut lines = Vec::new();
-        for (index, row) in self.rows.iter().enumerate() {
-            let padding = |column: usize| " ".repeat(widths[column] + GAP - columns(&row[column]));
-            let padded = |&column: &usize| row[column].clone() + &padding(column);
-            let line: String = aligned.iter().map(padded).collect();
-            lines.push(line.trim_end().to_owned());
-            let mut below: Vec<String> = Vec::new();
-            for &column in folded
-                .iter()
-                .filter(|at| index > 0 && has_value(&row[**at]))
-            {
-                let value = format!("{}: {}", headings[column].to_lowercase(), row[column]);
-                match below.last_mut() {
-                    Some(line) if columns(line) + GAP + columns(&value) <= width => {
-                        line.push_str(&format!("; {value}"));
-                    }
-                    _ => below.push(format!("    {value}")),
+        let count = (2..=aligned.len()).rfind(|count| fit(&aligned[..*count]));
+        let mut folded = aligned.split_off(count.unwrap_or(1));
+        aligned.sort_unstable();
+        folded.sort_unstable();
+        (aligned, folded)
+    }
+
+    /// Formats the values of a row in the `folded` columns, each after its heading.
+    fn below(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
+        let mut lines: Vec<String> = Vec::new();
+        for &column in folded.iter().filter(|column| has_value(&row[**column])) {
+            let value = format!("{}: {}", self.rows[0][column].to_lowercase(), row[column]);
+            match lines.last_mut() {
+                Some(line) if columns(line) + GAP + columns(&value) <= width => {
+                    line.push_str(&format!("; {value}"));
                 }
+                _ => lines.push(format!("    {value}")),
             }
-            lines.append(&mut below);
         }
         lines
+    }
+
+    fn cells(&self, column: usize) -> impl Iterator<Item = &str> {
+        self.rows.iter().map(move |row| row[column].as_str())
     }
 }
 
