@@ -1,6 +1,8 @@
 // The commands drain and undrain, for instances of this host.
 
-import { $, icon, make, place } from "./dom.js";
+import { $, icon, make, place, write } from "./dom.js";
+import { copyable } from "./explanation.js";
+import { ask } from "./feed.js";
 
 // Time that the agent waits for other hosts to confirm the change.
 const WAIT = "10s";
@@ -8,6 +10,9 @@ const ANSWER_WITHIN_MS = 30_000;
 const TOAST_MS = 12_000;
 const TOASTS_MAX = 4;
 const TIMES = [["", "until it is undrained or stops"], ["10m", "for 10 minutes"], ["1h", "for an hour"], ["8h", "for 8 hours"]];
+
+// The API token that the user has typed. It is never stored, so it ends with the page.
+let token = "";
 
 // Shows the result of a command.
 export function toast(good, words) {
@@ -20,20 +25,22 @@ export function toast(good, words) {
   if (good) setTimeout(() => element.remove(), TOAST_MS);
 }
 
-async function command(app, instance, verb, query) {
+// `time` is the duration of a drain, or "".
+async function command(app, instance, verb, time) {
   app.busy.add(instance.key);
   app.dirty();
   try {
-    const path = `/api/v2/instances/${encodeURIComponent(instance.id)}/${verb}?wait=${WAIT}${query}`;
-    const answer = await fetch(path, { method: "POST", signal: AbortSignal.timeout(ANSWER_WITHIN_MS) });
-    const text = await answer.text();
-    let document = {};
-    try { document = JSON.parse(text); } catch { /* The error then has the HTTP status. */ }
-    if (!answer.ok) throw new Error(document.message || `the agent answered ${answer.status} ${text.slice(0, 200)}`.trim());
-    toast(true, outcome(app, instance, document));
+    const path = `/api/v2/instances/${encodeURIComponent(instance.id)}/${verb}?wait=${WAIT}${time && `&timeout=${time}`}`;
+    const headers = token ? { Authorization: `Bearer ${token}` } : {};
+    toast(true, outcome(app, instance, await ask(path, { method: "POST", headers, signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })));
   } catch (error) {
     const words = error.name === "TimeoutError" ? `no answer within ${ANSWER_WITHIN_MS / 1000} s` : error.message;
-    toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${words}`);
+    if (error.status === 403 && token) {
+      token = "";
+      confirm(app, instance, verb, { commands: "need_token", time, refusal: "The agent does not accept this token." });
+    } else {
+      toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${words}`);
+    }
   } finally {
     app.busy.delete(instance.key);
     app.dirty();
@@ -59,29 +66,67 @@ function outcome(app, instance, { status, until, applied }) {
 }
 
 export function undrain(app, instance) {
-  return command(app, instance, "undrain", "");
+  return begin(app, instance, "undrain");
 }
 
-// Asks for confirmation and the duration, then drains.
 export function drain(app, instance) {
+  return begin(app, instance, "drain");
+}
+
+// Asks the agent whether it accepts commands from this browser, so that no dialog leads to a refusal.
+async function begin(app, instance, verb) {
+  try {
+    const { commands } = token ? { commands: "allowed" } : await ask("/api/v2/access");
+    if (verb === "undrain" && commands === "allowed") await command(app, instance, verb, "");
+    else confirm(app, instance, verb, { commands, time: "", refusal: "" });
+  } catch (error) {
+    toast(false, `Cannot ${verb} ${instance.name} ${instance.id}: ${error.message}`);
+  }
+}
+
+// Asks for confirmation, for the duration of a drain, and for a token if one is needed. Where this browser may not
+// be able to send the command, shows the line to type on the host.
+function confirm(app, instance, verb, { commands, time, refusal }) {
   const dialog = $("ask");
-  const time = make("select", { id: "drain-time" }, ...TIMES.map(([value, text]) => make("option", { value, text })));
-  const others = app.store.services.get(instance.name)?.summary().alive - (instance.status === "Alive" ? 1 : 0);
-  const consequence = others > 0
-    ? `It gets no new connections from any host. ${others} other ${others === 1 ? "instance remains" : "instances remain"} in rotation.`
-    : "No other instance of this service is alive: the service will be down.";
-  const form = make("form", { method: "dialog", class: "ask" },
-    make("h2", { id: "ask-title", text: `Drain ${instance.name}?` }),
-    make("p", {}, make("span", { class: "mono", text: instance.id }), ` on ${instance.hostname}`),
-    make("p", { class: others > 0 ? "" : "why" }, others > 0 ? null : icon("suspect"), consequence),
-    make("p", {}, make("label", { for: "drain-time", text: "Duration " }), time),
-    make("div", { class: "buttons" },
-      make("button", { value: "cancel", class: "quiet", text: "Cancel" }),
-      make("button", { value: "drain", class: "primary", text: "Drain" })));
-  place(dialog, [form]);
-  dialog.returnValue = "cancel";
+  const title = verb === "drain" ? "Drain" : "Undrain";
+  const [line, ...copy] = copyable("");
+  const showLine = () => write(line, `sidecar ${verb} ${shellWord(instance.id)}${times.value && ` --timeout ${times.value}`} --wait`);
+  const times = make("select", { id: "drain-time", change: showLine }, ...TIMES.map(([value, text]) => make("option", { value, text, selected: value === time })));
+  // Other characters cannot be sent in a header.
+  const secret = make("input", { id: "token", type: "password", required: true, pattern: "\\s*[!-~]+\\s*", autocomplete: "off", autofocus: true });
+  const host = app.store.ownHost();
+  const rows = [make("h2", { id: "ask-title", text: `${title} ${instance.name}?` }), make("p", {}, make("span", { class: "mono", text: instance.id }), ` on ${instance.hostname}`)];
+  if (verb === "drain") rows.push(consequence(app, instance), make("p", {}, make("label", { for: "drain-time", text: "Duration " }), times));
+  if (commands === "need_token") {
+    rows.push(make("p", {}, make("label", { for: "token", text: "API token " }), secret));
+    if (refusal) rows.push(make("p", { class: "why", role: "alert", text: refusal }));
+    const exposure = location.protocol === "https:" ? "" : ", and is sent without encryption";
+    rows.push(make("p", { class: "faint", text: `The token is in the agent's SIDECAR_API_TOKEN${exposure}. Without it, type this on ${host}:` }));
+  } else if (commands !== "allowed") {
+    rows.push(make("p", { text: `The agent has no SIDECAR_API_TOKEN, so it accepts commands only from its own host. Type this on ${host}:` }));
+  }
+  if (commands !== "allowed") rows.push(make("p", {}, line, ...copy));
+  const canSend = commands === "allowed" || commands === "need_token";
+  // Cancel is no submit button, so that Enter in the field of the token sends the command.
+  const cancel = make("button", { type: "button", class: "quiet", text: canSend ? "Cancel" : "Close", autofocus: commands !== "need_token", click: () => dialog.close("") });
+  rows.push(make("div", { class: "buttons" }, cancel, canSend ? make("button", { value: verb, class: "primary", text: title }) : null));
+  showLine();
+  place(dialog, [make("form", { method: "dialog", class: "ask" }, ...rows)]);
+  dialog.returnValue = "";
   dialog.onclose = () => {
-    if (dialog.returnValue === "drain") command(app, instance, "drain", time.value ? `&timeout=${time.value}` : "");
+    if (dialog.returnValue !== verb) return;
+    token ||= secret.value.trim();
+    command(app, instance, verb, times.value);
   };
   dialog.showModal();
+}
+
+function consequence(app, instance) {
+  const others = app.store.services.get(instance.name)?.summary().alive - (instance.status === "Alive" ? 1 : 0);
+  if (others > 0) return make("p", { text: `It gets no new connections from any host. ${others} other ${others === 1 ? "instance remains" : "instances remain"} in rotation.` });
+  return make("p", { class: "why" }, icon("suspect"), "No other instance of this service is alive: the service will be down.");
+}
+
+function shellWord(text) {
+  return /^[\w./:@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

@@ -83,12 +83,13 @@ function stepOf({ step, state, fix, command }) {
       fix ? make("div", { class: "remedy" }, `→ ${remedy}`, ...(command ? copyable(command) : [])) : null));
 }
 
-function copyable(command) {
+// A command and the button that copies it. The text of the first node may change.
+export function copyable(command) {
   const code = make("code", { text: command });
   const copy = async () => {
     getSelection().selectAllChildren(code);
     // Browsers have `navigator.clipboard` only with HTTPS or on localhost.
-    const isCopied = await navigator.clipboard?.writeText(command).then(() => true, () => false) || document.execCommand("copy");
+    const isCopied = await navigator.clipboard?.writeText(code.textContent).then(() => true, () => false) || document.execCommand("copy");
     if (isCopied) getSelection().removeAllRanges();
     write(button, isCopied ? "Copied" : "Selected");
   };

@@ -1,11 +1,11 @@
 //! User actions and live updates.
 
-use blackbox::{Answer, Key, Status, eventually};
+use blackbox::{AgentBuilder, Answer, Key, Status, eventually};
 
 use super::{NAMES, Site, services};
 use crate::{
     check::SETTLED,
-    cluster_fixtures::{checked_service, on_all, set_services},
+    cluster_fixtures::{checked_service, on_all, run, set_services},
 };
 
 /// Waits until the row of a host's instance of `shared` has this word.
@@ -126,12 +126,47 @@ fn page_drains_only_instances_of_its_own_host() {
     await_status(Status::Alive);
     site.assert_no_errors();
 
-    // The page of another host: its agent rejects commands from here, and the page shows that.
+    // The agent of another host has no token, so its page offers the command to type there.
     browser.open("http://10.88.0.2:7777/ui/#services?open=shared");
     await_row(&site, "beta", "Drain");
     browser.click(command);
-    browser.click("#ask .primary");
-    site.until("visibleText('#toasts .bad').includes('Cannot drain shared')");
+    let line = site.until("one('#ask').open && !one('#ask .primary') && text('#ask code')");
+    let arguments = line.as_str().and_then(|line| line.strip_prefix("sidecar "));
+    run(site.lab.host(1), arguments.expect("a command")).prints(0, &["Draining"]);
+    await_row(&site, "beta", "Undrain");
+    site.assert_no_errors();
+}
+
+#[test]
+fn page_of_another_machine_asks_for_the_token() {
+    let token = "a-token-for-the-page-of-this-test";
+    let site = Site::start(2, |lab, host| {
+        let builder = AgentBuilder::new(lab, host).services(&services(host));
+        builder.env("SIDECAR_API_TOKEN", token)
+    });
+    let (browser, command) = (&site.browser, "#services [data-key=shared] .command");
+    browser.open("http://10.88.0.2:7777/ui/#services?open=shared");
+    await_row(&site, "beta", "200");
+    await_row(&site, "alpha", "Alive");
+    browser.click(command);
+    site.until(
+        "document.activeElement.id === 'token' && /^sidecar drain /.test(text('#ask code'))",
+    );
+    browser.type_text("wrong");
+    browser.press(&[Key::Enter]);
+    site.until(
+        "document.activeElement.id === 'token' && text('#ask [role=alert]').includes('not accept')",
+    );
+    browser.type_text(token);
+    browser.press(&[Key::Enter]);
+    site.until("visibleText('#toasts .good').includes('Draining')");
+
+    // The page keeps the token, but only in memory.
+    await_row(&site, "beta", "Undrain");
+    browser.click(command);
+    await_row(&site, "beta", "Alive");
+    let stored = "JSON.stringify([localStorage, sessionStorage, document.cookie, location.href])";
+    assert!(!site.eval(stored).to_string().contains(token));
 }
 
 #[test]

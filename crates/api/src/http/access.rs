@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::response::error;
-use crate::api_tokens::Tokens;
+use crate::{api_tokens::Tokens, schema::CommandAccess};
 use net::{api_entrance::is_entrance, log_limiter::LogLimiter};
 
 /// Interval between log lines about wrong tokens from one address.
@@ -138,6 +138,22 @@ impl Access {
         Some(error(status, &self.explain(&refused)))
     }
 
+    /// Returns what the client of a request needs to change state. A token in the request is ignored: the answer must
+    /// not confirm a guess.
+    pub(super) fn for_commands(&self, head: &Parts) -> CommandAccess {
+        self.without_token(head.extensions.get::<ClientAddresses>().copied())
+    }
+
+    fn without_token(&self, client: Option<ClientAddresses>) -> CommandAccess {
+        if client.is_some_and(ClientAddresses::is_local) {
+            CommandAccess::Allowed
+        } else if self.tokens_rx.is_some() {
+            CommandAccess::NeedToken
+        } else {
+            CommandAccess::LocalOnly
+        }
+    }
+
     /// Decides whether a request is permitted.
     fn authorize(&self, client: Option<ClientAddresses>, head: &Parts) -> Result<(), AccessError> {
         let permission = Permission::of(&head.method, head.uri.path());
@@ -154,12 +170,14 @@ impl Access {
             self.check_host_header(&head.headers)?;
         }
         let needs_token = permission == Permission::Change || self.token_reads;
-        let is_local = client.is_some_and(ClientAddresses::is_local);
-        match token {
-            _ if !needs_token || is_local || has_good_token => Ok(()),
-            _ if self.tokens_rx.is_none() => Err(AccessError::NotLocal),
-            None => Err(AccessError::NoToken),
-            Some(_) => Err(AccessError::WrongToken),
+        if !needs_token || has_good_token {
+            return Ok(());
+        }
+        match (self.without_token(client), token) {
+            (CommandAccess::Allowed, _) => Ok(()),
+            (CommandAccess::LocalOnly, _) => Err(AccessError::NotLocal),
+            (CommandAccess::NeedToken, None) => Err(AccessError::NoToken),
+            (CommandAccess::NeedToken, Some(_)) => Err(AccessError::WrongToken),
         }
     }
 

@@ -113,6 +113,24 @@ pub struct Setting {
     pub source: String,
 }
 
+/// Permissions of the client that asks.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Permissions {
+    pub commands: CommandAccess,
+}
+
+/// Condition under which the agent accepts commands, such as a drain, from a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CommandAccess {
+    /// Always: the client is on the agent's host.
+    Allowed,
+    /// With a token.
+    NeedToken,
+    /// Never: the client is elsewhere, and the agent has no token.
+    LocalOnly,
+}
+
 /// Readiness of an agent.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "status", rename_all = "lowercase")]

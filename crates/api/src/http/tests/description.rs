@@ -56,6 +56,7 @@ paths! {
     ApiEndpoint::Health => "/health",
     ApiEndpoint::Ready => "/ready",
     ApiEndpoint::V2(V2Endpoint::OpenApi) => "/api/v2/openapi.json",
+    ApiEndpoint::V2(V2Endpoint::Access) => "/api/v2/access",
     ApiEndpoint::V2(V2Endpoint::Overview) => "/api/v2/overview",
     ApiEndpoint::V2(V2Endpoint::Services) => "/api/v2/services",
     ApiEndpoint::V2(V2Endpoint::Service { .. }) => "/api/v2/services/{name}",

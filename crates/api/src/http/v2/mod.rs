@@ -44,7 +44,7 @@ use super::{
     response::{self, Outcome, json, reject},
     routes_document,
 };
-use crate::schema::{ServedRoutes, encode, encode_indented};
+use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
 
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -74,6 +74,8 @@ pub(super) enum V2Endpoint {
     Local,
     /// The settings of this agent.
     Settings,
+    /// Permissions of the client.
+    Access,
     /// Traffic of the built-in proxy.
     Proxy,
     /// The latest changes.
@@ -108,6 +110,7 @@ pub(super) fn resolve(
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
         ["settings"] => V2Endpoint::Settings,
+        ["access"] => V2Endpoint::Access,
         ["proxy"] => V2Endpoint::Proxy,
         ["changes"] => V2Endpoint::Changes,
         ["history"] => V2Endpoint::History,
@@ -138,6 +141,10 @@ impl RequestHandler {
             V2Endpoint::Local => Ok(json(encode_indented(&self.api.local.document()))),
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
+            V2Endpoint::Access => {
+                let commands = self.api.access.for_commands(head);
+                Ok(response::no_cache(json(encode(&Permissions { commands }))))
+            }
             V2Endpoint::Proxy => {
                 let document = proxy_document::document(&self.api.local.proxy());
                 Ok(response::allow_any_origin(json(encode_indented(&document))))

@@ -69,6 +69,9 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/local", "local", &["documents"])
             .summary("State of this host: sources, checks, webhooks, data plane")
             .json(200, "The state", types.subschema_for::<Local>()),
+        Operation::new("GET /api/v2/access", "access", &["documents"])
+            .summary("Whether the agent accepts commands from this client")
+            .json(200, "The permissions", types.subschema_for::<Permissions>()),
         Operation::new("GET /api/v2/explain/{subject}", "explain", &["documents"])
             .summary("Why a service, an instance or a port is routed on this host or not, as `sidecar explain --json` prints it")
             .text("path", "subject", "Name of a service, ID of an instance or its beginning, or a ServicePort.")
