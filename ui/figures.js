@@ -1,13 +1,10 @@
-// Parts that the sections Services and Map share to show the traffic of the cluster.
+// Parts that the sections Overview, Services and Map share to show the traffic of the cluster.
 
 import { Keyed, attribute, figure, icon, lasting, make, plural, whole, write } from "./dom.js";
-import { WINDOWS } from "./calls.js";
+import { OBSERVED_MIN, WINDOWS } from "./calls.js";
 
-// Shares of errors from which a figure is marked.
+// Share of errors from which a figure is marked.
 const SHARE_WARNING = 0.001;
-const SHARE_FAILING = 0.05;
-// A host that observed less than this share of the window is reported.
-const OBSERVED_MIN = 0.9;
 // Percentiles of a smaller share of the requests are marked. Requests in flight have no time yet.
 const TIMED_MIN = 0.95;
 const NAMES_IN_SUMMARY = 3;
@@ -27,16 +24,22 @@ export function percent(share) {
   return `${(100 * share).toFixed(share > 0 && share < 0.0995 ? 1 : 0)}%`;
 }
 
-// The class for a share of errors.
-export function errorLevel(share) {
-  return share >= SHARE_FAILING ? "unhealthy" : share >= SHARE_WARNING ? "suspect" : "";
+// The class for the errors of a service, a version, an instance or a line.
+export function errorLevel({ failing, error_share }) {
+  return failing ? "unhealthy" : error_share >= SHARE_WARNING ? "suspect" : "";
 }
 
-export function writeErrors(cell, share) {
-  const level = errorLevel(share);
-  if (cell.shown === level + percent(share)) return;
-  cell.shown = level + percent(share);
-  cell.replaceChildren(level ? make("span", { class: `status ${level}` }, icon(level), percent(share)) : percent(share));
+// The share of errors, as a lower bound if a data plane cannot see all of them.
+export function errorText({ error_share, unseen_errors }) {
+  return `${unseen_errors?.length && Number.isFinite(error_share) ? "≥" : ""}${percent(error_share)}`;
+}
+
+export function writeErrors(cell, figures) {
+  const level = errorLevel(figures), text = errorText(figures);
+  attribute(cell, "title", figures.unseen_errors?.length ? `Errors do not include ${figures.unseen_errors.join("; ")}.` : "");
+  if (cell.shown === level + text) return;
+  cell.shown = level + text;
+  cell.replaceChildren(level ? make("span", { class: `status ${level}` }, icon(level), text) : text);
 }
 
 // The limits of a service's percentiles, or "".
@@ -81,13 +84,13 @@ export class Coverage {
 }
 
 // For each kind of gap in the figures: a short summary, and sentences with all hosts and reasons.
-function gapsOf({ hosts, window_seconds }) {
+function gapsOf({ hosts, services, window_seconds }) {
   const gaps = [];
   const add = (title, list, reason, isReasonShort) => {
     if (!list.length) return;
     const groups = new Map();
     for (const host of list) groups.set(reason(host), [...groups.get(reason(host)) || [], host.name]);
-    const names = list.length > NAMES_IN_SUMMARY ? plural(list.length, "host") : list.map(host => host.name).join(", ");
+    const names = list.length > NAMES_IN_SUMMARY ? `${list[0].name} and ${whole(list.length - 1)} more` : list.map(host => host.name).join(", ");
     gaps.push({
       summary: `${title.toLowerCase()}: ${names}${isReasonShort && groups.size === 1 ? ` (${reason(list[0])})` : ""}`,
       notes: [...groups].map(([why, members]) => `${title}: ${members.join(", ")} (${why})`),
@@ -99,6 +102,7 @@ function gapsOf({ hosts, window_seconds }) {
   add("Counted only part of the window", present.filter(host => host.seconds < OBSERVED_MIN * window_seconds), host => `observed for ${lasting(1000 * host.seconds)}`);
   add("Latency unknown", present.filter(host => host.lacks_latency), () => "a data plane there does not report the times of requests");
   add("Callers unknown", present.filter(host => host.lacks_callers), () => "a data plane there does not report its clients");
+  add("Some errors unseen", services.filter(service => service.unseen_errors?.length), service => service.unseen_errors.join("; "));
   return gaps;
 }
 
@@ -129,7 +133,7 @@ export class CallTable {
       if (row.links !== links) for (const anchor of row.querySelectorAll("a")) anchor.href = this.app.mapLink(anchor.dataset.node);
       row.links = links;
       write(row.parts.rate, line.isIdle ? "idle" : rate(line.rate, line.unit));
-      writeErrors(row.parts.errors, line.errorShare);
+      writeErrors(row.parts.errors, line);
       write(row.parts.open, whole(line.open));
     });
     this.more.hidden = lines.length <= this.limit;

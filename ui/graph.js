@@ -1,7 +1,7 @@
 // The drawing of the map in SVG. Figures change in place; nodes move only when a new line appears.
 
 import { Keyed, attribute, lasting, plural, svg, whole, write } from "./dom.js";
-import { KINDS, errorLevel, percent, rate } from "./figures.js";
+import { KINDS, errorLevel, errorText, rate } from "./figures.js";
 import { layOut } from "./layout.js";
 
 const MARGIN = 14;
@@ -117,14 +117,17 @@ export class Graph {
     const isService = kind === "service";
     const figures = isService ? calls.services.get(name) : null;
     const health = isService ? store.services.get(name)?.summary() : null;
-    const sign = !health || health.alive === health.present ? "" : health.alive ? "suspect" : "unhealthy";
-    const facts = !isService ? KINDS[kind] || kind : figures?.total ? rate(figures.per_second, figures.unit) : figures?.open ? `${whole(figures.open)} open` : "service";
+    const isDown = isService && store.services.get(name)?.isDown();
+    const sign = isDown || figures?.failing ? "unhealthy" : health?.alive < health?.present ? "suspect" : "";
+    const facts = !isService ? KINDS[kind] || kind : isDown ? "down" : figures?.failing ? "calls fail"
+      : figures?.total ? rate(figures.per_second, figures.unit) : figures?.open ? `${whole(figures.open)} open` : "service";
     const words = [isService ? facts : kind === "host" ? "programs of this host outside containers of services" : "unknown clients on this host"];
-    if (figures?.total) words.push(`${percent(figures.error_share)} errors`);
+    if (figures?.total) words.push(figures.error_share === null ? "errors unknown" : `${errorText(figures)} errors`);
     if (Number.isFinite(figures?.p50_ms)) words.push(`median ${lasting(figures.p50_ms)}`, `99th percentile ${lasting(figures.p99_ms)}`);
     if (isService) words.push(health?.present ? `${health.alive} of ${plural(health.present, "instance")} alive` : "not in the catalog");
     write(parts.title, `${name}: ${words.join(", ")}`);
     write(parts.facts, facts);
+    element.classList.toggle("failing", sign === "unhealthy");
     set(element, { transform: `translate(${left} ${top})`, href: this.app.mapLink(state.node === key ? "" : key), "aria-current": state.node === key });
     set(parts.box, { width, height });
     set(parts.name, { y: height / 2 - 2 });
@@ -141,15 +144,15 @@ export class Graph {
       set(head, { d: shape.head });
       set(label, { x: shape.x, y: shape.y });
     }
-    const level = errorLevel(line.errorShare);
-    const errors = line.errorShare > 0 ? percent(line.errorShare) : "";
+    const level = errorLevel(line);
+    const errors = line.error_share > 0 ? errorText(line) : "";
     const amount = line.isIdle ? `${whole(line.open)} open` : rate(line.rate);
     for (const name of ["suspect", "unhealthy"]) element.classList.toggle(name, name === level);
     element.classList.toggle("idle", line.isIdle);
     // One step of width for each factor of ten.
     set(stroke, { "stroke-width": Math.min(5, 1 + 0.9 * Math.log10(1 + line.rate)).toFixed(1) });
     write(label, `${this.layout.routes.get(line.key)?.isReversed ? "← " : ""}${amount}${errors && `, ${errors} err`}`);
-    write(title, `${line.from.name} → ${line.to.name}: ${rate(line.rate, line.unit)}, ${errors || "no"} errors, ${plural(line.open, "open connection")}`);
+    write(title, `${line.from.name} → ${line.to.name}: ${rate(line.rate, line.unit)}, errors: ${errorText(line)}, ${plural(line.open, "open connection")}`);
   }
 
   route(line) {

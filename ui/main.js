@@ -19,7 +19,7 @@ const LATE_MS = 500;
 const TITLES = { overview: "Overview", services: "Services", hosts: "Hosts", routes: "Routes", changes: "Changes", map: "Map" };
 const VIEWS = { overview: OverviewView, services: ServicesView, hosts: HostsView, routes: RoutesView, changes: ChangesView, map: MapView };
 // Sections with the traffic of the cluster.
-const WITH_CALLS = ["services", "map"];
+const WITH_CALLS = ["overview", "services", "map"];
 const THEMES = ["auto", "light", "dark"];
 // Delay from typing to the update of the URL: browsers limit the number of updates.
 const ADDRESS_AFTER_MS = 250;
@@ -29,6 +29,8 @@ class App {
   traffic = new Traffic();
   feed = new Feed(this.store, this.traffic, () => this.dirty());
   calls = new Calls(() => this.dirty());
+  // The figures of each open service, by name.
+  callsTo = new Map();
   state = address.read();
   selection = new Selection(this.store, () => this.state);
   views = {};
@@ -49,6 +51,7 @@ class App {
     $("search").addEventListener("submit", event => event.preventDefault());
     addEventListener("popstate", () => this.came());
     addEventListener("hashchange", () => this.came());
+    document.addEventListener("visibilitychange", () => this.allCalls().forEach(calls => calls.schedule()));
     setInterval(() => this.second(), 1000);
     this.feed.start();
     this.dirty();
@@ -71,12 +74,26 @@ class App {
     const { tab } = this.state;
     for (const name of address.TABS) $(name).hidden = name !== tab;
     this.calls.want(WITH_CALLS.includes(tab) ? this.state.window : "");
+    if (tab !== "services") this.wantCallsTo([]);
     this.views[tab] ||= new VIEWS[tab]($(tab), this);
     this.views[tab].draw();
     if (this.shown && this.shown !== tab) scrollTo(0, 0);
     this.shown = tab;
     this.header();
     this.banners();
+  }
+
+  // Loads the figures by instance of these services, and of no others.
+  wantCallsTo(names) {
+    const create = name => new Calls(() => this.dirty(), name, () => this.callsTo.size);
+    const wanted = new Map(names.map(name => [name, this.callsTo.get(name) || create(name)]));
+    for (const [name, calls] of this.callsTo) if (!wanted.has(name)) calls.want("");
+    this.callsTo = wanted;
+    for (const calls of wanted.values()) calls.want(this.state.window);
+  }
+
+  allCalls() {
+    return [this.calls, ...this.callsTo.values()];
   }
 
   // Changes the state of the page. `step` adds an entry to the browser's history.
@@ -136,7 +153,7 @@ class App {
   second() {
     if (document.hidden) return;
     tick($(this.state.tab));
-    this.calls.expire();
+    for (const calls of this.allCalls()) calls.expire();
     if (this.feed.phase === "lost" || this.state.tab === "overview" || this.state.tab === "changes") this.dirty();
   }
 

@@ -51,7 +51,7 @@ export class MapView {
     this.note.hidden = lines.length > 0 || !calls.isCounting();
     if (!lines.length) {
       write(this.summary, "");
-      if (calls.report) write(this.note, near.length ? `No caller or service matches “${state.q.trim()}”.` : `No calls through service ports in ${calls.period()}.`);
+      if (calls.report) write(this.note, near.length ? `No caller or service matches “${state.q.trim()}”.` : calls.noCalls());
       return;
     }
     this.drawn = busiest(lines, this.scope === scope ? this.drawn : new Set());
@@ -82,13 +82,13 @@ export class MapView {
   }
 }
 
-// Keys of the lines to draw. `drawn` has those of the previous drawing.
+// Keys of the lines to draw, those with failing calls first. `drawn` has those of the previous drawing.
 function busiest(lines, drawn) {
   const ends = line => [line.from.key, line.to.key];
   if (lines.length <= WHOLE.lines && new Set(lines.flatMap(ends)).size <= WHOLE.nodes) return new Set(lines.map(line => line.key));
   const ranked = lines.map(line => ({ line, weight: line.rate * (drawn.has(line.key) ? ADVANTAGE : 1) }));
   const chosen = new Set(), nodes = new Set();
-  for (const { line } of ranked.sort((a, b) => b.weight - a.weight || b.line.open - a.line.open)) {
+  for (const { line } of ranked.sort((a, b) => b.line.failing - a.line.failing || b.weight - a.weight || b.line.open - a.line.open)) {
     for (const key of ends(line)) nodes.add(key);
     if (chosen.size === PART.lines || nodes.size > PART.nodes) break;
     chosen.add(line.key);

@@ -1,8 +1,9 @@
 // The section Overview: totals, problems, and the latest changes.
 
-import { Keyed, PRESENT, agentNow, bar, figure, icon, lasting, make, moment, place, plural, when, whole, write } from "./dom.js";
+import { Keyed, PRESENT, agentNow, bar, icon, make, moment, place, plural, when, whole, write } from "./dom.js";
 import { changesPlot, sparkline } from "./charts.js";
 import { changeHeads, changeRow } from "./changes.js";
+import { Coverage, errorText, rate, writeErrors } from "./figures.js";
 import { hostState } from "./hosts.js";
 import { exactly, hostSearch, matches, parse, routeSearch } from "./filter.js";
 
@@ -19,11 +20,13 @@ export class OverviewView {
     const line = kind => make("p", { class: kind });
     this.parts = {
       cluster: make("dl"), services: line("big"), servicesBy: line("signs"), instances: line("big"), instancesBy: line("signs"),
-      hosts: line("big"), hostsBy: line("signs"), silent: line("faint"), traffic: line("big"), trafficBy: line("faint"),
+      hosts: line("big"), hostsBy: line("signs"), silent: line("faint"), traffic: line("big"), errors: make("span"),
       attention: make("ul", { class: "attention" }), sources: make("ul", { class: "attention" }), changes: make("ol", { class: "timeline" }),
       changesSum: line("faint"),
     };
     this.parts.instancesBar = make("p");
+    this.parts.trafficBy = make("p", { class: "faint" }, "Errors: ", this.parts.errors);
+    this.coverage = new Coverage(app);
     this.spark = sparkline(240, 36);
     this.plot = changesPlot("Changes in the last 10 minutes");
     const { parts } = this;
@@ -33,7 +36,8 @@ export class OverviewView {
         card("Services", "", parts.services, parts.servicesBy),
         card("Instances", "", parts.instances, parts.instancesBar, parts.instancesBy),
         card("Hosts", "", parts.hosts, parts.hostsBy, parts.silent),
-        card("Traffic of this host", "", parts.traffic, this.spark.element, parts.trafficBy)),
+        card("Traffic of the cluster", "", parts.traffic, this.spark.element, parts.trafficBy)),
+      this.coverage.element,
       make("div", { class: "halves" },
         card("Needs attention", "", parts.attention),
         card("This host", "", parts.sources)),
@@ -74,23 +78,24 @@ export class OverviewView {
   }
 
   numbers() {
-    const { store } = this.app;
-    const stamp = `${store.revision.instances}|${store.revision.hosts}`;
+    const { store, calls } = this.app;
+    const failing = [...calls.services.keys()].filter(name => calls.isFailing(name));
+    const stamp = `${store.revision.instances}|${store.revision.hosts}|${failing}`;
     if (this.numbersStamp === stamp) return;
     this.numbersStamp = stamp;
     const { parts } = this;
-    const kinds = { healthy: 0, degraded: 0, down: 0 };
+    const kinds = { healthy: 0, degraded: 0, failing: 0, down: 0 };
     let present = 0;
     for (const service of store.services.values()) {
       const facts = service.summary();
       if (!facts.present) continue;
       present++;
       if (facts.isUnlabelled && facts.alive < facts.present) continue;
-      kinds[facts.alive === facts.present ? "healthy" : facts.alive ? "degraded" : "down"]++;
+      kinds[service.isDown() ? "down" : calls.isFailing(service.name) ? "failing" : facts.alive < facts.present ? "degraded" : "healthy"]++;
     }
     const sign = (name, number, words, q) => number ? make(q ? "a" : "span", { class: `count ${name}`, href: q && `#services?q=${encodeURIComponent(q)}` }, icon(name), `${whole(number)} ${words}`) : null;
     write(parts.services, whole(present));
-    parts.servicesBy.replaceChildren(...[sign("alive", kinds.healthy, "healthy"), sign("unknown", kinds.degraded, "degraded"), sign("unhealthy", kinds.down, "down")].filter(Boolean));
+    parts.servicesBy.replaceChildren(...[sign("alive", kinds.healthy, "healthy"), sign("unknown", kinds.degraded, "degraded"), sign("unhealthy", kinds.failing, "failing"), sign("unhealthy", kinds.down, "down")].filter(Boolean));
     const by = store.totals();
     write(parts.instances, whole(PRESENT.reduce((sum, status) => sum + (by[status] || 0), 0)));
     parts.instancesBar.replaceChildren(bar(by));
@@ -106,22 +111,19 @@ export class OverviewView {
   }
 
   traffic() {
-    const { traffic, store } = this.app;
-    if (this.beat === traffic.revision) return;
-    this.beat = traffic.revision;
-    const { all } = traffic;
-    write(this.parts.traffic, all.length ? `${figure(all.rate)}/s` : "–");
-    const words = [];
-    if (Number.isFinite(all.latency)) words.push(`${lasting(all.latency)} on average`);
-    if (all.length) words.push(`${all.inFlight} in flight`, plural(traffic.ports.size, "port"));
-    const none = store.overview.proxy?.plane === "none" ? "This host runs no proxy." : "Waiting for traffic figures …";
-    write(this.parts.trafficBy, traffic.trouble ? `No traffic figures: ${traffic.trouble}` : words.join(", ") || none);
-    this.spark.draw(all.values());
+    const { calls } = this.app;
+    this.coverage.draw();
+    if (this.beat === calls.revision) return;
+    this.beat = calls.revision;
+    const all = totalOf([...calls.services.values()]);
+    write(this.parts.traffic, calls.isCounting() ? rate(all.per_second) : "–");
+    writeErrors(this.parts.errors, all);
+    this.spark.draw(all.curve, all.curve.length);
   }
 
   attention(terms) {
-    const { store } = this.app;
-    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${this.app.state.q}`;
+    const { store, calls } = this.app;
+    const stamp = `${store.revision.instances}|${store.revision.hosts}|${store.revision.routes}|${calls.revision}|${this.app.state.q}`;
     if (this.attentionStamp === stamp) return this.attentionLines;
     this.attentionStamp = stamp;
     const lines = [];
@@ -132,12 +134,22 @@ export class OverviewView {
     }
     for (const service of store.services.values()) {
       const facts = service.summary();
-      if (facts.isUnlabelled || facts.alive === facts.present) continue;
+      const isFailing = calls.isFailing(service.name);
+      const lacksInstances = !facts.isUnlabelled && facts.alive < facts.present;
+      if (!isFailing && !lacksInstances) continue;
       if (terms.length && !service.list().some(it => matches(it, terms))) continue;
       const href = this.app.link({ tab: "services", q: exactly("name", service.name), open: new Set([service.name]) });
       const parts = PRESENT.slice(1).filter(status => facts.by[status]).map(status => `${facts.by[status]} ${status.toLowerCase()}`);
-      lines.push({ key: `service ${service.name}`, sign: facts.alive ? "suspect" : "unhealthy", text: service.name, href, words: facts.alive ? `${facts.alive} of ${facts.present} alive: ${parts.join(", ")}` : `service is down: ${parts.join(", ")}`, weight: facts.alive ? 3 : 2 });
+      const words = [];
+      if (lacksInstances) words.push(facts.alive ? `${facts.alive} of ${facts.present} alive: ${parts.join(", ")}` : `service is down: ${parts.join(", ")}`);
+      if (isFailing) words.push(failedCalls(calls.services.get(service.name), calls.period()));
+      const isUrgent = isFailing || service.isDown();
+      lines.push({ key: `service ${service.name}`, sign: isUrgent ? "unhealthy" : "suspect", text: service.name, href, words: words.join("; "), weight: isUrgent ? 2 : 3 });
     }
+    // Hosts that are down have their lines already.
+    const uncounted = calls.report?.hosts.filter(host => (host.missing || host.trouble) && store.hosts.get(host.name)?.state === "alive") || [];
+    const gap = calls.trouble || uncounted.length && `no figures from ${uncounted.length > 3 ? plural(uncounted.length, "host") : uncounted.map(host => host.name).join(", ")}`;
+    if (gap && !terms.length) lines.push({ key: "figures", sign: "unknown", text: "traffic", words: `failing calls may be unseen: ${gap}`, weight: 5 });
     const left = new Map();
     for (const it of store.excluded) {
       if (terms.length && !matches(routeSearch({ service: it.service, port: it.service_port, mode: "", endpoints: [], excluded: [{ ...it, status: "Alive" }] }), terms)) continue;
@@ -195,4 +207,25 @@ export class OverviewView {
     this.parts.changesHeads.hidden = !found.length;
     this.rows.draw(this.parts.changes, found.slice(-CHANGES).reverse(), it => it.id, it => changeRow(it, this.app), () => {});
   }
+}
+
+// The sum of the figures of all services. The share of errors is that of the services whose errors are seen.
+function totalOf(services) {
+  const sum = (list, value) => list.reduce((total, service) => total + value(service), 0);
+  const judged = services.filter(service => service.error_share !== null);
+  const total = sum(judged, service => service.total);
+  return {
+    per_second: sum(services, service => service.per_second),
+    error_share: total ? Math.min(1, sum(judged, service => service.errors) / total) : null,
+    unseen_errors: [...new Set(services.flatMap(service => service.unseen_errors || []))],
+    curve: (services[0]?.curve || []).map((_, step) => sum(services, service => service.curve[step])),
+  };
+}
+
+// A sentence about failing calls. It names the hosts of the failing instances if other instances work.
+function failedCalls(figures, period) {
+  const instances = figures.instances || [];
+  const hosts = [...new Set(instances.filter(instance => instance.failing).map(instance => instance.host))];
+  const isLocal = hosts.length > 0 && hosts.length <= 3 && instances.some(instance => !instance.failing);
+  return `${errorText(figures)} of its calls failed in ${period}${isLocal ? `, at ${hosts.join(", ")}` : ""}`;
 }

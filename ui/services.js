@@ -1,6 +1,7 @@
 // The section Services: all services with their instances, traffic and callers.
 
 import { STATUSES, attribute, bar, counts, icon, lasting, make, moment, place, plural, setMoment, whole, write } from "./dom.js";
+import { Breakdown } from "./breakdown.js";
 import { nodeKey } from "./calls.js";
 import { sparkline } from "./charts.js";
 import { Explanation } from "./explanation.js";
@@ -74,7 +75,9 @@ export class ServicesView {
       return { key: service.name, label: service.name, service, list, head: key, inside };
     });
     this.coverage.draw();
-    this.folds.draw(this.sorted(items), item => state.open.has(item.key) || few && !this.shut.has(item.key));
+    const isOpen = item => state.open.has(item.key) || few && !this.shut.has(item.key);
+    this.app.wantCallsTo(items.filter(item => isOpen(item) && this.figuresOf(item.service)?.total).map(item => item.key));
+    this.folds.draw(this.sorted(items), isOpen);
     this.drawChips(found, terms);
     this.drawNote(found.rows.length);
     // A single word without a match may be a service that the user expects.
@@ -98,11 +101,14 @@ export class ServicesView {
     const isDescending = state.sort.startsWith("-");
     const [column, , , valueOf] = COLUMNS.find(([name]) => name === state.sort.slice(Number(isDescending))) || [];
     const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), figures: this.figuresOf(service) });
-    const wanted = column ? sortedBy(items, value, isDescending) : items;
+    // By default, services with failing calls follow those that are down.
+    const urgency = ({ service }) => service.isDown() ? 0 : calls.isFailing(service.name) ? 1 : 2;
+    const wanted = sortedBy(items, column ? value : urgency, isDescending);
     // Rows keep their places while the user points at the list or has the focus in it, until the user asks for others.
     this.seconds = calls.report?.window_seconds ?? this.seconds;
     const request = JSON.stringify([state.sort, state.q, state.gone, this.seconds]);
-    const isHeld = column && this.request === request && this.folds.root.matches(":hover, :focus-within");
+    const followsFigures = column || items.some(item => calls.isFailing(item.key));
+    const isHeld = followsFigures && this.request === request && this.folds.root.matches(":hover, :focus-within");
     const shown = isHeld ? sortedBy(wanted, item => this.places.get(item.key), false) : wanted;
     this.request = request;
     this.places = new Map(shown.map((item, index) => [item.key, index]));
@@ -163,6 +169,7 @@ export class ServicesView {
       fold.spark = sparkline();
       fold.parts.curve.append(fold.spark.element);
       fold.cells.append(...Object.values(fold.parts));
+      fold.parts.failing = make("span", { class: "status unhealthy calls-fail", hidden: true }, icon("unhealthy"), "calls fail");
       fold.parts.time = moment("");
       fold.parts.changed.append(fold.parts.time, " ago");
     }
@@ -171,7 +178,7 @@ export class ServicesView {
     const part = list.length < facts.present ? make("span", { class: "part", text: `${list.length} shown` }) : null;
     parts.health.replaceChildren(
       bar(facts.by), make("b", { class: all ? "" : facts.alive ? "some" : "none", text: `${facts.alive}/${facts.present}` }),
-      " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), part || "");
+      " alive", ...counts({ ...facts.by, Alive: 0 }, this.app.selection.services().withGone), parts.failing, part || "");
     const versions = [...facts.versions.keys()];
     write(parts.versions, versions.length > 1 ? plural(versions.length, "version") : versions[0] || "–");
     attribute(parts.versions, "title", [...facts.versions].slice(0, 20).map(([it, number]) => `${it || "no version"}: ${number}`).join("\n"));
@@ -179,19 +186,21 @@ export class ServicesView {
     write(parts.mode, facts.modes.join(", ") || "–");
     write(parts["hosts-of"], plural(facts.hosts.size, "host"));
     setMoment(parts.time, facts.newest);
-    fold.element.classList.toggle("failing", facts.present > 0 && !facts.alive);
   }
 
   live(fold, { service }) {
     const { calls } = this.app;
     const { parts } = fold;
     const figures = this.figuresOf(service);
-    const stamp = `${calls.revision}|${service.revision}|${fold.open && this.app.mapLink("")}`;
+    const own = this.app.callsTo.get(service.name);
+    const stamp = `${calls.revision}|${own?.revision}|${service.revision}|${fold.open && this.app.mapLink("")}`;
     if (fold.beat === stamp) return;
     fold.beat = stamp;
     const limits = figures ? latencyLimits(figures) : "";
     write(parts.rate, !figures ? "–" : !figures.total && figures.open ? `${whole(figures.open)} open` : rate(figures.per_second, figures.unit));
-    writeErrors(parts.errors, figures?.error_share);
+    writeErrors(parts.errors, figures || {});
+    parts.failing.hidden = !figures?.failing || service.isDown();
+    fold.element.classList.toggle("failing", service.isDown() || Boolean(figures?.failing));
     for (const [cell, ms] of [[parts.p50, figures?.p50_ms], [parts.p99, figures?.p99_ms]]) {
       write(cell, `${limits && Number.isFinite(ms) ? "~" : ""}${lasting(ms)}`);
       attribute(cell, "title", limits);
@@ -202,9 +211,11 @@ export class ServicesView {
     attribute(parts.curve, "title", curve.length ? `At most ${rate(Math.max(...curve), figures.unit)} in the last 10 min` : "");
     fold.element.classList.toggle("called", figures?.total > 0);
     if (!fold.open) return;
+    fold.inner.breakdown.element.hidden = !own;
+    if (own) fold.inner.breakdown.draw(service.name, own);
     const { note, link, table } = fold.inner.callers;
     const lines = figures?.lines || [];
-    const none = figures ? `No calls in ${calls.period()}.` : calls.isCounting() ? "Calls are counted at service ports, and this service has none." : "No traffic figures.";
+    const none = figures ? calls.noCalls() : calls.isCounting() ? "Calls are counted at service ports, and this service has none." : "No traffic figures.";
     write(note, lines.length ? limits : none);
     link.hidden = !calls.lines.some(line => line.to.name === service.name || line.from.key === nodeKey("service", service.name));
     attribute(link, "href", this.app.mapLink(nodeKey("service", service.name)));
@@ -213,6 +224,7 @@ export class ServicesView {
 
   inside(fold, { service, list }) {
     fold.inner.callers ||= callers(this.app);
+    fold.inner.breakdown ||= new Breakdown(this.app);
     fold.inner.table ||= new InstanceTable(this.app);
     fold.inner.history ||= new ServiceHistory(service.name);
     const explanation = fold.inner.explanation ||= new Explanation();
@@ -220,8 +232,8 @@ export class ServicesView {
     fold.inner.steps ||= make("details", { class: "reasons", toggle: explain },
       make("summary", { text: "Why it is routed or not" }), explanation.element);
     fold.inner.revision = `${service.revision}|${this.app.store.revision.routes}`;
-    // The callers come last: their number changes without a user action.
-    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element, fold.inner.callers.element]);
+    // The figures come last: the number of their rows changes without a user action.
+    place(fold.body, [fold.inner.table.element, fold.inner.steps, fold.inner.history.element, fold.inner.breakdown.element, fold.inner.callers.element]);
     explain();
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);

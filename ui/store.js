@@ -54,6 +54,12 @@ class Service {
     return this.sorted;
   }
 
+  // Whether it should run, and has no instance that is alive.
+  isDown() {
+    const { present, alive, isUnlabelled } = this.summary();
+    return present > 0 && !alive && !isUnlabelled;
+  }
+
   // Counts by status, and the versions, ports, modes and hosts of the instances that are not gone.
   summary() {
     if (this.facts) return this.facts;
@@ -82,10 +88,10 @@ class Service {
 
 // Order of services: without an alive instance first, then with an unhealthy one. Draining an instance does not move
 // its service.
-function severity({ by, present, alive, isUnlabelled }) {
-  if (isUnlabelled) return 2;
-  if (present && !alive) return 0;
-  return by.Unhealthy || by[DOWN] ? 1 : 2;
+function severity(service) {
+  if (service.isDown()) return 0;
+  const { by, isUnlabelled } = service.summary();
+  return !isUnlabelled && (by.Unhealthy || by[DOWN]) ? 1 : 2;
 }
 
 export function compare(a, b) {
@@ -238,7 +244,7 @@ export class Store {
   sortedServices() {
     this.names ||= [...this.services.values()].sort((a, b) => compare(a.name.toLowerCase(), b.name.toLowerCase()) || compare(a.name, b.name));
     const groups = [[], [], []];
-    for (const service of this.names) groups[severity(service.summary())].push(service);
+    for (const service of this.names) groups[severity(service)].push(service);
     return groups.flat();
   }
 

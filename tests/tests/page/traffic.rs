@@ -1,10 +1,10 @@
 //! The traffic of the cluster in the list of services and on the map.
 
-use blackbox::{Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
+use blackbox::{AgentBuilder, Answer, GOSSIP_PORT, Key, PROXY_IP, Traffic};
 use serde_json::{Value, json};
 
 use super::{Site, appearance::assert_readable};
-use crate::cluster_fixtures::service;
+use crate::cluster_fixtures::{checked_service, service};
 
 /// Expression for the names in the list of services.
 const ORDER: &str = "all('#services .opener').map(name => name.textContent).join()";
@@ -36,7 +36,7 @@ fn list_and_map_show_the_calls_of_all_hosts() {
     site.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p50'))");
     site.until("/^[\\d.]+ m?s$/.test(text('#services [data-key=only-alpha] .p99'))");
     site.until_eq("text('#services [data-key=only-beta] .rate')", "0/s");
-    let no_calls = "No calls in the last 10 s.";
+    let no_calls = "No calls at service ports in the last 10 s.";
     site.until_eq("text('#services [data-key=shared] .callers p')", no_calls);
 
     // Services without calls have no share of errors: they come last in both directions.
@@ -88,6 +88,50 @@ fn list_and_map_show_the_calls_of_all_hosts() {
     browser.click("#map .windows [value='1h']");
     site.until("/last 1 h .* part of the window: alpha, gamma/.test(text('#map summary'))");
     site.assert_no_errors();
+}
+
+#[test]
+fn service_with_a_failing_version_needs_attention() {
+    let site = Site::start(3, |lab, host| {
+        let mut shop = checked_service("shop", 9600);
+        shop["Service"]["Image"] = ["shop:1.0", "shop:1.0", "shop:1.1"][host].into();
+        AgentBuilder::new(lab, host).services(&[shop, service("archive", 9601)])
+    });
+    site.open("#overview?window=10s");
+    site.until("text('#overview .well').includes('All instances are alive')");
+    let _client = Traffic::start(site.lab.host(1), (PROXY_IP, 9600).into(), 30);
+    site.responders[2].set("/", Answer::status(500));
+    site.until("/shop.*% of its calls failed in the last 10 s, at gamma/.test(text('[aria-label=\"Needs attention\"]'))");
+    site.until(
+        "Math.abs(parseFloat(text('[aria-label=\"Traffic of the cluster\"] .big')) - 30) < 4",
+    );
+
+    enter(&site, "[aria-label='Needs attention'] a");
+    let rows = "all('[data-key=shop] .breakdown tbody tr')
+        .map(row => [row.cells[0].textContent, row.cells[1].textContent.split(' ')[0], Boolean(row.querySelector('.unhealthy'))].join(' '))";
+    let expected = [
+        "1.0 all false",
+        "1.0 alpha false",
+        "1.0 beta false",
+        "1.1 all true",
+        "1.1 gamma true",
+    ];
+    site.until_eq(rows, expected);
+    assert_readable(&site, || {});
+    site.eval("location.hash = '#services?window=10s'");
+    site.until_eq(ORDER, "shop,archive");
+    site.until_eq(
+        "all('#services .calls-fail').map(mark => !mark.hidden)",
+        [true, false],
+    );
+    site.eval("location.hash = '#map?window=10s'");
+    site.until_eq("text('.node.failing .facts')", "calls fail");
+
+    // Without figures, the overview does not say that all is well.
+    site.eval("location.hash = '#overview'");
+    site.browser.block(&["*/v2/traffic*"]);
+    site.until("text('[aria-label=\"Needs attention\"]').includes('failing calls may be unseen')");
+    site.until_eq("text('[aria-label=\"Traffic of the cluster\"] .big')", "–");
 }
 
 #[test]
@@ -147,7 +191,7 @@ const SCRIPTED: &str = "
 fn unusual_and_large_traffic_is_drawn_in_place() {
     let site = Site::single(&[service("a", 9600), service("b", 9601)]);
     let browser = &site.browser;
-    site.open("");
+    site.open("#hosts");
     browser.run(SCRIPTED, &[]);
     let set_calls = |calls: Value| browser.run("window.calls = arguments[0]", &[calls]);
     let calls = |to_a: u32, to_b: u32| {

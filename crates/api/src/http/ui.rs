@@ -122,6 +122,7 @@ files! {
     "first.js" SCRIPT,
     "main.js" SCRIPT,
     "address.js" SCRIPT,
+    "breakdown.js" SCRIPT,
     "calls.js" SCRIPT,
     "changes.js" SCRIPT,
     "charts.js" SCRIPT,
