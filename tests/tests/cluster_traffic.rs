@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, io::Read as _, time::Duration};
 
 use blackbox::{
-    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Shop, Timing, caller::SLOW_FACTOR,
-    eventually, haproxy_target, protocols::Protocol, sidecar,
+    Agent, AgentBuilder, GOSSIP_PORT, Lab, Line, PROXY_IP, Responder, Shop, Timing,
+    caller::SLOW_FACTOR, eventually, haproxy_target, protocols::Protocol, sidecar,
 };
 use serde_json::{Value, json};
 
 use crate::{
-    check::{ensure, equals},
-    cluster_fixtures::{assert_contains, document, go_sidecar, items, run, stop},
+    check::{ensure, equals, serves, wait},
+    cluster_fixtures::{PORT, assert_contains, document, go_sidecar, items, run, service, stop},
 };
 
 const PROGRAMS: [&str; 2] = [
@@ -136,7 +136,7 @@ fn lists_idle_callers_and_hosts_without_figures() {
     host.output(&["nft", &rule]);
     let explanation = run(&server.host, "explain db").stdout;
     let notes = [
-        "db: no calls at its ServicePorts in the last hour",
+        "db: calls are unknown on 2 of 3 hosts; the others had none in the last",
         "client: no figures: no answer in time",
         "go: no figures: its agent does not count traffic",
     ];
@@ -163,4 +163,37 @@ fn top_follows_keys_and_restores_the_terminal() {
     let (before, after) = output.split_once("\u{1b}[?1049l").expect(&output);
     let modes = before.lines().next().expect("the modes");
     assert_eq!(Vec::from_iter(after.lines()), ["exit 0", modes]);
+}
+
+#[test]
+fn top_scrolls_in_a_terminal_of_80_by_24() {
+    let lab = Lab::new(&["alone"]);
+    let _responders = Responder::on_each(&lab, PORT);
+    let ports = 9600..9640;
+    let services = ports
+        .clone()
+        .map(|port| service(&format!("web-{port}"), port));
+    let agent = AgentBuilder::new(&lab, 0);
+    let _agent = agent.services(&Vec::from_iter(services)).start();
+    for port in ports {
+        wait("the service answers", || serves(lab.host(0), port, "alone"));
+    }
+    let screen = lab.dir().join("screen");
+    let session = format!(
+        "stty cols 80 rows 24; {} top --window 1h --sort service",
+        sidecar().display()
+    );
+    let typing = format!(
+        "shows() {{ timeout 60 sh -c \"until grep -qs '$1' {screen}; do sleep 0.1; done\"; }}
+        {{ shows 'rows 1 to .* of 40'; printf '\\033[B'; shows 'rows 2 to'; printf G; shows 'to 40 of 40'; printf q; }} |
+            TERM=xterm script -qfc '{session}' {screen}",
+        screen = screen.display()
+    );
+    let output = lab.host(0).output(&["sh", "-c", &typing]);
+    let drawings = Vec::from_iter(output.split("\u{1b}[H").skip(1));
+    let (first, last) = (drawings[0], drawings[drawings.len() - 1]);
+    assert_contains(first, &["SERVICE", "web-9600", "rows 1 to"]);
+    assert_contains(last, &["SERVICE", "web-9639", "to 40 of 40"]);
+    assert!(!last.contains("web-9600"), "{last}");
+    assert_eq!(first.matches('\n').count(), 23, "{first}");
 }

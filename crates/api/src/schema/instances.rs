@@ -77,6 +77,13 @@ pub struct ServiceSummary {
     pub mode: String,
 }
 
+impl ServiceSummary {
+    /// Whether it has instances that are not removed, and none of them is alive.
+    pub fn is_down(&self) -> bool {
+        self.instances.alive == 0 && !self.instances.are_removed() && !self.service_ports.is_empty()
+    }
+}
+
 /// Instances, sorted by host and ID.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Instances<I = Instance> {

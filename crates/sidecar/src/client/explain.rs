@@ -8,15 +8,16 @@ use api::{
 };
 use clap::Args;
 use net::{percent_encoded, resolver::Resolver};
+use problem::{Finding, Problem, shell_word};
 
 use super::{
     Exit, Failure,
     address::Connection,
     api::Agent,
-    finding,
+    callers, finding,
     output::{Colour, Output},
     settings::Settings,
-    text::printable,
+    text::{printable, printable_message},
     traffic,
 };
 use crate::config::{AgentFlags, environment};
@@ -56,17 +57,13 @@ pub(super) async fn run(
     let agent = Agent::of(&options.connection)?;
     let explanation = fetch(&agent, &options.subject, flags).await?;
     let service = explanation.service.as_deref();
-    let calls = async || {
-        traffic::fetch(&agent, "1h", Some(service?))
-            .await
-            .ok()?
-            .read()
-            .ok()
-    };
     if options.json {
-        let (explanation, traffic) = (&explanation, calls().await);
+        let traffic = match service {
+            Some(service) => traffic::summary(&agent, "1h", Some(service)).await.ok(),
+            None => None,
+        };
         output.json(&encode(&WithTraffic {
-            explanation,
+            explanation: &explanation,
             traffic,
         }))?;
     } else {
@@ -76,8 +73,9 @@ pub(super) async fn run(
         }
         output.lines(&lines)?;
         // Last, since a host that is down delays them.
-        if let Some((service, summary)) = service.zip(calls().await) {
-            output.lines(&traffic::callers(service, &summary, output.width))?;
+        if let Some(service) = service {
+            let lines = calls(&agent, service, output).await;
+            output.lines(&lines)?;
         }
     }
     Ok(if explanation.routed {
@@ -85,6 +83,35 @@ pub(super) async fn run(
     } else {
         Exit::No
     })
+}
+
+/// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
+async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
+    let summaries = tokio::try_join!(
+        traffic::summary(agent, traffic::RECENT, Some(service)),
+        traffic::summary(agent, "1h", Some(service)),
+    );
+    let (recent, hour) = match summaries {
+        Ok(summaries) => summaries,
+        Err(failure) => {
+            let text = format!("{service}: its callers are unknown: {failure}");
+            return vec![printable_message(&text)];
+        }
+    };
+    let mut lines = Vec::new();
+    for figures in recent.services.iter().filter(|figures| figures.failing) {
+        let problem = Problem::failed("calls", traffic::failed_calls(figures))
+            .fix("read the logs of its instances, and see what has changed")
+            .run(format!("sidecar history {}", shell_word(service)));
+        lines.push(format!(
+            "{}: failing in the last minute",
+            printable(service)
+        ));
+        let step = finding::line(&Finding::from(problem), output);
+        lines.push(format!("  {step}"));
+    }
+    lines.extend(callers::lines(service, &hour, output.width));
+    lines
 }
 
 /// Returns whether a firewall may drop the packets of this host's containers.

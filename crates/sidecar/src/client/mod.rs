@@ -5,7 +5,9 @@
 
 mod address;
 mod api;
+mod callers;
 mod completions;
+mod coverage;
 mod doctor;
 mod drain;
 mod events;
@@ -15,6 +17,7 @@ mod finding;
 mod history;
 mod join_token;
 mod key_proof;
+mod keyboard;
 mod members;
 mod output;
 mod preview;
@@ -28,6 +31,7 @@ mod table;
 mod text;
 mod top;
 mod traffic;
+mod viewport;
 mod wait;
 mod watch;
 mod wrap;

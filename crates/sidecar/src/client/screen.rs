@@ -10,7 +10,13 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{Failure, output::Output, wrap::wrapped};
+use super::{
+    Failure,
+    keyboard::{Key, Keyboard},
+    output::Output,
+    viewport::{Frame, Viewport},
+    wrap::wrapped,
+};
 
 /// Switches to the alternate screen without a cursor, and back.
 const ENTER: &str = "\u{1b}[?1049h\u{1b}[?25l";
@@ -21,11 +27,22 @@ const CLEAR_BELOW: &str = "\u{1b}[J";
 /// Height of a terminal that reports none.
 const DEFAULT_HEIGHT: usize = 24;
 
+/// Reason to end a wait for the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Input {
+    Letter(u8),
+    /// The user has scrolled, or changed the size.
+    Redraw,
+    /// A signal, or the end of the input.
+    End,
+}
+
 /// Dropping it restores the terminal.
 #[derive(Debug)]
 pub(super) struct Screen {
     modes: Termios,
-    keys_rx: mpsc::Receiver<u8>,
+    keys_rx: mpsc::Receiver<Key>,
+    viewport: Viewport,
     interrupt: Signal,
     terminate: Signal,
     resize: Signal,
@@ -41,6 +58,7 @@ impl Screen {
         let screen = Self {
             modes: tcgetattr(io::stdin()).ok()?,
             keys_rx,
+            viewport: Viewport::default(),
             interrupt: signal(SignalKind::interrupt()).ok()?,
             terminate: signal(SignalKind::terminate()).ok()?,
             resize: signal(SignalKind::window_change()).ok()?,
@@ -54,34 +72,55 @@ impl Screen {
         Output::stdout().write(ENTER).ok()?;
         // Not a blocking task: the runtime would wait for one more key at its end.
         std::thread::spawn(move || {
-            let mut keys = io::stdin().lock().bytes().map_while(Result::ok);
+            let mut keyboard = Keyboard::default();
+            let bytes = io::stdin().lock().bytes().map_while(Result::ok);
+            let mut keys = bytes.filter_map(|byte| keyboard.take(byte));
             keys.try_for_each(|key| keys_tx.blocking_send(key))
         });
         Some(screen)
     }
 
-    /// Shows as many of the printable lines for the current width as fit.
-    pub(super) fn draw(&self, lines: impl FnOnce(usize) -> Vec<String>) -> Result<(), Failure> {
+    /// Shows the frame for the current width, from the row to which the user has scrolled. Its lines must be printable.
+    pub(super) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Failure> {
         let mut output = Output::stdout();
+        let width = output.width;
         let height = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
         let height = Some(height).filter(|height| *height > 0);
-        let lines = lines(output.width).into_iter();
-        let text = String::from_iter(lines.map(|line| wrapped(&line, output.width) + "\n"));
         // The cursor rests in the last line.
-        let lines = text.lines().take(height.unwrap_or(DEFAULT_HEIGHT) - 1);
+        let height = height.unwrap_or(DEFAULT_HEIGHT) - 1;
+        let Frame { head, rows } = frame(width);
+        let frame = Frame {
+            head: broken(&head, width),
+            rows: rows.iter().map(|row| broken(row, width)).collect(),
+        };
+        let lines = self.viewport.lines(frame, height).into_iter().take(height);
         let text = String::from_iter(lines.map(|line| format!("{CLEAR_LINE}{line}\n")));
         output.write(&format!("{HOME}{text}{CLEAR_BELOW}"))
     }
 
-    /// Waits for a key. Returns 0 after a change of the size, and `None` if the command has to end. Cancel safe.
-    pub(super) async fn key(&mut self) -> Option<u8> {
-        tokio::select! {
+    /// Waits for the user. Cancel safe.
+    pub(super) async fn input(&mut self) -> Input {
+        let key = tokio::select! {
             key = self.keys_rx.recv() => key,
-            _ = self.resize.recv() => Some(0),
+            _ = self.resize.recv() => return Input::Redraw,
             _ = self.interrupt.recv() => None,
             _ = self.terminate.recv() => None,
+        };
+        match key {
+            None => Input::End,
+            Some(Key::Letter(letter)) => Input::Letter(letter),
+            Some(Key::Scroll(scroll)) => {
+                self.viewport.scroll(scroll);
+                Input::Redraw
+            }
         }
     }
+}
+
+/// Breaks items into the lines of a terminal.
+fn broken(items: &[String], width: usize) -> Vec<String> {
+    let text = String::from_iter(items.iter().map(|item| wrapped(item, width) + "\n"));
+    text.lines().map(str::to_owned).collect()
 }
 
 impl Drop for Screen {

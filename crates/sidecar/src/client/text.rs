@@ -8,6 +8,8 @@ use net::invisible::is_format;
 const CHARS_MAX: usize = 400;
 /// The same for a message with cause and remedy, or for a command.
 const MESSAGE_CHARS_MAX: usize = 4000;
+/// Maximum number of names in a sentence.
+const NAMED_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such as `\u{1b}`. The
 /// result is on one line and of bounded length.
@@ -54,6 +56,26 @@ pub(super) fn printable_json(document: &str) -> String {
         }
     }
     escaped
+}
+
+/// Lists the first few names, made printable, and the number of the others.
+pub(super) fn some_of(names: &[String]) -> String {
+    let first = names.iter().take(NAMED_MAX).map(|name| printable(name));
+    let first = Vec::from_iter(first).join(", ");
+    match names.len().saturating_sub(NAMED_MAX) {
+        0 => first,
+        others => format!("{first} and {others} more"),
+    }
+}
+
+/// Formats a number with two or more significant digits.
+pub(super) fn figure(value: f64) -> String {
+    match value {
+        0.0 | 10.0.. => format!("{value:.0}"),
+        1.0.. => format!("{value:.1}"),
+        0.01.. => format!("{value:.2}"),
+        _ => "<0.01".to_owned(),
+    }
 }
 
 /// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.

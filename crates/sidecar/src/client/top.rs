@@ -1,9 +1,9 @@
 //! `sidecar top`: rate, errors and latency of each service over all hosts, live on a terminal.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::WINDOWS;
-use api::schema::{ServiceTraffic, TrafficSummary, Unit};
+use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use tokio::time::{Instant, sleep_until};
 
@@ -11,11 +11,13 @@ use super::{
     Exit, Failure,
     address::Connection,
     api::Agent,
+    coverage::{self, Figures},
     output::{Output, tell},
-    screen::Screen,
+    screen::{Input, Screen},
     table::Table,
-    text::printable_message,
-    traffic::{fetch, notes},
+    text::{figure, printable, printable_message, some_of},
+    traffic::{self, percent},
+    viewport::Frame,
 };
 
 /// Pause after a failed request, and the shortest one after a summary.
@@ -48,58 +50,83 @@ enum Column {
     Open,
 }
 
+/// All that the command shows.
+#[derive(Debug)]
+struct Sample {
+    summary: TrafficSummary,
+    /// Services without a healthy instance. Their ports may be closed, so that their clients are not counted.
+    down: Vec<String>,
+}
+
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let document = fetch(&agent, &options.window, None).await?;
-    let summary: TrafficSummary = document.read()?;
     if options.json {
+        let document = traffic::fetch(&agent, &options.window, None).await?;
+        document.read::<TrafficSummary>()?;
         output.json(&document.text)?;
-    } else if let Some(screen) = Screen::open() {
-        follow(&agent, options, summary, screen).await?;
+        return Ok(Exit::Ok);
+    }
+    let first = sample(&agent, &options.window).await?;
+    if let Some(screen) = Screen::open() {
+        follow(&agent, options, first, screen).await?;
     } else {
-        output.table(&table(&summary, options.sort))?;
-        notes(&summary, true).iter().for_each(|note| tell(note));
+        output.table(&table(&first.summary, options.sort))?;
+        notes(&first).iter().for_each(|note| tell(note));
     }
     Ok(Exit::Ok)
 }
 
-/// Shows each new summary until the user quits. While the agent is away, shows the reason in place of old figures.
+async fn sample(agent: &Agent, window: &str) -> Result<Sample, Failure> {
+    let summary = traffic::summary(agent, window, None).await?;
+    let Services { services, .. } = agent.read("/api/v2/services").await?;
+    let down = services.into_iter().filter(|service| service.is_down());
+    let down = down.map(|service| service.name).collect();
+    Ok(Sample { summary, down })
+}
+
+async fn sample_at(agent: &Agent, window: &str, at: Instant) -> Result<Sample, Failure> {
+    sleep_until(at).await;
+    sample(agent, window).await
+}
+
+/// Returns the time at which the agent has new figures.
+fn due(latest: &Result<Sample, Failure>) -> Instant {
+    let millis = latest
+        .as_ref()
+        .map_or(0, |sample| sample.summary.refresh_ms);
+    Instant::now() + RETRY.max(Duration::from_millis(millis))
+}
+
+/// Shows each new sample until the user quits. While the agent is away, shows the reason in place of old figures.
 async fn follow(
     agent: &Agent,
     options: &Options,
-    first: TrafficSummary,
+    first: Sample,
     mut screen: Screen,
 ) -> Result<(), Failure> {
-    let request = |window, at| {
-        Box::pin(async move {
-            sleep_until(at).await;
-            fetch(agent, window, None).await?.read::<TrafficSummary>()
-        })
-    };
-    let due = |summary: &Result<TrafficSummary, Failure>| {
-        let millis = summary.as_ref().map_or(0, |summary| summary.refresh_ms);
-        Instant::now() + RETRY.max(Duration::from_millis(millis))
-    };
-    let (mut window, mut sort, mut summary) = (&*options.window, options.sort, Ok(first));
-    let mut next = request(window, due(&summary));
+    let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
+    let mut next = Box::pin(sample_at(agent, window, due(&latest)));
     loop {
-        screen.draw(|width| match &summary {
-            Ok(summary) => frame(summary, sort, width),
-            Err(failure) => vec![printable_message(&format!("{failure}; trying again"))],
+        screen.draw(|width| match &latest {
+            Ok(sample) => frame(sample, sort, width),
+            Err(failure) => Frame {
+                head: vec![printable_message(&format!("{failure}; trying again"))],
+                rows: Vec::new(),
+            },
         })?;
         tokio::select! {
             received = &mut next => {
-                next = request(window, due(&received));
-                summary = received;
+                latest = received;
+                next = Box::pin(sample_at(agent, window, due(&latest)));
             }
-            key = screen.key() => match key {
-                None | Some(b'q') => return Ok(()),
-                Some(b's') => sort = after(Column::value_variants(), sort),
-                Some(b'w') => {
+            input = screen.input() => match input {
+                Input::End | Input::Letter(b'q') => return Ok(()),
+                Input::Letter(b's') => sort = after(Column::value_variants(), sort),
+                Input::Letter(b'w') => {
                     window = after(&WINDOWS.map(|(name, _)| name), window);
-                    next = request(window, Instant::now());
+                    next = Box::pin(sample_at(agent, window, Instant::now()));
                 }
-                Some(_) => {}
+                Input::Letter(_) | Input::Redraw => {}
             },
         }
     }
@@ -111,7 +138,8 @@ fn after<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
 }
 
-fn frame(summary: &TrafficSummary, sort: Column, width: usize) -> Vec<String> {
+fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
+    let summary = &sample.summary;
     let mut windows = WINDOWS.iter();
     let window = windows.find(|(_, seconds)| *seconds == summary.window_seconds);
     let hosts = summary.hosts.iter();
@@ -122,17 +150,42 @@ fn frame(summary: &TrafficSummary, sort: Column, width: usize) -> Vec<String> {
         summary.hosts.len(),
         format!("{sort:?}").to_lowercase(),
     );
-    let rows = match summary.services.is_empty() {
-        true => vec!["no calls at any ServicePort".to_owned()],
-        false => table(summary, sort).lines(width),
-    };
-    let lines = [
-        vec![heading],
-        notes(summary, true),
-        vec![String::new()],
-        rows,
-    ];
-    lines.concat()
+    let mut head = [vec![heading], notes(sample), vec![String::new()]].concat();
+    if summary.services.is_empty() {
+        head.push(coverage::no_calls(summary));
+        let rows = Vec::new();
+        return Frame { head, rows };
+    }
+    let mut rows = table(summary, sort).lines_by_row(width);
+    head.extend(rows.remove(0));
+    Frame { head, rows }
+}
+
+/// Names the services in trouble, whose rows may be out of sight, and then all that the figures lack.
+fn notes(Sample { summary, down }: &Sample) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !down.is_empty() {
+        notes.push(format!("down: {}", some_of(down)));
+    }
+    let (mut failing, mut names_by_gap) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for service in &summary.services {
+        let name = &service.name;
+        if service.failing {
+            failing.push(format!("{name} ({})", percent(service.error_share)));
+        }
+        for gap in &service.unseen_errors {
+            names_by_gap.entry(gap).or_default().push(name.clone());
+        }
+    }
+    if !failing.is_empty() {
+        notes.push(format!("failing calls: {}", some_of(&failing)));
+    }
+    notes.extend(coverage::gaps(summary, Figures::Latency));
+    for (gap, names) in names_by_gap {
+        let (names, gap) = (some_of(&names), printable(gap));
+        notes.push(format!("* {names}: errors do not include {gap}"));
+    }
+    notes
 }
 
 fn table(summary: &TrafficSummary, sort: Column) -> Table {
@@ -156,10 +209,14 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
             Unit::Connections => " conn/s",
         };
         let cell = |value: Option<f64>, unit| value.map(|value| figure(value) + unit);
+        let mut errors = percent(service.error_share);
+        if !errors.is_empty() && !service.unseen_errors.is_empty() {
+            errors.push('*');
+        }
         let cells = [
             Some(service.name.clone()),
             cell(Some(service.per_second), rate),
-            cell(service.error_share.map(|share| share * 100.0), " %"),
+            Some(errors),
             cell(service.p50_ms, " ms"),
             cell(service.p99_ms, " ms"),
             Some(service.open.to_string()),
@@ -168,16 +225,6 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
         table.row(cells.map(Option::unwrap_or_default));
     }
     table
-}
-
-/// Formats a number with two or more significant digits.
-fn figure(value: f64) -> String {
-    match value {
-        0.0 | 10.0.. => format!("{value:.0}"),
-        1.0.. => format!("{value:.1}"),
-        0.01.. => format!("{value:.2}"),
-        _ => "<0.01".to_owned(),
-    }
 }
 
 /// Draws one bar for each two rates. Only a rate of zero has the lowest bar.
@@ -198,23 +245,29 @@ mod tests {
     fn frame_sorts_by_a_column_with_unknown_values_last() {
         let summary = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
             "hosts":[{"name":"a","seconds":60,"lacks_latency":true},{"name":"b","missing":"no answer in time"}],
-            "services":[{"name":"db","per_second":0.004,"error_share":0,"open":8,"curve":[0,0,0,0]},
-                {"name":"shop","unit":"requests","per_second":1234.5,"error_share":0.0125,"p50_ms":0.42,"p99_ms":9.1,
+            "services":[{"name":"db","per_second":0.004,"error_share":0,"open":8,"unseen_errors":["resets"],"curve":[0,0,0,0]},
+                {"name":"shop","unit":"requests","per_second":1234.5,"error_share":0.125,"failing":true,"p50_ms":0.42,"p99_ms":9.1,
                     "curve":[0,0,1,0,50,50,100,100]},
                 {"name":"web\u001b","unit":"requests","per_second":2,"p50_ms":12,"p99_ms":1004}]}"#;
         let summary: TrafficSummary = serde_json::from_str(summary).unwrap();
+        let down = vec!["mail".to_owned()];
+        let sample = Sample { summary, down };
+        let Frame { head, rows } = frame(&sample, Column::P99, 80);
         expect![[r#"
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit
-            a: latency is unknown
+            down: mail
+            failing calls: shop (12 %)
             b: no figures: no answer in time
+            a: latency is unknown
+            * db: errors do not include resets
 
             SERVICE    RATE          ERRORS  MEDIAN   P99      OPEN  10MIN
             web\u{1b}  2.0 req/s     -       12 ms    1004 ms  0     -
-            shop       1234 req/s    1.2 %   0.42 ms  9.1 ms   0     ▁▂▅█
-            db         <0.01 conn/s  0 %     -        -        8     ▁▁"#]]
-        .assert_eq(&frame(&summary, Column::P99, 80).join("\n"));
+            shop       1234 req/s    12 %    0.42 ms  9.1 ms   0     ▁▂▅█
+            db         <0.01 conn/s  0 %*    -        -        8     ▁▁"#]]
+        .assert_eq(&[head, rows.concat()].concat().join("\n"));
         let columns = Column::value_variants().iter();
-        let first = |sort: &Column| table(&summary, *sort).lines(80)[1][..2].to_owned();
+        let first = |sort: &Column| table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
         let expected = ["db", "sh", "sh", "we", "we", "db"];
         assert_eq!(Vec::from_iter(columns.map(first)), expected);
     }

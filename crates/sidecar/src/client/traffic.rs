@@ -1,23 +1,32 @@
-//! Traffic of the cluster as text, for `top` and `explain`.
+//! Requests for the traffic of the cluster, and the words for calls that fail.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use api::{
-    durations::span,
-    schema::{CallerKind, TrafficHost, TrafficSummary, Unit},
-};
+use api::schema::{ServiceTraffic, TrafficSummary};
+use tokio::time::timeout;
 
 use super::{
-    Failure,
+    Exit, Failure,
     api::{Agent, Document, with_query},
-    table::Table,
-    text::printable,
+    coverage::{self, Figures},
+    text::{figure, some_of},
 };
 
 /// Extra time for the agent, which waits for hosts that do not answer.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Maximum number of hosts that a note names.
-const NAMED_MAX: usize = 5;
+/// Time for which a command waits whose subject is not traffic. The agent waits longer for a silent host, and lists of
+/// hosts and services are needed most when there is one.
+const GLANCE: Duration = Duration::from_secs(1);
+/// Window in which failing calls are a present fault.
+pub(super) const RECENT: &str = "1m";
+
+/// Services whose calls fail now.
+#[derive(Debug, Default)]
+pub(super) struct Failing {
+    pub(super) services: Vec<ServiceTraffic>,
+    /// Reasons why there may be more.
+    pub(super) gaps: Vec<String>,
+}
 
 pub(super) async fn fetch(
     agent: &Agent,
@@ -30,97 +39,56 @@ pub(super) async fn fetch(
     agent.get_later(&path, PATIENCE).await
 }
 
-/// Lists the callers of a service in the last hour.
-pub(super) fn callers(service: &str, summary: &TrafficSummary, width: usize) -> Vec<String> {
-    let (name, mut table) = (printable(service), None);
-    for service in summary.services.iter().filter(|row| row.name == service) {
-        let unit = match service.unit {
-            Unit::Requests => "REQUESTS",
-            Unit::Connections => "CONNECTIONS",
-        };
-        for caller in &service.callers {
-            let kind = match caller.kind {
-                CallerKind::Service => "service",
-                CallerKind::Host => "host",
-                CallerKind::Unknown => "any client of host",
-            };
-            let figures = [caller.total, caller.errors, caller.open].map(|count| count.to_string());
-            table
-                .get_or_insert_with(|| Table::new(["CALLER", unit, "ERRORS", "OPEN"]))
-                .row(
-                    [format!("{kind} {}", caller.name)]
-                        .into_iter()
-                        .chain(figures),
-                );
-        }
-    }
-    let heading = match table {
-        Some(_) => format!("{name}: callers in the last hour"),
-        None => format!("{name}: no calls at its ServicePorts in the last hour"),
-    };
-    let rows = table.map(|table| table.lines(width.saturating_sub(2)));
-    let details = rows.into_iter().flatten().chain(notes(summary, false));
-    let details = details.map(|line| format!("  {line}"));
-    [heading].into_iter().chain(details).collect()
+pub(super) async fn summary(
+    agent: &Agent,
+    window: &str,
+    service: Option<&str>,
+) -> Result<TrafficSummary, Failure> {
+    fetch(agent, window, service).await?.read()
 }
 
-/// Says what the figures lack: either about latency or about callers, and about hosts.
-pub(super) fn notes(summary: &TrafficSummary, shows_latency: bool) -> Vec<String> {
-    let is_partial = |host: &TrafficHost| {
-        host.missing.is_none() && host.seconds < summary.window_seconds as f64 * 0.75
-    };
-    let partial = summary.hosts.iter().filter(|host| is_partial(host));
-    let longest = partial.map(|host| host.seconds).fold(0.0, f64::max);
-    let longest = span(Duration::try_from_secs_f64(longest).unwrap_or_default());
-    let mut hosts_by_note = BTreeMap::<_, Vec<_>>::new();
-    for host in &summary.hosts {
-        let lacks = match shows_latency {
-            true => host.lacks_latency.then_some("latency is unknown"),
-            false => host.lacks_callers.then_some("callers are unknown"),
+impl Failing {
+    /// Asks the agent, but not for long.
+    pub(super) async fn glance(agent: &Agent) -> Self {
+        let reason = match timeout(GLANCE, summary(agent, RECENT, None)).await {
+            Ok(Ok(summary)) => return Self::of(summary),
+            // The agent is an older one, which does not count calls.
+            Ok(Err(failure)) if failure.exit == Exit::No => return Self::default(),
+            Ok(Err(failure)) => failure.to_string(),
+            Err(_) => "not all hosts have answered in time; `sidecar top` waits longer".to_owned(),
         };
-        let notes = [
-            (host.missing.as_deref()).map(|reason| format!("no figures: {reason}")),
-            (host.trouble.as_deref()).map(|reason| format!("figures are incomplete: {reason}")),
-            is_partial(host).then(|| format!("figures cover only the last {longest}")),
-            lacks.map(str::to_owned),
-        ];
-        for note in notes.into_iter().flatten() {
-            let hosts = hosts_by_note.entry(printable(&note)).or_default();
-            hosts.push(printable(&host.name));
+        Self {
+            services: Vec::new(),
+            gaps: vec![format!("failing calls are unknown: {reason}")],
         }
     }
-    let line = |(note, mut hosts): (String, Vec<String>)| {
-        let more = hosts.split_off(hosts.len().min(NAMED_MAX)).len();
-        let more = (more > 0).then(|| format!(" and {more} more"));
-        format!("{}{}: {note}", hosts.join(", "), more.unwrap_or_default())
-    };
-    hosts_by_note.into_iter().map(line).collect()
+
+    fn of(mut summary: TrafficSummary) -> Self {
+        let gaps = coverage::gaps(&summary, Figures::Neither);
+        summary.services.retain(|service| service.failing);
+        Self {
+            services: summary.services,
+            gaps: Vec::from_iter(gaps.iter().map(|gap| format!("calls of {gap}"))),
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use expect_test::expect;
-
-    use super::*;
-
-    #[test]
-    fn lists_callers_with_the_gaps_of_the_figures() {
-        let summary = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":3600,"refresh_ms":2000,"curve_step_seconds":20,
-            "hosts":[{"name":"a","seconds":3600,"lacks_callers":true},{"name":"b","seconds":250},
-                {"name":"c","missing":"no answer in time"},{"name":"d\u001b","missing":"no answer in time"}],
-            "services":[{"name":"db","callers":[{"kind":"unknown","name":"a","total":70,"errors":1},
-                {"kind":"service","name":"shop\u001b[2J","open":8}]}]}"#;
-        let summary: TrafficSummary = serde_json::from_str(summary).unwrap();
-        expect![[r#"
-            db: callers in the last hour
-              CALLER                 CONNECTIONS  ERRORS  OPEN
-              any client of host a   70           1       0
-              service shop\u{1b}[2J  0            0       8
-              a: callers are unknown
-              b: figures cover only the last 4 min
-              c, d\u{1b}: no figures: no answer in time"#]]
-        .assert_eq(&callers("db", &summary, 80).join("\n"));
-        let unused = &callers("web", &summary, 80)[0];
-        assert_eq!(unused, "web: no calls at its ServicePorts in the last hour");
+/// Describes the failing calls of a service, with the hosts of the failing instances if others work.
+pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
+    let mut text = format!("{} of calls fail", percent(service.error_share));
+    let mut hosts = Vec::new();
+    for instance in service.instances.iter().filter(|instance| instance.failing) {
+        if !hosts.contains(&instance.host) {
+            hosts.push(instance.host.clone());
+        }
     }
+    if !hosts.is_empty() && service.instances.iter().any(|instance| !instance.failing) {
+        text.push_str(&format!(", at {}", some_of(&hosts)));
+    }
+    text
+}
+
+/// Formats a share; an unknown one is empty.
+pub(super) fn percent(share: Option<f64>) -> String {
+    share.map_or_else(String::new, |share| format!("{} %", figure(share * 100.0)))
 }
