@@ -36,6 +36,7 @@ mod legacy;
 mod load;
 mod process;
 mod profile;
+mod prometheus;
 pub mod protocols;
 mod reader;
 mod recording;
@@ -73,6 +74,7 @@ pub use legacy::{
 pub use load::{under_load, under_load_of};
 pub use process::{Exit, Process};
 pub use profile::Profile;
+pub use prometheus::{Alert, Prometheus};
 pub use reader::Reader;
 pub use recording::Recording;
 pub use relay::Relay;
