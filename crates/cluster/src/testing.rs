@@ -89,6 +89,7 @@ pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Membe
         incarnation: 1,
         state: NodeState::Alive,
         versions: Versions::OURS,
+        silent_since: None,
     }
 }
 

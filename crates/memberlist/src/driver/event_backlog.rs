@@ -77,6 +77,7 @@ mod tests {
             incarnation,
             state: NodeState::Alive,
             versions: Versions::OURS,
+            silent_since: None,
         }
     }
 

@@ -323,6 +323,9 @@ impl Node {
             };
             let target = probe.target.clone();
             self.update_suspicion(&target, Suspicion::mark_running);
+            if outcome == TcpOutcome::Answered {
+                self.note_answer(self.clock, &target);
+            }
             if outcome == TcpOutcome::Answered && self.is_udp_closed(&target) {
                 // An ack by datagram would have arrived earlier.
                 self.probe_deadline(self.clock);
@@ -427,6 +430,18 @@ impl Node {
         self.reminded().find(is_tested).cloned()
     }
 
+    /// Only acks count as contact: they answer a ping by name, while other datagrams may come from a new owner of the address.
+    fn note_answer(&mut self, now: Instant, name: &str) {
+        let Some(entry) = self.table.find_mut(name) else {
+            return;
+        };
+        entry.last_answer = Some(now);
+        // The list of members has this time only for those that are not alive.
+        if entry.state != NodeState::Alive {
+            self.members_version += 1;
+        }
+    }
+
     fn count_probe_time(&mut self, probe: &Probe, now: Instant) {
         let took = now.saturating_duration_since(probe.started).as_micros();
         self.counters.probe_micros += u64::try_from(took).unwrap_or(u64::MAX);
@@ -470,6 +485,7 @@ impl Node {
         }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
+            self.note_answer(now, &probe.target);
             if !probe.send_failed {
                 self.awareness.apply(-1);
             }

@@ -53,6 +53,7 @@ impl SharedRow {
         MemberEntry {
             announcement: self.announcement.clone(),
             state_change: died.unwrap_or(now),
+            last_answer: None,
             suspicion: None,
             incarnation: self.incarnation,
             state: self.state,

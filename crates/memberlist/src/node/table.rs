@@ -31,6 +31,9 @@ pub struct Member {
     pub state: NodeState,
     /// Protocol versions that it supports and speaks.
     pub versions: Versions,
+    /// Time of its last answer to a probe of the local node, directly or through a relay. `None` if it has never answered
+    /// one, and while it is alive: a list of members does not change with each answer.
+    pub silent_since: Option<Instant>,
 }
 
 /// Latest accepted announcement of a node, without its incarnation. Go compares bytes, so they are
@@ -52,6 +55,8 @@ pub(super) struct MemberEntry {
     pub(super) announcement: Arc<Announcement>,
     /// Time of the last change of `state`. Changes of metadata and incarnation do not affect it.
     pub(super) state_change: Instant,
+    /// Time of its last answer to a probe of the local node.
+    pub(super) last_answer: Option<Instant>,
     pub(super) suspicion: Option<Box<Suspicion>>,
     pub(super) incarnation: u32,
     pub(super) state: NodeState,
@@ -80,6 +85,7 @@ impl MemberEntry {
     pub(super) fn new(alive: Alive, now: Instant) -> Self {
         Self {
             state_change: now,
+            last_answer: None,
             suspicion: None,
             incarnation: alive.incarnation,
             state: NodeState::Alive,
@@ -114,6 +120,7 @@ impl MemberEntry {
             incarnation: self.incarnation,
             state: self.state,
             versions: self.versions,
+            silent_since: self.last_answer.filter(|_| self.state != NodeState::Alive),
         }
     }
 
