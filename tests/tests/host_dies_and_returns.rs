@@ -9,7 +9,7 @@ use blackbox::{
 use rustix::process::Signal;
 
 use crate::{
-    check::{Check, SETTLED, ensure},
+    check::{Check, SETTLED, ensure, metric},
     cluster_fixtures::{PORT, checked_service, contains, document, service},
 };
 
@@ -102,6 +102,9 @@ fn partitioned_host_serves_itself_and_rejoins() {
     });
     lab.cable(1, true);
     await_whole(&agents, Duration::from_secs(45));
+    for agent in &agents {
+        assert_eq!(metric(agent, "sidecar_host_dead"), Ok(0.0));
+    }
 }
 
 /// A host that loses power sends neither responses to open requests nor any reply to new connections.

@@ -5,6 +5,7 @@ mod envoy;
 mod gossip;
 mod haproxy;
 mod kernel;
+mod outages;
 mod plane;
 mod process;
 pub mod statsd;
@@ -168,6 +169,7 @@ impl Metrics {
         text.help("Published snapshots of the catalog.")
             .counter("sidecar_catalog_snapshots_total")
             .value(snapshot.version);
+        outages::render(&snapshot, text);
     }
 
     fn steps(&self, text: &mut MetricsText) {

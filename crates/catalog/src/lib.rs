@@ -11,6 +11,7 @@
 #![warn(missing_docs)]
 
 mod claims;
+mod departed;
 mod digest;
 mod entry;
 mod host_digest;
@@ -18,6 +19,7 @@ pub mod json;
 mod load;
 mod local_host;
 mod locality;
+mod member_kind;
 mod port;
 mod recent;
 mod residence;
@@ -29,6 +31,7 @@ mod timestamp;
 mod tunnel;
 
 pub use claims::PortClaim;
+pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
 pub use digest::{
     BUCKETS, BUCKETS_BYTES, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash, decode_buckets,
     encode_buckets,
@@ -37,6 +40,7 @@ pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
 pub use locality::{Locality, LocalityPolicy};
+pub use member_kind::MemberKind;
 pub use port::{Access, Port, Protocol, Standing};
 pub use residence::{BridgePort, Namespace, PrivateContainer, Residence};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};

@@ -13,8 +13,8 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, Digest, Load, Locality, Service, Timestamp, TunnelHost, Upkeep, bucket_of,
-    entry::RecordEntry, host_digest::HostDigest, recent::RecentChange,
+    Buckets, DepartedHost, Digest, Load, Locality, Service, Timestamp, TunnelHost, Upkeep,
+    bucket_of, entry::RecordEntry, host_digest::HostDigest, recent::RecentChange,
 };
 
 /// The records of one host.
@@ -94,6 +94,8 @@ pub struct Snapshot {
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
     /// Gossip members not known to be dead, this host included, each with the rule that keeps its records valid.
     pub members: RedBlackTreeMapSync<Arc<str>, Upkeep>,
+    /// Former members, by name. None of them is in `members`.
+    pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
     /// Places of the members that have announced theirs.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
     /// Members that accept tunnels.
@@ -150,6 +152,7 @@ impl Snapshot {
             changes: 0,
             hosts: RedBlackTreeMapSync::new_sync(),
             members: RedBlackTreeMapSync::new_sync(),
+            departed: RedBlackTreeMapSync::new_sync(),
             localities: RedBlackTreeMapSync::new_sync(),
             tunnel_hosts: RedBlackTreeMapSync::new_sync(),
             topology: 0,
@@ -164,6 +167,26 @@ impl Snapshot {
     /// All instances of all hosts, ordered by host and ID, tombstones included.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.hosts.values().flat_map(|host| host.services())
+    }
+
+    /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been deleted, or have never
+    /// reached this agent. These are tombstones.
+    pub fn listed(&self) -> impl Iterator<Item = &Arc<Service>> {
+        let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);
+        let order = |left: &&Arc<Service>, right: &&Arc<Service>| {
+            (&left.hostname, &left.id).cmp(&(&right.hostname, &right.id))
+        };
+        let pairs = merge_join_by(self.services(), of_dead_hosts, order);
+        pairs.filter_map(|(recorded, of_dead_host)| recorded.or(of_dead_host))
+    }
+
+    /// Whether an instance of [`Snapshot::listed`] is a tombstone only because its host is dead.
+    pub fn is_down(&self, instance: &Service) -> bool {
+        if !instance.is_tombstone() {
+            return false;
+        }
+        let host = self.departed.get(&*instance.hostname);
+        host.is_some_and(|host| host.had(&instance.id))
     }
 
     /// All records in these buckets as their origins wrote them, ordered by host and ID, without those that readers

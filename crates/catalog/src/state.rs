@@ -11,6 +11,7 @@
 //! reported alive, because Go owners never gossip that they drain.
 
 mod deadlines;
+mod departures;
 mod host_update;
 mod limits;
 
@@ -263,6 +264,7 @@ impl State {
         }
         let name = self.shared_name(name);
         self.view.members.insert_mut(name.clone(), upkeep);
+        self.view.departed.remove_mut(&name);
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
         // Restarts all lifespans: no refresh could arrive while the host was away.

@@ -6,6 +6,8 @@ mod change_log;
 pub mod claims_file;
 pub mod clock;
 pub mod delegate;
+pub mod departures;
+pub mod departures_file;
 pub mod drains;
 pub mod drains_file;
 pub mod initial_sync;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{Locality, Timestamp, TunnelHost, Upkeep, json};
+pub use catalog::MemberKind as Kind;
+use catalog::{Locality, Timestamp, TunnelHost, json};
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
 /// Version of the replication protocol between agents: records are valid while their host is a
@@ -13,8 +14,8 @@ use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTE
 const GENERATION: u64 = 1;
 /// Marks the questions that a member answers, see [`super::query`]: from 1 those for history, keys and confirmations of
 /// routing, from 2 also those for traffic. From 3, the member also lets its claims of ServicePorts wait; a field for that
-/// would take room from the cluster's name.
-const QUERIES: &str = ",\"Queries\":3";
+/// would take room from the cluster's name. From 4, it answers questions for departed hosts.
+const QUERIES: &str = ",\"Queries\":4";
 /// Marks a member that tests on request whether it can connect to the requesting host; see
 /// [`super::reach`].
 const TESTS_REACH: &str = ",\"TestsReach\":1";
@@ -160,27 +161,6 @@ pub fn locality(meta: &[u8]) -> Option<Locality> {
     (is_known && is_valid).then_some(Locality { zone, region })
 }
 
-/// Program that a member runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// An agent of this implementation.
-    Ours,
-    /// Go Sidecar: it drops records that are not refreshed, and does not support digests.
-    Go,
-    /// Another program, for example Serf: it has no records and accepts none.
-    Foreign,
-}
-
-impl Kind {
-    /// Condition for the validity of this member's records.
-    pub fn upkeep(self) -> Upkeep {
-        match self {
-            Self::Ours => Upkeep::Membership,
-            Self::Go | Self::Foreign => Upkeep::Refresh,
-        }
-    }
-}
-
 /// Returns the program with this metadata. A JSON object without the generation of this agent, or
 /// no metadata, is Go Sidecar's.
 pub fn kind(meta: &[u8]) -> Kind {
@@ -220,6 +200,11 @@ pub fn counts_traffic(meta: &[u8]) -> bool {
 /// Whether a member with this metadata lets its claims of ServicePorts wait for their owners.
 pub fn lets_claims_wait(meta: &[u8]) -> bool {
     has_queries(meta, 3)
+}
+
+/// Whether a member with this metadata answers the questions of [`super::departures`].
+pub fn lists_departures(meta: &[u8]) -> bool {
+    has_queries(meta, 4)
 }
 
 fn has_queries(meta: &[u8], level: u64) -> bool {
@@ -282,7 +267,7 @@ mod tests {
         let ours = write("lab \"7\"", &Locality::default()).unwrap();
         assert_eq!(
             ours,
-            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":3,\"TestsReach\":1}"
+            "{\"ClusterName\":\"lab \\\"7\\\"\",\"State\":\"Running\",\"Generation\":1,\"Queries\":4,\"TestsReach\":1}"
         );
         assert!(supports_queries(ours.as_bytes()));
         assert!(tests_reach(ours.as_bytes()) && counts_traffic(ours.as_bytes()));

@@ -1,5 +1,5 @@
 //! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, or the gossip keys. All answers are JSON.
+//! history, the traffic, departed hosts, or the gossip keys. All answers are JSON.
 //!
 //! Confirmations of routes are no such questions: their answer comes later, see [`super::route_ack`].
 
@@ -33,6 +33,8 @@ pub enum Topic {
     History,
     /// Calls of the last hour. The question travels like one for the history, and has another key.
     Traffic,
+    /// Hosts that have died or left. The question travels like one for the traffic.
+    Departures,
     /// Gossip keys. Question and answer are always encrypted, see [`Handle::ask_secret`].
     Keys,
 }
@@ -66,6 +68,7 @@ pub async fn ask<T: DeserializeOwned>(
         let is_supported = match question.topic {
             Topic::Reach => metadata::tests_reach(&member.meta),
             Topic::Traffic => metadata::counts_traffic(&member.meta),
+            Topic::Departures => metadata::lists_departures(&member.meta),
             Topic::History | Topic::Keys => metadata::supports_queries(&member.meta),
         };
         let result = match is_supported {
@@ -96,7 +99,9 @@ pub async fn ask_at<T: DeserializeOwned>(
         let message = match question.topic {
             Topic::Keys => return gossip.ask_secret(address, body).await,
             Topic::Reach => Message::Reach,
-            Topic::History | Topic::Traffic => Message::Query { question: body },
+            Topic::History | Topic::Traffic | Topic::Departures => {
+                Message::Query { question: body }
+            }
         };
         let (from, clock) = (question.from.to_owned(), now().wall);
         let message = message.encode(&MessageHeader { from, clock });
@@ -124,7 +129,7 @@ pub type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Passes the questions of other agents to the answerer of their topic.
 #[derive(Default)]
-pub struct QueryResponder([OnceLock<Answerer>; 4]);
+pub struct QueryResponder([OnceLock<Answerer>; 5]);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -151,7 +156,7 @@ impl QueryResponder {
                 report: self.answer(Topic::Reach, &head.from.into())?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
-                answer: [Topic::History, Topic::Traffic]
+                answer: [Topic::History, Topic::Traffic, Topic::Departures]
                     .into_iter()
                     .find_map(|topic| self.answer(topic, &question))?,
             },

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use catalog::{Change, LocalHost, Now};
+use catalog::{Change, DepartedHost, LocalHost, Now};
 use net::journal::SharedJournal;
 use routes::{RouteDeriver, View};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -40,6 +40,10 @@ pub enum Command {
     Farewell(oneshot::Sender<()>),
     /// Confirm, to show that the writer is alive.
     Answer(oneshot::Sender<()>),
+    /// Merge these departed hosts, and remove those that have expired.
+    MergeDeparted(Vec<DepartedHost>),
+    /// This host has moved to another cluster.
+    ClusterChanged,
 }
 
 /// A drain command for one instance of this host.
@@ -238,6 +242,8 @@ impl Registry {
                 // The caller may be stopping.
                 let _ = reply_tx.send(());
             }
+            Input::Command(Command::MergeDeparted(hosts)) => self.core.merge_departed(hosts, now),
+            Input::Command(Command::ClusterChanged) => self.core.cluster_changed(),
             Input::Tick => self.core.tick(now),
         }
         if let Some(timing) = timing {

@@ -18,6 +18,7 @@
 //! status and the age that the cluster knows, and its service keeps its ports. `start` has the exception for assigned ports.
 
 mod claims;
+mod departed;
 mod local;
 mod name_conflict;
 mod start;

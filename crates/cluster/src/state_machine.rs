@@ -20,7 +20,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Change, LocalHost, Now, PortClaim, Rejected, Service, Snapshot, Timestamp, Upkeep, json,
+    Change, DepartedHost, LocalHost, Now, PortClaim, Rejected, Service, Snapshot, Timestamp,
+    Upkeep, json,
 };
 use memberlist::{Event, Member, NodeState, Priority};
 use problem::{Problem, Reporter};
@@ -445,6 +446,18 @@ impl Core {
         self.apply_effects(now);
     }
 
+    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have expired.
+    pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
+        let now = self.time(own);
+        self.replica.merge_departed(hosts, now);
+        self.apply_effects(now);
+    }
+
+    /// Handles the move of this host to another cluster, whose members have nothing to do with the departed ones.
+    pub fn cluster_changed(&mut self) {
+        self.replica.clear_departed();
+    }
+
     /// Handles an event from gossip.
     pub fn gossip(&mut self, event: Event, own: Now) {
         let now = self.time(own);
@@ -496,7 +509,7 @@ impl Core {
                 self.sync_scheduler.left(&member.name);
                 self.clock.remove_peer(&member.name);
                 self.supporters.remove(&member.name);
-                self.replica.member_down(&member.name, now);
+                self.replica.member_departed(&member, now);
             }
             Event::Conflict {
                 name,

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
 use cluster::{
     metadata::{self, Kind},
     query::{self, Topic, UNSUPPORTED},
@@ -48,10 +49,10 @@ impl HostTraffic {
 }
 
 impl ClusterTraffic {
-    /// Asks all agents on behalf of this `host`.
-    pub async fn summary(&self, host: &str, question: Question) -> TrafficSummary {
-        let (hour, peers) = tokio::join!(self.own.hour(), self.ask(host, &question));
-        let host = host.to_owned();
+    /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are listed as missing.
+    pub async fn summary(&self, snapshot: &Snapshot, question: Question) -> TrafficSummary {
+        let (host, departed) = (snapshot.hostname.to_string(), snapshot.departed.clone());
+        let (hour, peers) = tokio::join!(self.own.hour(), self.ask(&host, &question));
         blocking(move || {
             let own = hour.report(&question);
             let answered = peers.iter().flat_map(|(_, answer)| answer);
@@ -61,8 +62,16 @@ impl ClusterTraffic {
             let refresh = refresh(peers.len(), own_bytes + bytes.sum::<usize>());
             let peers = peers.into_iter();
             let peers = peers.map(|(member, answer)| (member.name, read(answer)));
-            let answers = Vec::from_iter(peers.chain([(host, Ok(own))]));
-            let now = SystemTime::now().into();
+            let mut answers = Vec::from_iter(peers.chain([(host, Ok(own))]));
+            let now = Timestamp::from(SystemTime::now());
+            let window_start = now.minus(Duration::from_secs(question.window_seconds));
+            for host in departed.values() {
+                // It may have returned since the snapshot.
+                let is_listed = answers.iter().any(|(name, _)| *name == host.name);
+                if let Some(reason) = absence(host, window_start).filter(|_| !is_listed) {
+                    answers.push((host.name.clone(), Err(reason.to_owned())));
+                }
+            }
             TrafficSummary::of(now, question.window_seconds, refresh, &answers)
         })
         .await
@@ -84,6 +93,19 @@ impl ClusterTraffic {
         let topic = Topic::Traffic;
         let question = query::Question { from, topic, body };
         query::ask(gossip, members, question, ANSWER_TIMEOUT).await
+    }
+}
+
+/// Returns why the calls of a former member are missing; `None` if it cannot have made any in the window.
+fn absence(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
+    match host.departure {
+        _ if host.kind == Some(Kind::Foreign) => None,
+        // Its proxy may still serve clients, without an agent or behind a partition.
+        Departure::Dead => Some("it is dead"),
+        Departure::Left => {
+            let last_contact = host.last_heard.unwrap_or(host.since);
+            (last_contact >= window_start).then_some("it has left the cluster")
+        }
     }
 }
 
@@ -112,6 +134,34 @@ mod tests {
         assert_eq!(seconds(9, 60_000), 2.0);
         assert_eq!(seconds(100, 110_000), 4.0);
         assert_eq!(seconds(100, 1_000_000), 20.0);
+    }
+
+    #[test]
+    fn dead_hosts_are_missing_and_so_are_those_that_left_in_the_window() {
+        let time = |seconds| Timestamp::EPOCH.plus(Duration::from_secs(seconds));
+        for (departure, kind, at, expected) in [
+            (Departure::Dead, Kind::Ours, 10, Some("it is dead")),
+            (Departure::Dead, Kind::Go, 10, Some("it is dead")),
+            (Departure::Dead, Kind::Foreign, 110, None),
+            (
+                Departure::Left,
+                Kind::Ours,
+                110,
+                Some("it has left the cluster"),
+            ),
+            (Departure::Left, Kind::Ours, 10, None),
+        ] {
+            let host = DepartedHost {
+                name: "b".to_owned(),
+                address: ([10, 0, 0, 2], 7946).into(),
+                kind: Some(kind),
+                departure,
+                since: time(at),
+                last_heard: Some(time(at)),
+                instances: Vec::new(),
+            };
+            assert_eq!(absence(&host, time(100)), expected, "{host:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,6 +19,9 @@ age of a Go Sidecar's record | catalog/src/state.rs LIFESPAN
 the same while it drains | catalog/src/state.rs DRAINING_LIFESPAN
 age of a tombstone | catalog/src/state.rs TOMBSTONE_LIFESPAN
 tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
+age of a host's death or leave | catalog/src/departed.rs DEPARTED_LIFESPAN
+dead and left hosts | catalog/src/departed.rs DEPARTED_MAX
+instances of a dead host | catalog/src/departed.rs INSTANCES_MAX
 instances of one host | catalog/src/load.rs HOST_INSTANCES_MAX
 ports of all these instances | catalog/src/load.rs HOST_PORTS_MAX
 name, image or other text | catalog/src/service.rs TEXT_BYTES_MAX
@@ -78,6 +81,7 @@ simultaneous explanations | api/src/http/handlers.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX
 endpoints of the built-in proxy in `/metrics` | api/src/metrics/plane.rs ENDPOINTS_MAX
+services in `/metrics` | api/src/metrics/outages.rs SERVICES_MAX
 duration of a profile | api/src/http/profile.rs SECONDS_MAX
 events in the history | history/src/store.rs EVENTS_MAX
 hosts asked for their history | history/src/collect.rs HOSTS_MAX

@@ -133,6 +133,10 @@ fn in_a_row(times: u64) -> String {
 fn record(instance: &Instance, world: &World) -> Finding {
     let (id, hostname, status) = (&instance.id, &instance.hostname, &instance.status);
     let updated = age(&instance.updated, &world.overview.now);
+    if instance.down {
+        let down = Problem::failed("record", "it is down");
+        return down.because("its host is dead").into();
+    }
     let what = format!("its status is {status}, updated {updated} ago");
     let record = Problem::failed("record", what);
     let is_own = world.is_own(instance);
@@ -199,16 +203,29 @@ fn host(instance: &Instance, world: &World) -> Finding {
     };
     let address = host.address.as_deref().unwrap_or("an unknown address");
     let mut what = format!("{name} at {address} is {}", host.state);
-    if let Some(time) = host.last_updated.as_ref().filter(|_| !host.own) {
-        let ago = age(time, &world.overview.now);
-        what.push_str(&format!(", last heard {ago} ago"));
+    if host.state == "alive" {
+        return Finding::ok("host", what);
     }
-    Finding::from(examine(match &*host.state {
-        "alive" => return Finding::ok("host", what),
-        "suspect" => Problem::warning("host", what).because("it did not answer the last probes"),
-        _ => Problem::failed("host", what)
-            .because("it left the cluster, or did not answer within the suspicion timeout"),
-    }))
+    what.push_str(&match &host.last_heard {
+        Some(time) => format!(", last heard {} ago", age(time, &world.overview.now)),
+        None => ", its last contact is unknown".to_owned(),
+    });
+    Finding::from(match &*host.state {
+        "suspect" => {
+            examine(Problem::warning("host", what).because("it did not answer the last probes"))
+        }
+        "left" => examine(
+            Problem::failed("host", what)
+                .because("its agent was stopped, or an operator has forgotten the host"),
+        ),
+        _ => {
+            let forget = format!("sidecar members --forget {}", shell_word(name));
+            Problem::failed("host", what)
+                .because("its machine or agent has stopped, or the network to it is cut")
+                .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
+                .run(DOCTOR)
+        }
+    })
 }
 
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.

@@ -47,7 +47,7 @@ fn world() -> World {
             { "name": "db-01", "address": "10.0.0.2", "state": "alive",
               "last_updated": "2026-02-03T11:59:58Z" },
             { "name": "dead-01", "address": "10.0.0.3", "state": "dead",
-              "last_updated": "2026-02-03T11:50:00Z" },
+              "last_updated": "2026-01-01T00:00:00Z", "last_heard": "2026-02-03T11:50:00Z" },
         ])),
         routes: read(json!({
             "routes": [{
@@ -203,21 +203,39 @@ fn instances_on_other_hosts_are_explained() {
         orders-db dddd1111 at db-01: not routed on web-01
           ✓ check    its health check runs on db-01 → sidecar explain dddd1111 --addr 10.0.0.2:7777
           ✗ record   its status is Unhealthy, updated 60 s ago: its check at db-01 fails → sidecar explain dddd1111 --addr 10.0.0.2:7777
-          ✓ host     db-01 at 10.0.0.2 is alive, last heard 2 s ago
+          ✓ host     db-01 at 10.0.0.2 is alive
           ✓ ports    service port 10432 leads to 10.0.0.1:8300"#]]
 .assert_eq(&explained("orders-db", &world()));
     expect![[r#"
         queue ffff2222 at db-01: not routed on web-01
           ✓ check    its health check runs on db-01 → sidecar explain ffff2222 --addr 10.0.0.2:7777
           ✗ record   its status is Draining, updated 60 s ago: it was drained by a command → on db-01: sidecar undrain ffff2222
-          ✓ host     db-01 at 10.0.0.2 is alive, last heard 2 s ago
+          ✓ host     db-01 at 10.0.0.2 is alive
           ✓ ports    service port 10030 leads to 10.0.0.1:8300"#]]
 .assert_eq(&explained("queue", &world()));
     expect![[r#"
         mail ffff1111 at dead-01: not routed on web-01
           ✗ record   its status is Tombstone, updated 60 s ago: its host is dead
-          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: it left the cluster, or did not answer within the suspicion timeout → check that the machine is running; on dead-01: sidecar doctor"#]]
+          ✗ host     dead-01 at 10.0.0.3 is dead, last heard 10 min ago: its machine or agent has stopped, or the network to it is cut → if it is gone for good, run `sidecar members --forget dead-01`; otherwise check that the machine is running, and on dead-01: sidecar doctor"#]]
 .assert_eq(&explained("mail", &world()));
+}
+
+#[test]
+fn instance_of_a_dead_host_is_explained_beside_healthy_ones() {
+    let mut world = world();
+    world.hosts[2].last_heard = None;
+    world.instances.push(Instance {
+        down: true,
+        ..instance("ffff3333", "web", "dead-01", "Tombstone", 10080)
+    });
+    let text = explained("web", &world);
+    for part in [
+        "web aaaa1111",
+        "it is down: its host is dead",
+        "its last contact is unknown",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
 }
 
 #[test]

@@ -55,7 +55,12 @@ impl World {
     /// Returns the instances that a subject selects. Names take precedence over ports, and ports over prefixes of IDs.
     pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
-        let named = by_name(subject, &self.instances);
+        // Instances of dead hosts are tombstones, but unlike removed ones they are part of the answer.
+        let mut named = Vec::from_iter(self.instances.iter());
+        named.retain(|instance| instance.name == subject && !instance.is_removed());
+        if named.is_empty() {
+            named = by_name(subject, &self.instances);
+        }
         if is_id || (named.is_empty() && port_of(subject).is_none()) {
             return by_id(subject, &self.instances);
         }

@@ -105,7 +105,7 @@ impl CachedDocuments {
             DocumentKind::State => json::encode_state(snapshot),
             DocumentKind::ByName => json::encode_by_name(snapshot),
             DocumentKind::Summaries => summaries(snapshot),
-            DocumentKind::Instances => instances(snapshot, None, snapshot.services()),
+            DocumentKind::Instances => instances(snapshot, None, snapshot.listed()),
         })
     }
 
@@ -113,7 +113,7 @@ impl CachedDocuments {
     fn service(&self, name: &str) -> Option<&[Arc<Service>]> {
         let by_name = self.by_name.get_or_init(|| {
             let mut names: HashMap<String, Vec<Arc<Service>>> = HashMap::new();
-            for service in self.snapshot.services() {
+            for service in self.snapshot.listed() {
                 let name = service.name.clone();
                 names.entry(name).or_default().push(service.clone());
             }

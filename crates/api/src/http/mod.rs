@@ -22,6 +22,7 @@ mod commands;
 mod connection;
 mod documents;
 mod envoy_v1;
+mod forget;
 mod handlers;
 mod key_commands;
 mod limits;
@@ -100,6 +101,8 @@ pub struct Api {
     pub drain_tx: mpsc::Sender<cluster::registry::DrainRequest>,
     /// Destination of requests to ask all agents whether they route to instances.
     pub routing_tx: mpsc::Sender<cluster::registry::RoutingRequest>,
+    /// Destination of commands to forget a dead host; `None` without gossip.
+    pub departures: Option<cluster::departures::Departures>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
     /// Calls of all hosts.

@@ -34,6 +34,8 @@ pub(super) enum ApiEndpoint {
     Watch,
     /// Drains or undrains an instance of this host.
     Drain(DrainCommand),
+    /// Forgets a dead host, by name.
+    ForgetHost(String),
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
     /// A CORS preflight request.
@@ -117,6 +119,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         {
             drain(id, order, ApiVersion::V2)
         }
+        ["api", "v2", "hosts", name, "forget"] => post(ApiEndpoint::ForgetHost(decode(name)?)),
         ["api", "v2", "gossip-keys", "rotate"] => post(ApiEndpoint::ChangeKeys(KeyChange::Rotate)),
         ["api", "v2", "gossip-keys", "finish"] => post(ApiEndpoint::ChangeKeys(KeyChange::Finish)),
         ["api", "v2", "gossip-keys", "open"] => post(ApiEndpoint::ChangeKeys(KeyChange::Open)),

@@ -252,6 +252,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         },
         drain_tx,
         routing_tx,
+        departures: None,
         traffic: traffic::ClusterTraffic::default(),
         history: history::collect::ClusterHistory::default(),
         drains_written_rx: channel::channel(u64::MAX).1,

@@ -31,7 +31,7 @@ async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
     config.allow_from = vec!["127.0.0.1".parse().unwrap()];
     let (gossip, events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
     let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(View::empty("a", "default"))).1,
+        views_rx: watch::channel(Arc::new(View::of(outages::tests::cluster(&[])))).1,
         gossip,
         counters: Arc::default(),
         status,

@@ -27,10 +27,10 @@ pub struct Host {
     /// Whether it is the host of this agent.
     pub own: bool,
     /// `alive`: it answers probes, or other hosts announce its instances. `suspect`: it did not answer a probe. `dead`: it
-    /// has vanished without leaving. `left`: it has left the cluster.
+    /// has vanished without leaving. `left`: it has left the cluster, or was forgotten.
     #[schemars(extend("enum" = ["alive", "suspect", "dead", "left"]))]
     pub state: String,
-    #[schemars(extend("enum" = ["sidecar", "go-sidecar", "foreign"]))]
+    #[schemars(extend("enum" = ["sidecar", "go-sidecar", "foreign", "unknown"]))]
     pub kind: String,
     /// Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -38,12 +38,26 @@ pub struct Host {
     /// Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub region: String,
+    /// Time of the last contact with a host that is not alive. Null if it is unknown, and while the host is alive.
+    #[schemars(with = "Option<Timestamp>")]
+    pub last_heard: Option<String>,
     /// Latest timestamp of the host's records; null if it has none.
     #[schemars(with = "Option<Timestamp>")]
     pub last_updated: Option<String>,
     /// Latest change of the host's records; null if there was none.
     pub last_changed: Option<Timestamp>,
     pub instances: Counts,
+    /// IDs of the instances that a dead host had; otherwise missing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub down_instances: Vec<String>,
+}
+
+/// Result of the command to forget a dead host.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ForgottenHost {
+    pub name: String,
+    /// Agents that did not answer, or whose version lacks the command.
+    pub unconfirmed: Vec<String>,
 }
 
 impl Host {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Access, Service, Status, Timestamp};
+use catalog::{Access, Service, Snapshot, Status, Timestamp};
 use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,40 +16,76 @@ pub struct Counts {
     pub unknown: u64,
     pub draining: u64,
     pub tombstone: u64,
+    /// Those of `tombstone` that were not removed: their host is dead.
+    pub down: u64,
+}
+
+/// State of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceState {
+    /// It has a healthy instance.
+    #[default]
+    Up,
+    /// It has instances, perhaps on dead hosts, and none is healthy.
+    Down,
+    /// All its instances were stopped or removed.
+    Removed,
 }
 
 impl Counts {
     /// Headings of [`Counts::cells`].
-    pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
+    pub const HEADINGS: [&str; 6] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "DOWN", "GONE"];
 
-    /// Counts the instances.
-    pub(crate) fn of<'a>(services: impl Iterator<Item = &'a std::sync::Arc<Service>>) -> Self {
+    /// Counts instances of a snapshot.
+    pub(crate) fn of<'a>(
+        snapshot: &Snapshot,
+        instances: impl Iterator<Item = &'a std::sync::Arc<Service>>,
+    ) -> Self {
         let mut counts = Self::default();
-        for service in services {
-            *match service.status {
-                Status::Alive => &mut counts.alive,
-                Status::Unhealthy => &mut counts.unhealthy,
-                Status::Unknown => &mut counts.unknown,
-                Status::Draining => &mut counts.draining,
-                Status::Tombstone => &mut counts.tombstone,
-            } += 1;
+        for instance in instances {
+            counts.add(snapshot, instance);
         }
         counts
     }
 
-    /// Whether there were instances, and all of them are removed.
-    pub fn are_removed(self) -> bool {
-        self.tombstone > 0 && self.alive + self.unhealthy + self.unknown + self.draining == 0
+    /// Counts one more instance of a snapshot.
+    pub(crate) fn add(&mut self, snapshot: &Snapshot, instance: &Service) {
+        *match instance.status {
+            Status::Alive => &mut self.alive,
+            Status::Unhealthy => &mut self.unhealthy,
+            Status::Unknown => &mut self.unknown,
+            Status::Draining => &mut self.draining,
+            Status::Tombstone => &mut self.tombstone,
+        } += 1;
+        self.down += u64::from(snapshot.is_down(instance));
     }
 
-    /// Returns the numbers as cells of a table.
-    pub fn cells(self) -> [String; 5] {
+    /// Returns the state of a service with these instances.
+    pub fn state(self) -> ServiceState {
+        if self.alive > 0 {
+            ServiceState::Up
+        } else if self.unhealthy + self.unknown + self.draining + self.down > 0 {
+            ServiceState::Down
+        } else {
+            ServiceState::Removed
+        }
+    }
+
+    /// Whether there were instances, and all of them are removed.
+    pub fn are_removed(self) -> bool {
+        self.tombstone > 0 && self.state() == ServiceState::Removed
+    }
+
+    /// Returns the numbers as cells of a table, in which each instance counts once.
+    pub fn cells(self) -> [String; 6] {
         [
             self.alive,
             self.unhealthy,
             self.unknown,
             self.draining,
-            self.tombstone,
+            self.down,
+            self.tombstone.saturating_sub(self.down),
         ]
         .map(|count| count.to_string())
     }
@@ -69,9 +105,12 @@ pub struct Services {
 #[serde(default)]
 pub struct ServiceSummary {
     pub name: String,
+    pub state: ServiceState,
     pub instances: Counts,
-    /// Hosts with at least one instance that is not removed.
+    /// Hosts with at least one instance that is not a tombstone.
     pub hosts: usize,
+    /// Dead hosts that had instances of it.
+    pub dead_hosts: BTreeSet<String>,
     pub service_ports: BTreeSet<u16>,
     /// Mode of the service; instances with another one are not routed.
     pub mode: String,
@@ -109,6 +148,9 @@ pub struct Instance {
     pub hostname: String,
     #[schemars(with = "Status")]
     pub status: String,
+    /// True for a tombstone that was not removed: its host is dead. Otherwise missing, as it is in events.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub down: bool,
     #[schemars(with = "Timestamp")]
     pub created: String,
     /// Timestamp of the record, by the clock of its host.
@@ -161,6 +203,7 @@ impl From<&Service> for Instance {
             version: version.to_owned(),
             hostname: service.hostname.clone(),
             status: service.status.to_string(),
+            down: false,
             created: service.created.to_string(),
             updated: service.updated.to_string(),
             mode: mode_of(service),
@@ -177,6 +220,19 @@ pub(crate) fn mode_of(service: &Service) -> String {
 }
 
 impl Instance {
+    /// Converts an instance of a snapshot.
+    pub(crate) fn of(snapshot: &Snapshot, record: &Service) -> Self {
+        Self {
+            down: snapshot.is_down(record),
+            ..record.into()
+        }
+    }
+
+    /// Returns whether the instance was stopped or removed, unlike one of a dead host.
+    pub fn is_removed(&self) -> bool {
+        self.is_gone() && !self.down
+    }
+
     /// Returns whether the instance is gone and only its tombstone is left.
     pub fn is_gone(&self) -> bool {
         self.status == "Tombstone"

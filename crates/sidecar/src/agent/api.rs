@@ -123,6 +123,7 @@ impl Agent {
             },
             drain_tx: inputs.writer.drain_tx,
             routing_tx: inputs.writer.routing_tx,
+            departures: Some(inputs.writer.departures),
             history: inputs.history,
             traffic: inputs.traffic,
             drains_written_rx: inputs.writer.drains_written_rx,

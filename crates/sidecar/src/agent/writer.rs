@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use catalog::Change;
+use catalog::{Change, DepartedHost};
 use cluster::{
     claims_file::{self, StoredTenures},
+    departures::Departures,
+    departures_file,
     drains::Drain,
     drains_file::{self, Kept},
     known_members::KnownMembers,
+    query::Topic,
     registry::{self, Command, DrainRequest, Inputs, Outputs, Registry, RoutingRequest},
     replica::Replica,
     route_ack::RoutedState,
@@ -27,6 +30,7 @@ use crate::config::{Origin, variables::STATE_DIR};
 pub(super) struct StoredState {
     pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
+    departed: Vec<DepartedHost>,
     drains: Option<Vec<Drain>>,
     tenures: StoredTenures,
 }
@@ -47,6 +51,7 @@ pub(super) struct Writer {
     /// Receives the routes that the data plane has applied.
     pub(super) routed_tx: watch::Sender<RoutedState>,
     pub(super) counters: Arc<Counters>,
+    pub(super) departures: Departures,
 }
 
 impl Agent {
@@ -69,10 +74,12 @@ impl Agent {
             let drains = drains_file::load(&directory);
             let tenures = claims_file::load(&directory);
             members.load(&directory);
+            let departed = departures_file::load(&directory, &members, registry::now().wall);
             let containers = containers_file::load(&directory);
             let stored = StoredState {
                 directory,
                 members,
+                departed,
                 drains,
                 tenures,
             };
@@ -125,6 +132,13 @@ impl Agent {
         if stored.members.had_peers() {
             core.await_peers(registry::now());
         }
+        core.merge_departed(stored.departed.clone(), registry::now());
+        let departures = Departures {
+            gossip: gossip.handle.clone(),
+            views_rx: view_tx.subscribe(),
+            commands_tx: commands_tx.downgrade(),
+        };
+        self.start_departures(&departures, &gossip, stored);
         let outputs = Outputs {
             view_tx,
             changes,
@@ -152,6 +166,16 @@ impl Agent {
             drains_written_rx,
             routed_tx,
             counters,
+            departures,
         }
+    }
+
+    fn start_departures(&self, departures: &Departures, gossip: &Gossip, stored: &StoredState) {
+        let answering = departures.clone();
+        let answer = move |question: &_| answering.answer(question);
+        gossip.responder.start(Topic::Departures, Box::new(answer));
+        let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
+        self.tasks
+            .spawn(departures.clone().keep(directory, rand::random(), shutdown));
     }
 }

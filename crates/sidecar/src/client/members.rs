@@ -1,15 +1,24 @@
 //! `sidecar members`: hosts of the cluster as one agent sees them.
 
+use std::time::Duration;
+
 use clap::Args;
 
 use super::{
     Exit, Failure, address::Connection, api::Agent, output::Output, table::Table, text::age,
 };
-use api::schema::{Counts, Host, Hosts, Overview};
+use api::schema::{Counts, ForgottenHost, Host, Hosts, Overview};
+use net::percent_encoded;
+
+/// Additional time for the agent to reach all others.
+const FORGET_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
+    /// Make all agents forget this dead host and its instances.
+    #[arg(long, value_name = "HOST")]
+    forget: Option<String>,
     #[command(flatten)]
     connection: Connection,
     /// Print the API's JSON document.
@@ -19,6 +28,9 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
+    if let Some(host) = &options.forget {
+        return forget(&agent, host, options, output).await;
+    }
     let document = agent.get("/api/v2/hosts").await?;
     let hosts: Hosts = document.read()?;
     if options.json {
@@ -29,6 +41,44 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let overview: Overview = agent.read("/api/v2/overview").await?;
     output.table(&table(&hosts, &overview.now))?;
     Ok(Exit::Ok)
+}
+
+async fn forget(
+    agent: &Agent,
+    host: &str,
+    options: &Options,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
+    let document = agent.command(&path, FORGET_PATIENCE).await?;
+    let ForgottenHost { name, unconfirmed } = document.read()?;
+    if options.json {
+        output.json(&document.text)?;
+        return Ok(Exit::Ok);
+    }
+    let mut lines = vec![format!(
+        "{name} and its instances are forgotten; it is a member again if it returns"
+    )];
+    if !unconfirmed.is_empty() {
+        let hosts = unconfirmed.join(", ");
+        lines.push(format!(
+            "not confirmed by {hosts}: agents of this version learn it from the others"
+        ));
+    }
+    output.lines(&lines)?;
+    Ok(Exit::Ok)
+}
+
+/// Formats the time since the last contact with a host.
+fn heard(host: &Host, now: &str) -> String {
+    match &host.last_heard {
+        _ if host.own => "itself".to_owned(),
+        Some(time) => age(time, now),
+        // Only other hosts announce its instances.
+        None if host.state == "alive" && host.address.is_none() => "never".to_owned(),
+        None if host.state == "alive" => "now".to_owned(),
+        None => "unknown".to_owned(),
+    }
 }
 
 fn table(hosts: &Hosts, now: &str) -> Table {
@@ -43,11 +93,7 @@ fn table(hosts: &Hosts, now: &str) -> Table {
     headings.extend(has_places.then_some("PLACE"));
     let mut table = Table::new(headings.into_iter().chain(Counts::HEADINGS));
     for host in &hosts.hosts {
-        let heard = match (&host.last_updated, host.own) {
-            (_, true) => "itself".to_owned(),
-            (Some(time), false) => age(time, now),
-            (None, false) => "never".to_owned(),
-        };
+        let heard = heard(host, now);
         let address = host.address.clone().unwrap_or_default();
         let cells = [&host.name, &host.state, &host.kind, &address, &heard];
         let cells = cells
@@ -71,7 +117,10 @@ mod tests {
          "last_updated":"2026-02-03T12:00:00Z","last_changed":null,
          "instances":{"alive":2,"unhealthy":1,"unknown":0,"draining":0,"tombstone":3}},
         {"name":"old-01","address":"10.0.0.2","own":false,"state":"dead","kind":"go-sidecar",
-         "last_updated":"2026-02-03T11:59:30Z","instances":{"alive":0}},
+         "last_updated":"2026-01-01T00:00:00Z","last_heard":"2026-02-03T11:59:30Z",
+         "instances":{"tombstone":3,"down":2}},
+        {"name":"quiet-01","address":"10.0.0.3","own":false,"state":"alive","kind":"sidecar",
+         "last_updated":"2026-01-01T00:00:00Z"},
         {"name":"evil\u001b[2J","address":null,"own":false,"state":"suspect","kind":"foreign",
          "last_updated":null}]}"#;
     const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
@@ -85,15 +134,17 @@ mod tests {
         let (agent, _heads_rx) = scripted::agent(script).await;
         let mut options = Options {
             connection: scripted::connection(&agent),
+            forget: None,
             json: false,
         };
         let mut output = Output::kept();
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
-            HOST           STATE    KIND        ADDRESS   HEARD   ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE
-            web-01         alive    sidecar     10.0.0.1  itself  2      1          0        0         3
-            old-01         dead     go-sidecar  10.0.0.2  40 s    0      0          0        0         0
-            evil\u{1b}[2J  suspect  foreign     -         never   0      0          0        0         0
+            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE
+            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         0     3
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         2     1
+            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0
+            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     0
         "#]].assert_eq(&output.text());
         let mut output = Output::kept();
         options.json = true;

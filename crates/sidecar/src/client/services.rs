@@ -12,7 +12,9 @@ use super::{
     table::Table,
     text::age,
 };
-use api::schema::{Counts, Failures, Instance, Instances, Overview, Port, Services};
+use api::schema::{
+    Counts, Failures, Instance, Instances, Overview, Port, ServiceState, ServiceSummary, Services,
+};
 use api::selection::similar;
 use problem::shell_word;
 
@@ -80,7 +82,7 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let with_removed = options.all || options.status == Some(Status::Tombstone);
     let mut listed: Vec<&Instance> = matching.instances.iter().collect();
-    listed.retain(|instance| with_removed || !instance.is_gone());
+    listed.retain(|instance| with_removed || !instance.is_removed());
     if listed.is_empty() {
         let text = format!("{} removed; --all shows them", matching.instances.len());
         output.lines(&[text])?;
@@ -154,12 +156,34 @@ fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, 
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),
             service.mode.clone(),
-            failures.get(&service.name).cloned().unwrap_or_default(),
+            reason(service, failures.get(&service.name)),
         ];
         let cells = [service.name.clone()].into_iter().chain(counts);
         table.row(cells.chain(others));
     }
     table
+}
+
+/// Returns why a service is down, or which of its hosts are dead. `failure` is the evidence of a failed check.
+fn reason(service: &ServiceSummary, failure: Option<&String>) -> String {
+    let counts = service.instances;
+    let mut causes = Vec::new();
+    causes.extend(match Vec::from_iter(&service.dead_hosts).as_slice() {
+        [] => None,
+        [host] => Some(format!("host {host} is dead")),
+        [host, others @ ..] => Some(format!("host {host} and {} more are dead", others.len())),
+    });
+    if counts.state() != ServiceState::Down {
+        return causes.concat();
+    }
+    if counts.unhealthy > 0 {
+        causes.push(failure.map_or("its check fails", String::as_str).to_owned());
+    } else if counts.unknown > 0 {
+        causes.push("not checked yet".to_owned());
+    } else if counts.draining > 0 {
+        causes.push("drained".to_owned());
+    }
+    format!("down: {}", causes.join("; "))
 }
 
 fn instances(matching: &[&Instance], now: &str, failures: &Failures) -> Table {
@@ -168,15 +192,19 @@ fn instances(matching: &[&Instance], now: &str, failures: &Failures) -> Table {
     ]);
     for instance in matching {
         let key = (instance.hostname.clone(), instance.id.clone());
+        let (status, reason) = match instance.down {
+            true => ("Down", Some("its host is dead")),
+            false => (&*instance.status, failures.get(&key).map(String::as_str)),
+        };
         table.row([
             instance.name.clone(),
             instance.hostname.clone(),
             instance.id.clone(),
             instance.version.clone(),
-            instance.status.clone(),
+            status.to_owned(),
             age(&instance.created, now),
             ports(&instance.ports),
-            failures.get(&key).cloned().unwrap_or_default(),
+            reason.unwrap_or_default().to_owned(),
         ]);
     }
     table
@@ -241,9 +269,9 @@ mod tests {
     async fn services_are_counted_by_health() {
         let text = printed(script(WEB), &[]).await.unwrap();
         expect![[r#"
-            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
-            orders-db  1      0          0        0         0     1      10432        tcp   -
-            web        2      1          0        0         0     2      10080,10443  http  -
+            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS        MODE  REASON
+            orders-db  1      0          0        0         0     0     1      10432        tcp   -
+            web        2      1          0        0         0     0     2      10080,10443  http  -
         "#]]
         .assert_eq(&text);
     }
@@ -285,12 +313,32 @@ mod tests {
         let mut text = printed(script.clone(), &[]).await.unwrap();
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
-            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
-            orders-db  1      0          0        0         0     1      10432        tcp   -
-            web        0      1          0        0         0     2      10080,10443  http  exited with code 1: docker logs web
+            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS        MODE  REASON
+            orders-db  1      0          0        0         0     0     1      10432        tcp   -
+            web        0      1          0        0         0     0     2      10080,10443  http  down: exited with code 1: docker logs web
             SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Unhealthy  10 s    -                                        exited with code 1: docker logs web
+        "#]].assert_eq(&text);
+    }
+
+    #[tokio::test]
+    async fn services_of_dead_hosts_are_listed_unlike_removed_ones() {
+        let services = r#"{"services":[
+            {"name":"old","instances":{"tombstone":1}},
+            {"name":"pay","instances":{"tombstone":3,"down":2},"dead_hosts":["a","b"]},
+            {"name":"web","instances":{"alive":1,"tombstone":1,"down":1},"hosts":1,"dead_hosts":["a"]}]}"#;
+        let down = WEB.replace(r#""Unhealthy""#, r#""Tombstone","down":true"#);
+        let script = script(&down).v2("services", services);
+        let mut text = printed(script.clone(), &[]).await.unwrap();
+        text += &printed(script, &["web"]).await.unwrap();
+        expect![[r#"
+            SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS  MODE  REASON
+            pay      0      0          0        0         2     1     0      -      -     down: host a and 1 more are dead
+            web      1      0          0        0         1     0     1      -      -     host a is dead
+            SERVICE  HOST    ID            VERSION  STATUS  AGE     PORTS                                    REASON
+            web      web-01  0123456789ab  1.2      Alive   60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
+            web      web-02  b             -        Down    10 s    -                                        its host is dead
         "#]].assert_eq(&text);
     }
 

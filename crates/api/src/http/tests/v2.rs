@@ -2,6 +2,7 @@
 
 use std::{io::Read as _, net::SocketAddr};
 
+use catalog::{DepartedHost, Departure};
 use cluster::metadata;
 use flate2::read::GzDecoder;
 use memberlist::{NodeState, Versions};
@@ -17,6 +18,7 @@ pub(super) fn member(name: &str, last: u8, state: NodeState, meta: &str) -> Memb
         incarnation: 1,
         state,
         versions: Versions::OURS,
+        silent_since: None,
     }
 }
 
@@ -44,7 +46,17 @@ pub(super) fn cluster() -> State {
         let record = instance(host, "0f", status, 1);
         state.apply(record, Author::Peer, at(2)).unwrap();
     }
+    let dead = DepartedHost {
+        name: "web-03".to_owned(),
+        address: ([10, 0, 0, 3], 7946).into(),
+        kind: Some(metadata::Kind::Ours),
+        departure: Departure::Dead,
+        since: at(3).wall,
+        last_heard: Some(at(2).wall),
+        instances: state.records_of("web-03").cloned().collect(),
+    };
     state.member_down("web-03", at(3));
+    state.merge_departed(dead, at(3));
     state.member_down("web-04", at(3));
     state
 }
@@ -55,8 +67,10 @@ const HOSTS: [&str; 5] = ["partner", "web-01", "web-02", "web-03", "web-04"];
 async fn services_are_summarized_and_one_lists_its_instances() {
     let (handler, _agent) = handler(cluster().snapshot().clone());
     let services = handler.document("/api/v2/services").await;
-    let counts = json!({"alive": 2, "unhealthy": 1, "unknown": 0, "draining": 0, "tombstone": 2});
-    let web = json!({"name": "web", "instances": counts, "hosts": 3, "service_ports": [8080], "mode": "http"});
+    let counts =
+        json!({"alive": 2, "unhealthy": 1, "unknown": 0, "draining": 0, "tombstone": 2, "down": 1});
+    let web = json!({"name": "web", "state": "up", "instances": counts, "hosts": 3, "dead_hosts": ["web-03"],
+        "service_ports": [8080], "mode": "http"});
     assert_eq!(services["services"], json!([web]));
     let one = handler.document("/api/v2/services/web").await;
     assert_eq!(one["version"], services["version"]);
@@ -213,6 +227,34 @@ async fn host_states_follow_from_gossip_and_records() {
         ["hosts", "services", "encrypted", "proxy/bind_ip"],
     );
     assert_eq!(fields, json!([counts, 1, true, "192.168.168.168"]));
+}
+
+#[tokio::test]
+async fn dead_host_and_its_instances_outlast_their_records() {
+    let mut state = cluster();
+    let hours_later = Now {
+        monotonic: Instant::now() + catalog::TOMBSTONE_LIFESPAN,
+        ..at(4)
+    };
+    state.expire(hours_later);
+    assert!(state.snapshot().service("web-03", "0f").is_none());
+    let (handler, _agent) = handler(state.snapshot().clone());
+    let hosts = handler.document("/api/v2/hosts").await;
+    let mut hosts = hosts["hosts"].as_array().unwrap().iter();
+    let dead = hosts.find(|host| host["name"] == "web-03").unwrap();
+    let facts = pick(
+        dead,
+        ["state", "last_heard", "instances/down", "down_instances"],
+    );
+    assert_eq!(facts, json!(["dead", "2026-02-03T09:15:02Z", 1, ["0f"]]));
+    for (path, instance) in [
+        ("/api/v2/instances?host=web-03", "/instances/0"),
+        ("/api/v2/instances/web-03/0f", "/instance"),
+    ] {
+        let document = handler.document(path).await;
+        let facts = pick(document.pointer(instance).unwrap(), ["status", "down"]);
+        assert_eq!(facts, json!(["Tombstone", true]), "{path}");
+    }
 }
 
 #[tokio::test]

@@ -14,31 +14,41 @@ use crate::schema::{Counts, Instance, Instances, ServiceSummary, Services, encod
 #[derive(Debug)]
 pub(in crate::http) struct Totals {
     pub(super) instances: Counts,
-    /// Services with an instance that is not a tombstone.
+    /// Services with an instance that is not removed.
     pub(super) services: usize,
 }
 
 impl Totals {
     pub(in crate::http) fn of(snapshot: &Snapshot) -> Self {
-        let existing = snapshot.services().filter(|record| !record.is_tombstone());
+        let existing = snapshot
+            .listed()
+            .filter(|record| !is_removed(snapshot, record));
         let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
         Self {
-            instances: Counts::of(snapshot.services()),
+            instances: Counts::of(snapshot, snapshot.listed()),
             services: names.len(),
         }
     }
 }
 
+fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
+    record.is_tombstone() && !snapshot.is_down(record)
+}
+
 /// `/api/v2/services`: one summary per service.
 pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-    for service in snapshot.services() {
+    for service in snapshot.listed() {
         by_name.entry(&service.name).or_default().push(service);
     }
     let services = by_name.into_iter().map(|(name, instances)| {
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
-        let ports = existing().flat_map(|record| record.port_list());
+        let down = || instances.iter().filter(|record| snapshot.is_down(record));
+        let ports = existing()
+            .chain(down())
+            .flat_map(|record| record.port_list());
+        let counts = Counts::of(snapshot, instances.iter().copied());
         let service_ports = ports.map(|port| port.service_port);
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
@@ -53,8 +63,10 @@ pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
         });
         ServiceSummary {
             name: name.to_owned(),
-            instances: Counts::of(instances.iter().copied()),
+            state: counts.state(),
+            instances: counts,
             hosts: hosts.len(),
+            dead_hosts: down().map(|record| record.hostname.clone()).collect(),
             service_ports: service_ports.filter(|port| *port > 0).collect(),
             mode: strongest
                 .map(|service| mode_of(service))
@@ -68,11 +80,11 @@ pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
 }
 
 /// A record that is converted while it is written, so that a large document needs no copy of the catalog.
-struct Converted<'a>(&'a Service);
+struct Converted<'a>(&'a Snapshot, &'a Service);
 
 impl Serialize for Converted<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Instance::from(self.0).serialize(serializer)
+        Instance::of(self.0, self.1).serialize(serializer)
     }
 }
 
@@ -85,6 +97,8 @@ pub(in crate::http) fn instances<'a>(
     encode(&Instances {
         version: snapshot.changes,
         name: name.map(str::to_owned),
-        instances: instances.map(|service| Converted(service)).collect(),
+        instances: instances
+            .map(|service| Converted(snapshot, service))
+            .collect(),
     })
 }

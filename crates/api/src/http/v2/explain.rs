@@ -17,7 +17,7 @@ use crate::{
         response::{Outcome, reject},
         routes_document,
     },
-    schema::encode,
+    schema::{Instance, encode},
 };
 
 /// Longest wait for the end of another explanation.
@@ -60,7 +60,11 @@ fn world(api: &Api, documents: &CachedDocuments, api_port: u16) -> World {
     let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
     World {
         overview: overview::document(api, snapshot, documents.counts()),
-        instances: Vec::from_iter(snapshot.services().map(|record| (&**record).into())),
+        instances: Vec::from_iter(
+            snapshot
+                .listed()
+                .map(|record| Instance::of(snapshot, record)),
+        ),
         hosts: api.hosts.document().list.hosts.clone(),
         routes: routes_document::document(&routes),
         local: api.local.document(),

@@ -1,15 +1,15 @@
-//! `/api/v2/hosts`: all known hosts and their state, from gossip and from records.
+//! `/api/v2/hosts`: all known hosts and their state.
 //!
-//! Gossip lists only members that are alive or suspected. The state of other hosts is derived from their records: a
-//! host that left has written tombstones for its own instances, a host that died has not.
+//! Gossip lists the members that are alive or suspected, and the catalog those that have died or left. Records may also
+//! name hosts that this agent knows in neither way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::{Arc, Mutex},
+    time::SystemTime,
 };
 
-use catalog::{HostRecords, Snapshot, Timestamp};
+use catalog::{Departure, HostRecords, Snapshot, Timestamp};
 use memberlist::{Member, NodeState};
 use tokio::sync::watch;
 
@@ -22,14 +22,7 @@ use routes::View;
 pub struct Hosts {
     views_rx: watch::Receiver<Arc<View>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
-    cache: Mutex<HostsCache>,
-}
-
-#[derive(Debug, Default)]
-struct HostsCache {
-    /// Last known address and kind of each member. Kept after the member is gone, as long as it has records.
-    identities: BTreeMap<String, (SocketAddr, Kind)>,
-    document: Option<Arc<HostsDocument>>,
+    latest: Mutex<Option<Arc<HostsDocument>>>,
 }
 
 /// The hosts at one point in time.
@@ -43,10 +36,21 @@ pub(super) struct HostsDocument {
 }
 
 impl HostsDocument {
-    /// Returns names, states and addresses. A new event is sent only when these differ.
-    pub(super) fn liveness(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
-        let hosts = self.list.hosts.iter();
-        hosts.map(|host| (&*host.name, &*host.state, host.address.as_deref()))
+    /// Returns the facts of the hosts that do not follow from the changes of instances. A new event is sent only when
+    /// these differ.
+    pub(super) fn liveness(
+        &self,
+    ) -> impl Iterator<Item = (&str, &str, Option<&str>, Option<&str>)> {
+        self.list.hosts.iter().map(|host| {
+            // That of a suspect is computed anew for each document, and varies slightly.
+            let last_heard = host.last_heard.as_deref().filter(|_| host.state == "dead");
+            (
+                &*host.name,
+                &*host.state,
+                host.address.as_deref(),
+                last_heard,
+            )
+        })
     }
 
     pub(super) fn counts(&self) -> HostCounts {
@@ -68,7 +72,7 @@ impl Hosts {
         Self {
             views_rx,
             members_rx,
-            cache: Mutex::default(),
+            latest: Mutex::default(),
         }
     }
 
@@ -77,83 +81,115 @@ impl Hosts {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
         // Held during the iteration: concurrent callers wait for its result instead of repeating it.
-        let mut cache = net::lock(&self.cache);
-        if let Some(document) = &cache.document
+        let mut latest = net::lock(&self.latest);
+        if let Some(document) = &*latest
             && Arc::ptr_eq(&document.members, &members)
             && document.publication >= snapshot.version
         {
             return document.clone();
         }
-        let document = Arc::new(cache.update(&snapshot, &members));
-        cache.document.insert(document).clone()
-    }
-}
-
-impl HostsCache {
-    /// Updates the identities, removes those of hosts that are gone and have no records, and makes the document.
-    fn update(&mut self, snapshot: &Snapshot, members: &Arc<Vec<Member>>) -> HostsDocument {
-        let mut states = BTreeMap::new();
-        for member in members.iter() {
-            states.insert(member.name.as_str(), member.state);
-            let identity = (member.addr, metadata::kind(&member.meta));
-            self.identities.insert(member.name.clone(), identity);
-        }
-        let with_records = snapshot.hosts.keys().map(|name| &**name);
-        let names: BTreeSet<&str> = with_records.chain(states.keys().copied()).collect();
-        self.identities.retain(|name, _| names.contains(&**name));
-        let hosts = names.into_iter().map(|name| {
-            let records = snapshot.hosts.get(name).map(Arc::as_ref);
-            let (address, kind) = self.identities.get(name).copied().unzip();
-            let state = match states.get(name) {
-                Some(NodeState::Suspect) => "suspect",
-                Some(_) => "alive",
-                None => state_of_records(records, address.is_some()),
-            };
-            let kind = match kind {
-                Some(Kind::Ours) => "sidecar",
-                Some(Kind::Go) => "go-sidecar",
-                Some(Kind::Foreign) | None => "foreign",
-            };
-            let place = snapshot.localities.get(name);
-            let if_set = |time: Timestamp| (time > Timestamp::EPOCH).then_some(time);
-            let last_updated = records.and_then(|records| if_set(records.last_updated));
-            Host {
-                name: name.to_owned(),
-                address: address.map(|address| address.to_string()),
-                own: *name == *snapshot.hostname,
-                state: state.to_owned(),
-                kind: kind.to_owned(),
-                zone: place.map_or("", |place| &place.zone).to_owned(),
-                region: place.map_or("", |place| &place.region).to_owned(),
-                last_updated: last_updated.map(|time| time.to_string()),
-                last_changed: records.and_then(|records| if_set(records.last_changed)),
-                instances: Counts::of(records.into_iter().flat_map(HostRecords::services)),
-            }
-        });
-        HostsDocument {
+        let previous = latest.as_ref().map(|document| &*document.list.hosts);
+        let list = list(&snapshot, &members, previous.unwrap_or_default());
+        let document = HostsDocument {
             publication: snapshot.version,
-            members: members.clone(),
-            list: schema::Hosts {
-                version: snapshot.changes,
-                hosts: hosts.collect(),
-            },
-        }
+            members,
+            list,
+        };
+        latest.insert(Arc::new(document)).clone()
     }
 }
 
-/// Derives the state of a host that is not a member.
-fn state_of_records(records: Option<&HostRecords>, was_member: bool) -> &'static str {
-    let Some(records) = records else {
-        return "dead";
+fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::Hosts {
+    let members = BTreeMap::from_iter(members.iter().map(|member| (&*member.name, member)));
+    let dead = snapshot.departed.values().filter(|host| host.is_dead());
+    let mut names = BTreeSet::from_iter(members.keys().copied());
+    names.extend(snapshot.hosts.keys().map(|name| &**name));
+    names.extend(snapshot.members.keys().map(|name| &**name));
+    names.extend(dead.map(|host| &*host.name));
+    let hosts = names.into_iter().map(|name| {
+        let member = members.get(name).copied();
+        let mut host = host(name, member, snapshot);
+        // Gossip has dropped the member, and the catalog will know the reason in a moment. Until then nothing changes.
+        if member.is_none()
+            && snapshot.members.contains_key(name)
+            && let Some(before) = previous.iter().find(|host| host.name == name)
+        {
+            host.state.clone_from(&before.state);
+            host.address.clone_from(&before.address);
+            host.kind.clone_from(&before.kind);
+        }
+        host
+    });
+    schema::Hosts {
+        version: snapshot.changes,
+        hosts: hosts.collect(),
+    }
+}
+
+fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
+    let records = snapshot.hosts.get(name).map(Arc::as_ref);
+    let departed = snapshot.departed.get(name).filter(|_| member.is_none());
+    let (state, address, kind, last_heard) = match (member, departed) {
+        (Some(member), _) => {
+            let state = match member.state {
+                NodeState::Suspect => "suspect",
+                _ => "alive",
+            };
+            let now = Timestamp::from(SystemTime::now());
+            let last_heard = member.silent_since.map(|at| now.minus(at.elapsed()));
+            (
+                state,
+                Some(member.addr),
+                Some(metadata::kind(&member.meta)),
+                last_heard,
+            )
+        }
+        (None, Some(host)) => {
+            let state = match host.departure {
+                Departure::Dead => "dead",
+                Departure::Left => "left",
+            };
+            (state, Some(host.address), host.kind, host.last_heard)
+        }
+        (None, None) if snapshot.members.contains_key(name) => ("alive", None, None, None),
+        (None, None) => (state_of_records(records), None, Some(Kind::Foreign), None),
     };
-    let has_only_tombstones = || records.services().all(|record| record.is_tombstone());
-    let wrote_all_records = || records.written().count() == records.services().len();
-    if has_only_tombstones() && wrote_all_records() {
-        "left"
-    } else if was_member || has_only_tombstones() {
-        "dead"
-    } else {
+    let kind = match kind {
+        Some(Kind::Ours) => "sidecar",
+        Some(Kind::Go) => "go-sidecar",
+        Some(Kind::Foreign) => "foreign",
+        None => "unknown",
+    };
+    let down = departed.map(|host| &*host.instances).unwrap_or_default();
+    let unrecorded = down.iter();
+    let unrecorded = unrecorded.filter(|instance| snapshot.service(name, &instance.id).is_none());
+    let instances = records.into_iter().flat_map(HostRecords::services);
+    let place = snapshot.localities.get(name);
+    let if_set = |time: Timestamp| (time > Timestamp::EPOCH).then_some(time);
+    let last_updated = records.and_then(|records| if_set(records.last_updated));
+    Host {
+        name: name.to_owned(),
+        address: address.map(|address| address.to_string()),
+        own: *name == *snapshot.hostname,
+        state: state.to_owned(),
+        kind: kind.to_owned(),
+        zone: place.map_or("", |place| &place.zone).to_owned(),
+        region: place.map_or("", |place| &place.region).to_owned(),
+        last_heard: last_heard.map(|time| time.to_string()),
+        last_updated: last_updated.map(|time| time.to_string()),
+        last_changed: records.and_then(|records| if_set(records.last_changed)),
+        instances: Counts::of(snapshot, instances.chain(unrecorded)),
+        down_instances: down.iter().map(|instance| instance.id.clone()).collect(),
+    }
+}
+
+/// Derives the state of a host that is known only by its records.
+fn state_of_records(records: Option<&HostRecords>) -> &'static str {
+    match records {
         // Other hosts announce its instances.
-        "alive"
+        Some(records) if records.live().next().is_some() => "alive",
+        // All its tombstones were written, none is derived.
+        Some(records) if records.written().count() == records.services().len() => "left",
+        _ => "dead",
     }
 }

@@ -13,13 +13,15 @@ use crate::{
         response::{Outcome, reject},
         routes_document,
     },
-    schema::{InstanceDetail, InstanceRoute, encode},
+    schema::{Instance, InstanceDetail, InstanceRoute, encode},
 };
 
 /// Answers a request for an instance. It has no entity tag: the result of a health check differs each time.
 pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
     let view = api.views_rx.borrow().clone();
-    let Some(service) = view.catalog.service(hostname, id) else {
+    let dead = view.catalog.departed.get(hostname);
+    let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
+    let Some(service) = view.catalog.service(hostname, id).or_else(of_dead_host) else {
         let message = format!("there is no instance {id} on host {hostname}");
         return reject(StatusCode::NOT_FOUND, message);
     };
@@ -41,7 +43,7 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str) -> Outcome {
     });
     Ok(uncached_json(encode(&InstanceDetail {
         version: view.catalog.changes,
-        instance: (&**service).into(),
+        instance: Instance::of(&view.catalog, service),
         check: check.filter(|_| is_own),
         check_at_host: is_own,
         failure: failures.into_values().next(),

@@ -212,7 +212,7 @@ impl RequestHandler {
                 && status.is_none_or(|status| record.status == status)
         };
         Ok(response::conditional(head, &self.tag(&documents), || {
-            let services = documents.snapshot.services().filter(is_wanted);
+            let services = documents.snapshot.listed().filter(is_wanted);
             json(documents::instances(&documents.snapshot, None, services))
         }))
     }

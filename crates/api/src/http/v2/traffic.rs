@@ -43,8 +43,8 @@ impl RequestHandler {
         let cached = match &*latest {
             Some(cached) if Instant::now() < cached.due => cached.clone(),
             _ => {
-                let host = self.api.views_rx.borrow().catalog.hostname.clone();
-                let summary = self.api.traffic.summary(&host, question).await;
+                let snapshot = self.api.views_rx.borrow().catalog.clone();
+                let summary = self.api.traffic.summary(&snapshot, question).await;
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = Encoded::default();
                 let cached = Cached {

@@ -62,6 +62,14 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Hosts of the cluster and their states, sorted by name")
             .json(200, "The hosts", types.subschema_for::<Hosts>())
             .or(&["NotModified"]),
+        Operation::new("POST /api/v2/hosts/{host}/forget", "forgetHost", &["commands"])
+            .summary("Make all agents treat a dead host like one that has left")
+            .secured()
+            .text("path", "host", "Name of the host.")
+            .json(200, "The host is forgotten", types.subschema_for::<ForgottenHost>())
+            .json(404, "No former member has this name", named("Error"))
+            .json(409, "The host is a member", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("GET /api/v2/routes", "routes", &["documents"])
             .summary("Routes of this host, and the excluded instances with reasons")
             .json(200, "The routes", types.subschema_for::<ServedRoutes>())

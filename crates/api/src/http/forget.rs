@@ -1,0 +1,29 @@
+//! Command to forget a dead host that is gone for good.
+
+use axum::http::{StatusCode, request::Parts};
+
+use super::{
+    Api,
+    query::Query,
+    response::{Outcome, json, reject},
+};
+use crate::schema::{ForgottenHost, encode};
+
+/// Makes all agents treat a dead host like one that has left. A repetition succeeds, and reaches agents that were away.
+pub(super) async fn handle(api: &Api, name: String, head: &Parts) -> Outcome {
+    Query::of(head, &[])?;
+    let snapshot = api.views_rx.borrow().catalog.clone();
+    if snapshot.members.contains_key(&*name) {
+        let message = format!(
+            "host {name:?} is a member, expected a dead host: stop its agent, and it leaves the cluster"
+        );
+        return reject(StatusCode::CONFLICT, message);
+    }
+    let (Some(departures), Some(host)) = (&api.departures, snapshot.departed.get(&*name)) else {
+        let message =
+            format!("{name:?} is no former member, expected a dead host of `sidecar members`");
+        return reject(StatusCode::NOT_FOUND, message);
+    };
+    let unconfirmed = departures.forget(host).await;
+    Ok(json(encode(&ForgottenHost { name, unconfirmed })))
+}

@@ -1,0 +1,108 @@
+//! Hosts that have died or left, with the instances that the dead ones had.
+//!
+//! These entries are for people and alerts. No route, record or digest depends on them, so they can outlast the records
+//! of their host and pass between agents without reviving an instance.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
+
+/// Retention time of an entry. Gossip looks for a dead host for the same time.
+pub const DEPARTED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
+/// Maximum entries. Hosts that left are dropped first, then the oldest deaths.
+pub(crate) const DEPARTED_MAX: usize = 256;
+/// Maximum instances of one entry.
+const INSTANCES_MAX: usize = 1024;
+
+/// The way in which a host has ceased to be a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Departure {
+    /// It stopped answering.
+    Dead,
+    /// It announced its leave, or an operator declared it gone for good.
+    Left,
+}
+
+/// A former member. Its JSON form is stored, and sent to other agents: keys are added, never changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DepartedHost {
+    /// Its name.
+    pub name: String,
+    /// Its last gossip address.
+    pub address: SocketAddr,
+    /// The program that it ran, if that is known.
+    pub kind: Option<MemberKind>,
+    /// Whether it died or left.
+    pub departure: Departure,
+    /// Time at which the departure was noticed.
+    pub since: Timestamp,
+    /// Time of the last contact, if an agent knows it.
+    pub last_heard: Option<Timestamp>,
+    /// Tombstones of the instances that it had at its death, by ID.
+    #[serde(default, deserialize_with = "records")]
+    pub instances: Vec<Arc<Service>>,
+}
+
+/// Skips invalid records: the death of their host matters more.
+fn records<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<Service>>, D::Error> {
+    let texts = Vec::<Box<RawValue>>::deserialize(deserializer)?;
+    let records = texts.iter();
+    let records = records.filter_map(|text| json::decode_service(text.get().as_bytes()).ok());
+    Ok(records.map(Arc::new).collect())
+}
+
+impl DepartedHost {
+    /// Whether it has died, and not left.
+    pub fn is_dead(&self) -> bool {
+        self.departure == Departure::Dead
+    }
+
+    /// Whether this entry is later news of the host than `other`.
+    ///
+    /// A death counts from the last contact, not from the time at which it was noticed: an agent that is cut off declares
+    /// hosts dead that have left in order meanwhile.
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.rank() > other.rank()
+    }
+
+    fn rank(&self) -> (Option<Timestamp>, Departure) {
+        match self.departure {
+            Departure::Dead => (self.last_heard, Departure::Dead),
+            Departure::Left => (Some(self.since), Departure::Left),
+        }
+    }
+
+    /// Returns the entry without its instances.
+    #[must_use]
+    pub fn without_instances(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            instances: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Whether the host had this instance at its death.
+    pub(crate) fn had(&self, id: &str) -> bool {
+        let instances = &self.instances;
+        let found = instances.binary_search_by(|instance| instance.id.as_str().cmp(id));
+        found.is_ok()
+    }
+
+    /// Establishes what readers expect of the instances, whoever has made the entry.
+    pub(crate) fn normalise(&mut self) {
+        let (name, is_dead) = (&self.name, self.is_dead());
+        let instances = &mut self.instances;
+        instances.retain(|instance| is_dead && instance.hostname == *name);
+        instances.truncate(INSTANCES_MAX);
+        instances.sort_unstable_by(|left, right| left.id.cmp(&right.id));
+        instances.dedup_by(|left, right| left.id == right.id);
+        for instance in instances.iter_mut().filter(|record| !record.is_tombstone()) {
+            *instance = Arc::new(with_status(instance, Status::Tombstone));
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Entries of hosts that have died or left; [`crate::departures`] stores and shares them.
+
+use std::sync::Arc;
+
+use catalog::{DepartedHost, Departure, Now, Service, Timestamp};
+use memberlist::{Member, NodeState};
+
+use super::Replica;
+use crate::metadata;
+
+impl Replica {
+    /// Handles a member that gossip reports as dead or left, and lists it as departed.
+    pub(crate) fn member_departed(&mut self, member: &Member, now: Now) {
+        let (departure, last_heard) = match member.state {
+            NodeState::Left => (Departure::Left, Some(now.wall)),
+            _ => {
+                let silent_since = member.silent_since;
+                let silence = silent_since.map(|at| now.monotonic.saturating_duration_since(at));
+                (Departure::Dead, silence.map(|span| now.wall.minus(span)))
+            }
+        };
+        let host = DepartedHost {
+            name: member.name.clone(),
+            address: member.addr,
+            kind: Some(metadata::kind(&member.meta)),
+            departure,
+            since: now.wall,
+            last_heard,
+            instances: self.last_instances(&member.name, last_heard),
+        };
+        self.member_down(&member.name, now);
+        if member.name != self.hostname {
+            self.state.merge_departed(host, now);
+        }
+    }
+
+    /// Returns the instances that a member had at its last contact.
+    fn last_instances(&self, name: &str, last_heard: Option<Timestamp>) -> Vec<Arc<Service>> {
+        // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before the news of the death.
+        let has_go_peer = self.go_members.iter().any(|member| member != name);
+        let buried_after = last_heard.filter(|_| has_go_peer);
+        let host = self.snapshot().hosts.get(name);
+        let records = host.into_iter().flat_map(|host| host.written());
+        let existing = records.filter(|record| {
+            !record.is_tombstone() || buried_after.is_some_and(|time| record.updated > time)
+        });
+        existing.cloned().collect()
+    }
+
+    /// Merges entries of an earlier agent or of a peer, and removes those that have expired.
+    pub(crate) fn merge_departed(&mut self, hosts: Vec<DepartedHost>, now: Now) {
+        for host in hosts {
+            self.state.merge_departed(host, now);
+        }
+        self.state.expire_departed(now);
+    }
+
+    /// Removes all entries.
+    pub(crate) fn clear_departed(&mut self) {
+        self.state.clear_departed();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use catalog::json;
+
+    use super::*;
+    use crate::{metadata::Kind, registry, testing::member};
+
+    /// Returns the entry of a host that has been silent for 5 s, and of whose instances one was removed a minute ago
+    /// and one has a tombstone of just now.
+    fn death_beside(peer: Kind) -> Arc<DepartedHost> {
+        let start = registry::now();
+        let silence = Duration::from_secs(5);
+        let now = Now {
+            wall: start.wall.plus(silence),
+            monotonic: start.monotonic + silence,
+        };
+        let mut replica = Replica::new("a", "lab", [], start);
+        replica.member_up("b", Kind::Ours, start);
+        replica.member_up("peer", peer, start);
+        let earlier = start.wall.minus(Duration::from_secs(60));
+        for (id, status, updated) in [
+            ("alive", 0, earlier),
+            ("removed", 1, earlier),
+            ("buried", 1, now.wall),
+        ] {
+            let record = format!(
+                r#"{{"ID":"{id}","Name":"web","Hostname":"b","Status":{status},"Updated":"{updated}"}}"#
+            );
+            replica.remote(json::decode_service(record.as_bytes()).unwrap(), now);
+        }
+        let dead = Member {
+            state: NodeState::Dead,
+            silent_since: Some(start.monotonic),
+            ..member("b", 2, Bytes::new())
+        };
+        replica.member_departed(&dead, now);
+        let host = replica.snapshot().departed.get("b").unwrap().clone();
+        assert_eq!((host.last_heard, host.since), (Some(start.wall), now.wall));
+        host
+    }
+
+    #[test]
+    fn tombstones_that_a_go_sidecar_writes_for_a_dead_host_are_no_removals() {
+        for (peer, expected) in [
+            (Kind::Ours, &["alive"][..]),
+            (Kind::Go, &["alive", "buried"]),
+        ] {
+            let host = death_beside(peer);
+            let ids = Vec::from_iter(host.instances.iter().map(|instance| instance.id.as_str()));
+            assert_eq!(ids, expected, "{peer:?}");
+        }
+    }
+}
