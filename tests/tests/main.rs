@@ -7,6 +7,7 @@
 
 mod acceptance;
 mod agents_meet_through_serf;
+mod alerts;
 mod api_access;
 mod api_shapes;
 mod api_v2;
@@ -19,6 +20,7 @@ mod command_line;
 mod completions;
 mod config_errors;
 mod datagrams;
+mod dead_hosts;
 mod demo;
 mod deploys;
 mod dns;

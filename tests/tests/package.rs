@@ -161,7 +161,7 @@ fn package_installs_a_running_agent_and_purge_leaves_nothing() {
     assert_parts(page, parts);
     system.run(
         "cd /usr/share; ls bash-completion/completions/sidecar zsh/vendor-completions/_sidecar \
-         fish/vendor_completions.d/sidecar.fish",
+         fish/vendor_completions.d/sidecar.fish sidecar/alerts.yml",
     );
 
     let join = system.run("sidecar join-token");
