@@ -147,6 +147,7 @@ export class Feed {
     on("change", change => this.take(change));
     on("hosts", hosts => {
       this.store.setHosts(hosts.hosts || hosts);
+      if (!this.early && this.store.lacksInstances()) this.load();
       this.routes.soon();
     });
     on("agent", it => this.takeAgent(it));

@@ -102,7 +102,8 @@ export class Store {
   overview = null;
   local = { problems: [], sources: {}, remarks: [], checks: {}, listeners: {} };
   hosts = new Map();
-  dead = "";
+  // Keys of the instances that dead hosts had.
+  down = new Set();
   services = new Map();
   instances = new Map();
   routes = [];
@@ -132,17 +133,19 @@ export class Store {
   setHosts(list) {
     this.hosts = new Map(list.map(host => [host.name, host]));
     this.revision.hosts++;
-    const dead = JSON.stringify(list.filter(host => host.state === "dead").map(host => host.name));
-    if (this.dead !== dead) this.reviseStatuses();
-    this.dead = dead;
+    const down = new Set(list.flatMap(host => (host.down_instances || []).map(id => instanceKey(host.name, id))));
+    const isSame = down.size === this.down.size && [...down].every(key => this.down.has(key));
+    this.down = down;
+    if (!isSame) this.reviseStatuses();
   }
 
-  // A tombstone on a dead host means "down", unless the host itself announced that the instance is gone.
-  statusOf(instance) {
-    const { hostname, id, recorded } = instance;
-    const isDown = recorded === TOMBSTONE && this.hosts.get(hostname)?.state === "dead"
-      && this.latest.get(instanceKey(hostname, id)) !== TOMBSTONE;
-    return isDown ? DOWN : recorded;
+  // Whether an instance is down that the page has never received: the agent may learn of an earlier death from a peer.
+  lacksInstances() {
+    return [...this.down].some(key => !this.instances.has(key));
+  }
+
+  statusOf({ hostname, id, recorded }) {
+    return recorded === TOMBSTONE && this.down.has(instanceKey(hostname, id)) ? DOWN : recorded;
   }
 
   reviseStatuses() {
@@ -187,7 +190,6 @@ export class Store {
     this.latest = new Map();
     this.changesComplete = document.complete;
     for (const change of document.changes) this.remember(change);
-    this.reviseStatuses();
   }
 
   remember(change) {
