@@ -66,8 +66,8 @@ fn members_and_services_print_tables_and_json() {
     let services = run(host, "services").prints(0, &[]).stdout;
     let services = Vec::from_iter(services.split_whitespace()).join(" ");
     let rows = [
-        "web 2 0 0 0 0 0 2 10080 http",
-        "lame 0 1 0 0 0 0 1 10090 http down: ",
+        "web 2 0 0 0 0 2 10080 http",
+        "lame 0 1 0 0 0 1 10090 http down: ",
     ];
     assert_contains(&services, &rows);
     let services = run(host, "services --json").json(0);

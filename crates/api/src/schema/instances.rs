@@ -35,7 +35,7 @@ pub enum ServiceState {
 
 impl Counts {
     /// Headings of [`Counts::cells`].
-    pub const HEADINGS: [&str; 6] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "DOWN", "GONE"];
+    pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
 
     /// Counts instances of a snapshot.
     pub(crate) fn of<'a>(
@@ -77,15 +77,14 @@ impl Counts {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
-    /// Returns the numbers as cells of a table, in which each instance counts once.
-    pub fn cells(self) -> [String; 6] {
+    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own.
+    pub fn cells(self) -> [String; 5] {
         [
             self.alive,
             self.unhealthy,
             self.unknown,
             self.draining,
-            self.down,
-            self.tombstone.saturating_sub(self.down),
+            self.tombstone,
         ]
         .map(|count| count.to_string())
     }
@@ -114,13 +113,6 @@ pub struct ServiceSummary {
     pub service_ports: BTreeSet<u16>,
     /// Mode of the service; instances with another one are not routed.
     pub mode: String,
-}
-
-impl ServiceSummary {
-    /// Whether it has instances that are not removed, and none of them is alive.
-    pub fn is_down(&self) -> bool {
-        self.instances.alive == 0 && !self.instances.are_removed() && !self.service_ports.is_empty()
-    }
 }
 
 /// Instances, sorted by host and ID.

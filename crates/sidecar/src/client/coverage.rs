@@ -14,7 +14,6 @@ use super::text::{printable, some_of};
 pub(super) enum Figures {
     Latency,
     Callers,
-    Neither,
 }
 
 /// Says that there were no calls, but only for the hosts and the time that are known.
@@ -46,9 +45,6 @@ pub(super) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
             host.trouble.as_ref()?
         ))
     }));
-    if figures == Figures::Neither {
-        return lines;
-    }
     lines.extend(started_since(summary));
     lines.extend(grouped(hosts, |host| match figures {
         Figures::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
@@ -58,7 +54,8 @@ pub(super) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
     lines
 }
 
-fn is_complete(host: &TrafficHost) -> bool {
+/// Whether the host has answered with the figures of all its data planes.
+pub(super) fn is_complete(host: &TrafficHost) -> bool {
     host.missing.is_none() && host.trouble.is_none()
 }
 

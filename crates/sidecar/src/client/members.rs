@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::{
     Exit, Failure, address::Connection, api::Agent, output::Output, table::Table, text::age,
+    traffic::Failing,
 };
 use api::schema::{Counts, ForgottenHost, Host, Hosts, Overview};
 use net::percent_encoded;
@@ -39,7 +40,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     // Ages are relative to the agent's clock, which wrote the times.
     let overview: Overview = agent.read("/api/v2/overview").await?;
-    output.table(&table(&hosts, &overview.now))?;
+    let failing = Failing::glance(&agent).await;
+    output.table(&table(&hosts, &overview.now, &failing))?;
+    failing.tell_gap();
     Ok(Exit::Ok)
 }
 
@@ -81,7 +84,15 @@ fn heard(host: &Host, now: &str) -> String {
     }
 }
 
-fn table(hosts: &Hosts, now: &str) -> Table {
+/// Says what the counts of a host's instances do not show.
+fn trouble(host: &Host, failing: &Failing) -> String {
+    match host.instances.down {
+        0 => failing.at_host(&host.name).unwrap_or_default(),
+        down => format!("{down} down"),
+    }
+}
+
+fn table(hosts: &Hosts, now: &str, failing: &Failing) -> Table {
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     // Most clusters have neither.
     let place = |host: &Host| {
@@ -91,7 +102,10 @@ fn table(hosts: &Hosts, now: &str) -> Table {
     };
     let has_places = hosts.hosts.iter().any(|host| !place(host).is_empty());
     headings.extend(has_places.then_some("PLACE"));
-    let mut table = Table::new(headings.into_iter().chain(Counts::HEADINGS));
+    headings.extend(Counts::HEADINGS);
+    let has_trouble = (hosts.hosts.iter()).any(|host| !trouble(host, failing).is_empty());
+    headings.extend(has_trouble.then_some("TROUBLE"));
+    let mut table = Table::new(headings);
     for host in &hosts.hosts {
         let heard = heard(host, now);
         let address = host.address.clone().unwrap_or_default();
@@ -100,7 +114,8 @@ fn table(hosts: &Hosts, now: &str) -> Table {
             .into_iter()
             .cloned()
             .chain(has_places.then(|| place(host)));
-        table.row(cells.chain(host.instances.cells()));
+        let trouble = has_trouble.then(|| trouble(host, failing));
+        table.row(cells.chain(host.instances.cells()).chain(trouble));
     }
     table
 }
@@ -126,11 +141,16 @@ mod tests {
     const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
         "now":"2026-02-03T12:00:10Z","proxy":{"plane":"none","bind_ip":null}}"#;
 
+    const TRAFFIC: &str = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
+        "hosts":[],"services":[{"name":"shop","failing":true,
+            "instances":[{"host":"web-01"},{"host":"quiet-01","failing":true}]}]}"#;
+
     #[tokio::test]
     async fn hosts_are_printed_as_a_table_or_as_json() {
         let script = Script::default()
             .v2("hosts", HOSTS)
-            .v2("overview", OVERVIEW);
+            .v2("overview", OVERVIEW)
+            .v2("traffic", TRAFFIC);
         let (agent, _heads_rx) = scripted::agent(script).await;
         let mut options = Options {
             connection: scripted::connection(&agent),
@@ -140,11 +160,11 @@ mod tests {
         let mut output = Output::kept();
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
-            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE
-            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         0     3
-            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         2     1
-            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0
-            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     0
+            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  TROUBLE
+            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     -
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     2 down
+            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     calls to shop fail
+            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -
         "#]].assert_eq(&output.text());
         let mut output = Output::kept();
         options.json = true;

@@ -11,6 +11,7 @@ use super::{
     output::Output,
     table::Table,
     text::age,
+    traffic::Failing,
 };
 use api::schema::{
     Counts, Failures, Instance, Instances, Overview, Port, ServiceState, ServiceSummary, Services,
@@ -87,8 +88,9 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
         let text = format!("{} removed; --all shows them", matching.instances.len());
         output.lines(&[text])?;
     } else {
-        let failures = agent.failures(&listed).await;
-        output.table(&instances(&listed, &overview.now, &failures))?;
+        let (failures, failing) = tokio::join!(agent.failures(&listed), Failing::glance(agent));
+        output.table(&instances(&listed, &overview.now, &failures, &failing))?;
+        failing.tell_gap();
     }
     Ok(Exit::Ok)
 }
@@ -99,8 +101,9 @@ async fn all(agent: &Agent, options: &Options, output: &mut Output) -> Result<Ex
     if options.json {
         output.json(&document.text)?;
     } else {
-        let failures = down(agent, &services).await?;
-        output.table(&summary(&services, options.all, &failures))?;
+        let (failures, failing) = tokio::join!(down(agent, &services), Failing::glance(agent));
+        output.table(&summary(&services, options.all, &failures?, &failing))?;
+        failing.tell_gap();
     }
     Ok(Exit::Ok)
 }
@@ -144,7 +147,12 @@ async fn nothing(agent: &Agent, options: &Options) -> Result<String, Failure> {
 }
 
 /// Formats the services by health, without those whose instances are all removed unless `with_removed`.
-fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, String>) -> Table {
+fn summary(
+    services: &Services,
+    with_removed: bool,
+    failures: &BTreeMap<String, String>,
+    failing: &Failing,
+) -> Table {
     let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
     let is_shown = |counts: Counts| with_removed || !counts.are_removed();
@@ -156,7 +164,7 @@ fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, 
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),
             service.mode.clone(),
-            reason(service, failures.get(&service.name)),
+            reason(service, failures.get(&service.name), failing),
         ];
         let cells = [service.name.clone()].into_iter().chain(counts);
         table.row(cells.chain(others));
@@ -164,8 +172,8 @@ fn summary(services: &Services, with_removed: bool, failures: &BTreeMap<String, 
     table
 }
 
-/// Returns why a service is down, or which of its hosts are dead. `failure` is the evidence of a failed check.
-fn reason(service: &ServiceSummary, failure: Option<&String>) -> String {
+/// Returns why a service is down, or else its dead hosts and failing calls. `failure` is the evidence of a failed check.
+fn reason(service: &ServiceSummary, failure: Option<&String>, failing: &Failing) -> String {
     let counts = service.instances;
     let mut causes = Vec::new();
     causes.extend(match Vec::from_iter(&service.dead_hosts).as_slice() {
@@ -174,7 +182,8 @@ fn reason(service: &ServiceSummary, failure: Option<&String>) -> String {
         [host, others @ ..] => Some(format!("host {host} and {} more are dead", others.len())),
     });
     if counts.state() != ServiceState::Down {
-        return causes.concat();
+        causes.extend(failing.of_service(&service.name));
+        return causes.join("; ");
     }
     if counts.unhealthy > 0 {
         causes.push(failure.map_or("its check fails", String::as_str).to_owned());
@@ -186,15 +195,16 @@ fn reason(service: &ServiceSummary, failure: Option<&String>) -> String {
     format!("down: {}", causes.join("; "))
 }
 
-fn instances(matching: &[&Instance], now: &str, failures: &Failures) -> Table {
+fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &Failing) -> Table {
     let mut table = Table::new([
         "SERVICE", "HOST", "ID", "VERSION", "STATUS", "AGE", "PORTS", "REASON",
     ]);
     for instance in matching {
         let key = (instance.hostname.clone(), instance.id.clone());
-        let (status, reason) = match instance.down {
-            true => ("Down", Some("its host is dead")),
-            false => (&*instance.status, failures.get(&key).map(String::as_str)),
+        let (status, reason) = match (instance.down, failures.get(&key)) {
+            (true, _) => ("Down", Some("its host is dead".to_owned())),
+            (false, Some(failure)) => (&*instance.status, Some(failure.clone())),
+            (false, None) => (&*instance.status, failing.of_instance(&key.0, &key.1)),
         };
         table.row([
             instance.name.clone(),
@@ -204,7 +214,7 @@ fn instances(matching: &[&Instance], now: &str, failures: &Failures) -> Table {
             status.to_owned(),
             age(&instance.created, now),
             ports(&instance.ports),
-            reason.unwrap_or_default().to_owned(),
+            reason.unwrap_or_default(),
         ]);
     }
     table
@@ -269,9 +279,9 @@ mod tests {
     async fn services_are_counted_by_health() {
         let text = printed(script(WEB), &[]).await.unwrap();
         expect![[r#"
-            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS        MODE  REASON
-            orders-db  1      0          0        0         0     0     1      10432        tcp   -
-            web        2      1          0        0         0     0     2      10080,10443  http  -
+            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
+            orders-db  1      0          0        0         0     1      10432        tcp   -
+            web        2      1          0        0         0     2      10080,10443  http  -
         "#]]
         .assert_eq(&text);
     }
@@ -313,9 +323,9 @@ mod tests {
         let mut text = printed(script.clone(), &[]).await.unwrap();
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
-            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS        MODE  REASON
-            orders-db  1      0          0        0         0     0     1      10432        tcp   -
-            web        0      1          0        0         0     0     2      10080,10443  http  down: exited with code 1: docker logs web
+            SERVICE    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS        MODE  REASON
+            orders-db  1      0          0        0         0     1      10432        tcp   -
+            web        0      1          0        0         0     2      10080,10443  http  down: exited with code 1: docker logs web
             SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Unhealthy  10 s    -                                        exited with code 1: docker logs web
@@ -333,9 +343,9 @@ mod tests {
         let mut text = printed(script.clone(), &[]).await.unwrap();
         text += &printed(script, &["web"]).await.unwrap();
         expect![[r#"
-            SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  DOWN  GONE  HOSTS  PORTS  MODE  REASON
-            pay      0      0          0        0         2     1     0      -      -     down: host a and 1 more are dead
-            web      1      0          0        0         1     0     1      -      -     host a is dead
+            SERVICE  ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
+            pay      0      0          0        0         3     0      -      -     down: host a and 1 more are dead
+            web      1      0          0        0         1     1      -      -     host a is dead
             SERVICE  HOST    ID            VERSION  STATUS  AGE     PORTS                                    REASON
             web      web-01  0123456789ab  1.2      Alive   60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
             web      web-02  b             -        Down    10 s    -                                        its host is dead

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::WINDOWS;
-use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit};
+use api::schema::{ServiceState, ServiceSummary, ServiceTraffic, Services, TrafficSummary, Unit};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use tokio::time::{Instant, sleep_until};
 
@@ -79,9 +79,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 async fn sample(agent: &Agent, window: &str) -> Result<Sample, Failure> {
     let summary = traffic::summary(agent, window, None).await?;
     let Services { services, .. } = agent.read("/api/v2/services").await?;
-    let down = services.into_iter().filter(|service| service.is_down());
+    let down = services.into_iter().filter(is_down);
     let down = down.map(|service| service.name).collect();
     Ok(Sample { summary, down })
+}
+
+/// Containers without labels are services too, but have no ports and so no clients.
+fn is_down(service: &ServiceSummary) -> bool {
+    service.instances.state() == ServiceState::Down && !service.service_ports.is_empty()
 }
 
 async fn sample_at(agent: &Agent, window: &str, at: Instant) -> Result<Sample, Failure> {

@@ -8,7 +8,8 @@ use tokio::time::timeout;
 use super::{
     Exit, Failure,
     api::{Agent, Document, with_query},
-    coverage::{self, Figures},
+    coverage::is_complete,
+    output::tell,
     text::{figure, some_of},
 };
 
@@ -23,9 +24,9 @@ pub(super) const RECENT: &str = "1m";
 /// Services whose calls fail now.
 #[derive(Debug, Default)]
 pub(super) struct Failing {
-    pub(super) services: Vec<ServiceTraffic>,
-    /// Reasons why there may be more.
-    pub(super) gaps: Vec<String>,
+    services: Vec<ServiceTraffic>,
+    /// Message about the calls that are unknown.
+    gap: Option<String>,
 }
 
 pub(super) async fn fetch(
@@ -59,17 +60,53 @@ impl Failing {
         };
         Self {
             services: Vec::new(),
-            gaps: vec![format!("failing calls are unknown: {reason}")],
+            gap: Some(format!("failing calls are unknown: {reason}")),
         }
     }
 
-    fn of(mut summary: TrafficSummary) -> Self {
-        let gaps = coverage::gaps(&summary, Figures::Neither);
-        summary.services.retain(|service| service.failing);
+    fn of(summary: TrafficSummary) -> Self {
+        let hosts = summary.hosts.into_iter().filter(|host| !is_complete(host));
+        let hosts = some_of(&Vec::from_iter(hosts.map(|host| host.name)));
+        let mut services = summary.services;
+        services.retain(|service| service.failing);
+        let gap = format!("failing calls from {hosts} are unknown; `sidecar top` says why");
         Self {
-            services: summary.services,
-            gaps: Vec::from_iter(gaps.iter().map(|gap| format!("calls of {gap}"))),
+            services,
+            gap: (!hosts.is_empty()).then_some(gap),
         }
+    }
+
+    /// Prints on standard error which calls are unknown, if any are.
+    pub(super) fn tell_gap(&self) {
+        if let Some(gap) = &self.gap {
+            tell(gap);
+        }
+    }
+
+    /// Describes the calls of a service, if they fail.
+    pub(super) fn of_service(&self, name: &str) -> Option<String> {
+        let service = self.services.iter().find(|service| service.name == name);
+        service.map(failed_calls)
+    }
+
+    /// Describes the calls of an instance, if they fail.
+    pub(super) fn of_instance(&self, host: &str, id: &str) -> Option<String> {
+        let mut instances = self.services.iter().flat_map(|service| &service.instances);
+        let instance = instances.find(|instance| instance.host == host && instance.id == id)?;
+        let share = percent(instance.error_share);
+        instance.failing.then(|| format!("{share} of calls fail"))
+    }
+
+    /// Names the services whose calls fail at a host.
+    pub(super) fn at_host(&self, host: &str) -> Option<String> {
+        let mut names = Vec::new();
+        for service in &self.services {
+            let mut instances = service.instances.iter();
+            if instances.any(|instance| instance.failing && instance.host == host) {
+                names.push(service.name.clone());
+            }
+        }
+        (!names.is_empty()).then(|| format!("calls to {} fail", some_of(&names)))
     }
 }
 
