@@ -290,7 +290,7 @@ impl Lab {
     }
 
     /// Separates these hosts from all others, and ends an earlier partition. Links stay up.
-    pub(crate) fn partition(&self, apart: &[usize]) {
+    pub fn partition(&self, apart: &[usize]) {
         // It exists after the first call.
         tools::output(&[
             "ip",
@@ -318,7 +318,7 @@ impl Lab {
 
     /// Disconnects a host, kills its programs, and removes what they have left in the kernel. [`Lab::cable`] connects it
     /// again.
-    pub(crate) fn cut_power(&self, number: usize) {
+    pub fn cut_power(&self, number: usize) {
         let host = self.host(number);
         self.cable(number, false);
         eventually("the host's programs end", KILLED, || {

@@ -3,6 +3,7 @@
 mod appearance;
 mod explanation;
 mod interaction;
+mod outages;
 mod problems;
 mod size;
 mod traffic;
