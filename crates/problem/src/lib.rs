@@ -30,6 +30,19 @@ pub enum Severity {
     Failed,
 }
 
+/// Kind of a problem that a command acts on. Texts may be reworded, but the serialised codes never change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Code {
+    /// Another program has the TCP service port whose number is the subject.
+    TcpPortInUse,
+    /// The same for UDP.
+    UdpPortInUse,
+    /// A code of a later version.
+    #[serde(other)]
+    Other,
+}
+
 /// A fault with its cause and its remedy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
@@ -47,6 +60,10 @@ pub struct Problem {
     pub remedy: String,
     /// The remedy as a complete line for a shell, or as `NAME=value` for a setting of the agent; empty if there is none.
     pub command: String,
+    /// Stable word for the kind of problem, such as `tcp-port-in-use`; missing for most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub code: Option<Code>,
 }
 
 impl Problem {
@@ -96,6 +113,13 @@ impl Problem {
     #[must_use]
     pub fn run(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
+        self
+    }
+
+    /// Sets the code.
+    #[must_use]
+    pub fn coded(mut self, code: Code) -> Self {
+        self.code = Some(code);
         self
     }
 

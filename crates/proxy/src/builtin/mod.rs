@@ -78,8 +78,8 @@ pub use self::{
     tunnel::{Acceptor, derive_key},
 };
 pub use crate::plane::status::builtin::{
-    BUCKET_BOUNDS_MICROS, EndpointStatus, Intake, ListenError, ListenState, PORT_IN_USE,
-    PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
+    BUCKET_BOUNDS_MICROS, EndpointStatus, Intake, ListenError, ListenState, PlaneStatus,
+    PortStatus, RequestStatus, TunnelStatus,
 };
 use crate::{
     admission::{Admission, NamedClient},

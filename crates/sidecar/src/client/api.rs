@@ -22,6 +22,7 @@ use net::{
     resolver::Resolver,
     user_file,
 };
+use problem::Problem;
 
 /// Maximum length of a document. A document with 100,000 instances is half as long.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -56,10 +57,11 @@ impl Document {
     /// Deserialises the document.
     pub(super) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_str(&self.text).map_err(|error| {
-            Failure::no(format!(
-                "unexpected response from {}: {error}; does the agent have another version?",
-                self.url
-            ))
+            let problem =
+                Problem::failed("agent", format!("unexpected response from {}", self.url))
+                    .because(error)
+                    .fix("does the agent have another version?");
+            Failure::of(Exit::No, problem)
         })
     }
 }
@@ -141,7 +143,8 @@ impl Agent {
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
         let response = self.request(path, false, after, Duration::ZERO).await?;
         if response.status != 200 {
-            return Err(self.unexpected(path, "it did not return an event stream"));
+            let problem = self.unexpected(path, "it did not return an event stream");
+            return Err(Failure::of(Exit::No, problem));
         }
         Ok(Subscription::new(response))
     }
@@ -183,23 +186,27 @@ impl Agent {
         let refusal = self
             .body(response, REFUSAL_BYTES_MAX, ANSWER_WITHIN)
             .await?;
-        Err(match (status, message(&refusal)) {
+        let problem = match (status, message(&refusal)) {
             // The target does not exist, or does not permit the command now.
-            (404 | 409, Some(reason)) if is_command => Failure::no(reason),
-            (404 | 409, Some(reason)) => Failure::no(format!("{place}: {reason}")),
-            (404 | 409, None) => {
-                self.unexpected(path, "no such path; is it an agent of this version?")
+            (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
+            (404 | 409, Some(reason)) => {
+                Problem::failed("agent", place.to_string()).because(reason)
             }
+            (404 | 409, None) => self
+                .unexpected(path, "no such path")
+                .fix("is it an agent of this version?"),
             (401 | 403 | 421, reason) => {
+                let what = format!("the agent at {place} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
-                let text = format!("the agent at {place} rejects the request: {reason}");
-                Failure::new(Exit::Refused, text)
+                let problem = Problem::failed("agent", what).because(reason);
+                return Err(Failure::of(Exit::Refused, problem));
             }
             (_, reason) => {
                 let reason = reason.as_deref().unwrap_or("no reason given");
                 self.unexpected(path, &format!("status {status}: {reason}"))
             }
-        })
+        };
+        Err(Failure::of(Exit::No, problem))
     }
 
     async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Failure> {
@@ -208,11 +215,10 @@ impl Agent {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    fn unexpected(&self, path: &str, reason: &str) -> Failure {
+    fn unexpected(&self, path: &str, reason: &str) -> Problem {
         let (place, path) = (&self.place, path.split('?').next().unwrap_or(path));
-        Failure::no(format!(
-            "the agent at {place} cannot answer {path}: {reason}"
-        ))
+        let what = format!("the agent at {place} cannot answer {path}");
+        Problem::failed("agent", what).because(reason)
     }
 
     /// Returns an error with the address, the cause and a remedy.
@@ -253,8 +259,8 @@ impl Agent {
             "" => remedy.to_owned(),
             others => format!("select an agent of this host with --addr: {others}"),
         };
-        let text = format!("cannot reach the agent at {place}: {cause}; {remedy}");
-        Failure::new(Exit::Unreachable, text)
+        let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"));
+        Failure::of(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }
 

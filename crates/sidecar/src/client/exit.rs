@@ -1,5 +1,7 @@
 //! Outcome of a command: exit codes for scripts, and one error line for users.
 
+use problem::Problem;
+
 use super::text::printable_message;
 
 /// Exit codes of the operator's commands. They are part of the interface; `docs/command-line.md` and
@@ -37,20 +39,25 @@ Exit codes of the commands from members to services-file (others: 0 or 1):
   6  wait: an instance is not healthy, or has not gone
   7  wait: not confirmed by every host";
 
-/// Error of a command: one line for users, and the exit code.
+/// Error of a command: a problem, which is printed as one line, and the exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text}")]
+#[error("{}", printable_message(&problem.to_string()))]
 pub struct Failure {
     /// Exit code; [`Exit::Ok`] only if the reader of the output has closed it.
     pub exit: Exit,
-    /// One printable line with the cause and the remedy.
-    text: String,
+    /// Its texts may have control characters from the network.
+    pub(super) problem: Box<Problem>,
 }
 
 impl Failure {
+    pub(super) fn of(exit: Exit, problem: Problem) -> Self {
+        let problem = Box::new(problem);
+        Self { exit, problem }
+    }
+
+    /// Creates a failure whose text is not divided into cause and remedy.
     pub(super) fn new(exit: Exit, text: impl Into<String>) -> Self {
-        let text = printable_message(&text.into());
-        Self { exit, text }
+        Self::of(exit, Problem::failed("agent", text))
     }
 
     pub(super) fn no(text: impl Into<String>) -> Self {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use problem::Problem;
+use problem::{Code, Problem};
 use routes::{Destination, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +114,8 @@ impl PlaneStatus {
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
-        let ports = self.ports.iter().chain(self.udp.iter());
+        let tcp = self.ports.iter().map(|port| (port, Code::TcpPortInUse));
+        let ports = tcp.chain(self.udp.iter().map(|port| (port, Code::UdpPortInUse)));
         let failures = self.tunnels.iter().flat_map(|tunnels| &tunnels.failures);
         let failures = failures.map(|(address, reason)| {
             Problem::warning(
@@ -127,7 +128,7 @@ impl PlaneStatus {
             .run("sidecar join-token")
         });
         ports
-            .filter_map(|(number, port)| Some(port.problem()?.about(number)))
+            .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.about(number)))
             .chain(failures)
             .collect()
     }
@@ -223,10 +224,13 @@ impl PortStatus {
         }
     }
 
-    fn problem(&self) -> Option<Problem> {
+    /// `in_use` is the code for a port of this protocol that another program has.
+    fn problem(&self, in_use: Code) -> Option<Problem> {
         let service = &self.service;
         if let ListenState::Failed(error) = &self.listen {
-            return Some(error.problem(service));
+            let mut problem = error.problem(service);
+            problem.code = matches!(error, ListenError::InUse { .. }).then_some(in_use);
+            return Some(problem);
         }
         (self.is_foreign && self.mode != ProxyMode::Tcp).then(|| {
             Problem::warning("services", format!("{service}: the service does not speak HTTP"))
@@ -330,7 +334,8 @@ pub enum ListenError {
 }
 
 /// Cause for a port that another process has.
-pub const PORT_IN_USE: &str = "another program listens there, or on this port of all addresses";
+const PORT_IN_USE: &str = "another program listens there, or on this port of all addresses";
+// The next two travel between proxies and agents of different versions, in place of variants. Do not reword them.
 /// Cause for a port that a container or program of this host needs.
 const USED_HERE: &str = "a container of this host publishes this port, and answers there itself";
 /// Beginning of the cause for a socket that no packet reaches.

@@ -24,17 +24,14 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {
-            let text = failure.to_string();
-            let (what, rest) = text.split_once(": ").unwrap_or((&text, ""));
-            let (cause, remedy) = rest.split_once("; ").unwrap_or((rest, ""));
-            let problem = Problem::failed("agent", what).because(cause).fix(remedy);
             // An agent that rejects the request still owns its ports.
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,
                 _ => !is_other_program(&agent.place),
             };
-            return (vec![problem.into()], has_answered.then(Running::default));
+            let finding = Finding::from(*failure.problem);
+            return (vec![finding], has_answered.then(Running::default));
         }
     };
     let is_here = agent.place.is_this_host();
