@@ -5,6 +5,7 @@ mod cluster;
 mod explain;
 mod host;
 mod keys;
+mod rotation;
 mod sources;
 
 use std::{process::Output, sync::Arc, thread};

@@ -19,7 +19,7 @@ use cluster::{
     query::UNSUPPORTED,
 };
 use memberlist::{JoinError, Key, Member};
-use net::task::blocking;
+use net::{suggest, task::blocking};
 use rand::{TryRng as _, rngs::SysRng};
 use zeroize::Zeroizing;
 
@@ -174,8 +174,16 @@ pub struct ChangeReport {
 }
 
 /// Error of a change. Nothing has changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
+    /// A host that may lose contact is neither a member nor away.
+    #[error("--without {name:?} names no known host; the nearest name is {nearest}")]
+    UnknownHost {
+        /// The name as given.
+        name: String,
+        /// The most similar name of a host.
+        nearest: String,
+    },
     /// An earlier change is not finished.
     #[error(
         "an earlier change of the keys is not finished: run `sidecar join-token --finish` first"
@@ -209,7 +217,7 @@ pub fn new_key() -> Result<Key, ChangeError> {
 /// Carries out a change, and continues one that was interrupted. Hosts in `without` may lose contact.
 ///
 /// # Errors
-/// If the change is not possible in the current state.
+/// If the change is not possible in the current state, or `without` names an unknown host.
 pub async fn change(
     store: &Arc<KeyStore>,
     change: KeyChange,
@@ -220,6 +228,7 @@ pub async fn change(
         change,
         without,
     };
+    run.check_names().await?;
     let previous = store.document();
     run.begin().await?;
     // Each round follows a change, here or by another agent.
@@ -249,6 +258,26 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// Refuses a name in `without` that no host has: its operator would believe that the meant host is locked out.
+    async fn check_names(&self) -> Result<(), ChangeError> {
+        let Some(gossip) = self.store.gossip().filter(|_| !self.without.is_empty()) else {
+            return Ok(());
+        };
+        // Other members may miss a host that this one has never seen.
+        let problems = self.distribute(&self.store.document()).await;
+        // Of equally near names, that of a host with a problem is the one meant.
+        let mut known = Vec::from_iter(problems.into_keys());
+        known.extend(gossip.members().into_iter().map(|member| member.name));
+        let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
+            return Ok(());
+        };
+        let nearest = suggest::nearest(name, &known).unwrap_or_else(|| self.store.host());
+        Err(ChangeError::UnknownHost {
+            name: name.clone(),
+            nearest: nearest.to_owned(),
+        })
+    }
+
     /// Begins a change, unless an earlier one has to be continued.
     async fn begin(&self) -> Result<(), ChangeError> {
         let document = self.store.document();

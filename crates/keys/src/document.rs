@@ -138,12 +138,17 @@ impl KeyDocument {
 
     /// Whether a change has begun and is not finished.
     pub fn is_changing(&self) -> bool {
-        self.has_next() || !self.old.is_empty() || self.protection != Protection::Private
+        self.has_next() || self.has_old() || self.protection != Protection::Private
     }
 
     /// Whether a key is being distributed that does not encrypt yet.
     pub fn has_next(&self) -> bool {
         self.next.is_some()
+    }
+
+    /// Whether a key that no longer encrypts is still valid.
+    pub(super) fn has_old(&self) -> bool {
+        !self.old.is_empty()
     }
 
     /// The key that is being distributed.

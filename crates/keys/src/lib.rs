@@ -6,9 +6,12 @@
 //! - `token`: from the join token, which is the same on every host. Then the agents keep and change the keys themselves.
 //!   `document` is what they agree on, `store` keeps it on disk and exchanges it with other agents, and `change` drives the
 //!   steps of a change.
+//!
+//! `unfinished` reports a change that was left half done, in either way.
 
 pub mod change;
 pub mod document;
 pub mod key_file;
 pub mod store;
 pub mod token;
+pub mod unfinished;

@@ -30,7 +30,7 @@ use net::{
 };
 use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::{sync::Notify, time::timeout};
 use tracing::{info, warn};
 
 use super::{
@@ -67,6 +67,8 @@ pub struct KeyStore {
     /// Key of the join token.
     token: Key,
     document: Mutex<KeyDocument>,
+    /// Notified after each change of the document.
+    pub(super) changed: Notify,
     /// The document on disk. Locked while the file is written.
     saved: Mutex<Option<KeyDocument>>,
     /// Name of this host.
@@ -203,6 +205,7 @@ impl KeyStore {
             directory,
             token: token.key.clone(),
             document: Mutex::new(document),
+            changed: Notify::new(),
             saved: Mutex::default(),
             host: host.to_owned(),
             gossip: OnceLock::new(),
@@ -294,6 +297,7 @@ impl KeyStore {
         );
         *current = new;
         drop(current);
+        self.changed.notify_one();
         self.save();
         true
     }

@@ -31,6 +31,13 @@ impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
     }
 }
 
+/// Returns the first of the most similar names, however much it differs.
+pub fn nearest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
+    let word = plain(&String::from_iter(word.chars().take(CHARS_MAX)));
+    let names = names.iter().map(String::as_str);
+    names.min_by_key(|name| distance(&word, &plain(name)))
+}
+
 /// Normalises a word: removes separators and converts it to lower case.
 pub fn plain(word: &str) -> String {
     let separators = ['_', '-', '.', ' '];

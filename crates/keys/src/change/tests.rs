@@ -131,6 +131,13 @@ async fn departed_members_block_finish_on_every_host() {
     a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
     late.expect(Finish, false, &away).await;
+    let before = late.store.document();
+    for wanted in [Rotate, Finish, Open] {
+        let refused = change(&late.store, wanted, &["x".to_owned()].into()).await;
+        let (name, nearest) = ("x".to_owned(), "c".to_owned());
+        assert_eq!(refused, Err(ChangeError::UnknownHost { name, nearest }));
+    }
+    assert_eq!(late.store.document(), before);
     let without = BTreeSet::from(["c".to_owned()]);
     let finished = change(&late.store, Finish, &without).await;
     assert!(finished.unwrap().is_done);

@@ -30,6 +30,7 @@ use super::{
 use keys::{
     key_file::{self, GossipKeys},
     store::{KeyStore, answer_with_own_keys},
+    unfinished,
 };
 
 /// Running gossip, before the writer receives its events.
@@ -126,9 +127,11 @@ impl Agent {
             let answering = keys.clone();
             let answer = move |question: &_| answering.answer(question);
             responder.start(Topic::Keys, Box::new(answer));
+            self.spawn(unfinished::report(keys.clone()));
             self.spawn(keys.follow(gossip.clone()));
             return;
         }
+        self.spawn(unfinished::report_own_keys(gossip.clone()));
         let answering = gossip.clone();
         let answer = move |question: &_| answer_with_own_keys(&answering.keys(), question);
         responder.start(Topic::Keys, Box::new(answer));

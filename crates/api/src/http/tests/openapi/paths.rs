@@ -227,6 +227,6 @@ fn key_change(
         .text("query", "without", "Names of hosts that may lose contact, separated by commas.")
         .json(200, "The outcome", types.subschema_for::<ChangeReport>())
         .json(404, "The agent was not started with a join token", named("Error"))
-        .json(409, "The change is not possible now, as another one has not been finished, or there is none", named("Error"))
+        .json(409, "The change is not possible now, as another one has not been finished, there is none, or `without` names an unknown host", named("Error"))
         .or(&["BadQuery", "Forbidden", "Misdirected"])
 }

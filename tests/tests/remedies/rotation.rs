@@ -1,0 +1,51 @@
+//! A change of the key that its operator leaves half done.
+
+use blackbox::Lab;
+
+use super::Shell;
+use crate::{
+    check::{equals, metric, wait},
+    cluster_fixtures::{Run, on_all, stop},
+    join_token::private,
+};
+
+const OLD_KEY: &str = "an old key is still valid";
+
+#[test]
+fn rotation_is_never_finished() {
+    let lab = Lab::new(&["web-01", "web-02", "db-01"]);
+    let state = lab.dir().join("state-web-01").display().to_string();
+    let shells = [0, 1].map(|host| Shell::new(&lab, host));
+    let address = lab.host(0).ip;
+    let line = shells[0].types(&format!(
+        "SIDECAR_STATE_DIR={state} SIDECAR_ADVERTISE_IP={address} sidecar join-token"
+    ));
+    let token = line.trim().trim_start_matches("SIDECAR_JOIN=");
+    let mut agents = [0, 1, 2].map(|host| private(&lab, host, token).start());
+    on_all("all have joined", &agents, |agent| {
+        agent.expect_members(&["db-01", "web-01", "web-02"])
+    });
+    assert_eq!(agents[0].mentions(OLD_KEY), 0);
+
+    shells[0].types("sidecar join-token --rotate");
+    let warnings = r#"sidecar_problems{part="keys",severity="warning"}"#;
+    on_all("every host warns", &agents, |agent| {
+        equals(metric(agent, warnings)?, 1.0)
+    });
+    shells[1].corrects("doctor", OLD_KEY);
+    shells[0].expect_gone("doctor", OLD_KEY);
+
+    stop(&mut agents[2]);
+    wait("the host has left", || {
+        agents[0].expect_members(&["web-01", "web-02"])
+    });
+    shells[0].types("sidecar join-token --rotate");
+    let mistyped = Run::of(shells[0].run("sidecar join-token --finish --without db-1"));
+    mistyped.fails(
+        1,
+        &["\"db-1\" names no known host", "nearest name is db-01"],
+    );
+    shells[0].remedy("doctor", OLD_KEY);
+    shells[0].types("sidecar join-token --finish --without db-01");
+    shells[1].expect_gone("doctor", OLD_KEY);
+}
