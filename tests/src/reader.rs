@@ -175,6 +175,19 @@ impl<'lab> Reader<'lab> {
         self.running[place].process = self.launch(host, &format!("reader-{}", place + 1), &script);
     }
 
+    /// Ends the first program that was started on a host, by SIGTERM.
+    ///
+    /// # Panics
+    /// When no program was started there.
+    pub fn stops(&mut self, host: usize) {
+        let place = self.running.iter().position(|running| running.host == host);
+        let mut running = self
+            .running
+            .remove(place.expect("a program runs on the host"));
+        running.process.signal(Signal::TERM);
+        running.process.ends(WORKS);
+    }
+
     /// Runs a script and returns its output if it has the exit code `ends`.
     ///
     /// # Errors
@@ -237,7 +250,11 @@ impl<'lab> Reader<'lab> {
         }
     }
 
-    fn follows_block(&mut self, page: &Page, block: &Block) {
+    /// Runs the commands of one block.
+    ///
+    /// # Panics
+    /// As [`Reader::follows`].
+    pub fn follows_block(&mut self, page: &Page, block: &Block) {
         let note = &block.note;
         let hosts = self.lab.hosts().iter();
         let all = 0..hosts.len();

@@ -13,6 +13,7 @@ use blackbox::{
     Engine, IMAGE, Lab, LegacyPeer, Page, Reader, Responder, Timing, eventually, require, sidecar,
     stripped,
 };
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
@@ -83,6 +84,21 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "docs/deploys.md",
         "deploy.sh nginx:1.28",
         "schedulers.rs::script_replaces_containers_or_keeps_the_old_ones",
+    ),
+    (
+        "docs/operation.md",
+        "sidecar drain --host",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
+    ),
+    (
+        "docs/operation.md",
+        "sidecar undrain --host",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
+    ),
+    (
+        "docs/operation.md",
+        "sidecar join-token --rotate",
+        "documentation.rs::reboot_and_retirement_work_as_shown",
     ),
     (
         "docs/metrics.md",
@@ -225,6 +241,28 @@ fn operation_pages_work_as_shown() {
     ] {
         follow(&mut reader, page);
     }
+}
+
+#[test]
+fn reboot_and_retirement_work_as_shown() {
+    let lab = hosts(&["web-01", "web-02"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let mut reader = private_cluster(&lab);
+    for host in 0..2 {
+        agent(&mut reader, host, &[service("web", "web:1.2", 10080)], "");
+    }
+    await_output(&reader, 1, "sidecar services web", " Alive ", 2);
+    let page = Page::read("docs/operation.md");
+    let [drain, undrain, change_key] = &page.part("## Rebooting or retiring a host")[..] else {
+        panic!("expected three blocks");
+    };
+    reader.follows_block(&page, drain);
+    reader.restarts(1, Signal::TERM);
+    await_output(&reader, 0, "sidecar services web", " Draining ", 1);
+    reader.follows_block(&page, undrain);
+    reader.follows_block(&page, drain);
+    reader.stops(1);
+    reader.follows_block(&page, change_key);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 mod cluster;
 mod explain;
 mod host;
+mod host_drain;
 mod keys;
 mod rotation;
 mod sources;

@@ -4,6 +4,9 @@
 //! neither does a restart of the agent, provided that the drains are stored and passed to the next
 //! agent. It ends by command, by its timeout, or with the instance.
 //!
+//! The drain of the whole host is independent of those of single instances. It covers later instances, too, and so lasts
+//! through a reboot.
+//!
 //! Go Sidecar ignores a change from `Draining` to `Alive`. For Go Sidecars an instance returns in
 //! two steps: it is `Unknown` for a moment, which they accept, and then `Alive`. A Go Sidecar that
 //! has missed the first step relays the second one as `Draining`, which this host notices. Then
@@ -16,6 +19,7 @@ use std::{
 
 use catalog::{Now, Timestamp};
 use net::backoff::Backoff;
+use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{ClockOffset, TOLERANCE};
@@ -59,6 +63,28 @@ pub struct Drain {
     pub until: Option<Timestamp>,
 }
 
+/// The drain of the whole host, as stored for the next agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostDrain {
+    /// Automatic end; `None` means never.
+    pub until: Option<Timestamp>,
+}
+
+impl HostDrain {
+    /// Returns the reminder for an operator who has forgotten the drain.
+    pub(super) fn problem(self) -> Problem {
+        let end = match self.until {
+            Some(time) => time.to_string(),
+            None => "it is undrained".to_owned(),
+        };
+        Problem::warning("drain", "this host is drained")
+            .because(format!("its instances get no traffic until {end}"))
+            .fix("after the maintenance")
+            .run("sidecar undrain --host")
+            .coded(Code::HostDrained)
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 struct ActiveDrain {
     until: Option<Timestamp>,
@@ -71,6 +97,17 @@ struct ActiveDrain {
 }
 
 impl ActiveDrain {
+    fn new(until: Option<Timestamp>, now: Now) -> Self {
+        let mut drain = Self {
+            until,
+            check_at: None,
+            unclaimed_until: None,
+            clock_settles_at: None,
+        };
+        drain.schedule_check(now);
+        drain
+    }
+
     /// Time to wait for the end, if the drain has one.
     fn remaining(&self, now: Now) -> Option<Duration> {
         let until = self.until?;
@@ -107,6 +144,7 @@ const NEW_RETURN: PendingReturn = PendingReturn {
 #[derive(Debug)]
 pub(super) struct Drains {
     active: BTreeMap<InstanceKey, ActiveDrain>,
+    host: Option<ActiveDrain>,
     returns: BTreeMap<InstanceKey, PendingReturn>,
     /// Set if no drains were stored by a previous run. Then records of the cluster with the status
     /// `Draining` restore them.
@@ -120,6 +158,7 @@ impl Drains {
     pub(super) fn new(kept: Option<Vec<Drain>>, now: Now) -> Self {
         let mut drains = Self {
             active: BTreeMap::new(),
+            host: None,
             returns: BTreeMap::new(),
             restores_from_records: kept.is_none(),
             changed: false,
@@ -151,7 +190,7 @@ impl Drains {
         drains.collect()
     }
 
-    /// Whether this instance drains.
+    /// Whether this instance has a drain of its own.
     pub(super) fn has(&self, key: &InstanceKey) -> bool {
         self.active.contains_key(key)
     }
@@ -159,15 +198,32 @@ impl Drains {
     /// Starts a drain, or replaces its end.
     pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Now) {
         self.returns.remove(&key);
-        let mut drain = ActiveDrain {
-            until,
-            check_at: None,
-            unclaimed_until: None,
-            clock_settles_at: None,
-        };
-        drain.schedule_check(now);
-        self.active.insert(key, drain);
+        self.active.insert(key, ActiveDrain::new(until, now));
         self.changed = true;
+    }
+
+    /// The drain of the whole host.
+    pub(super) fn host(&self) -> Option<HostDrain> {
+        self.host.map(|drain| HostDrain { until: drain.until })
+    }
+
+    /// Starts or ends the drain of the whole host, or replaces its end.
+    pub(super) fn set_host(&mut self, drain: Option<HostDrain>, now: Now) {
+        self.host = drain.map(|drain| ActiveDrain::new(drain.until, now));
+        self.changed = true;
+    }
+
+    /// Restores the stored drain of the whole host.
+    pub(super) fn restore_host(&mut self, stored: Option<HostDrain>, now: Now) {
+        self.host = stored.map(|drain| ActiveDrain {
+            clock_settles_at: Some(now.monotonic + CLOCK_SETTLES_WITHIN),
+            ..ActiveDrain::new(drain.until, now)
+        });
+    }
+
+    /// Whether the timeout of the host's drain has passed.
+    pub(super) fn is_host_due(&self, now: Now) -> bool {
+        self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
     /// Reports that the instance was found, possibly under a new name of this host.
@@ -236,7 +292,7 @@ impl Drains {
         for key in &over {
             self.end(key);
         }
-        for drain in self.active.values_mut() {
+        for drain in self.active.values_mut().chain(&mut self.host) {
             drain.schedule_check(now);
         }
         let mut steps = Vec::new();
@@ -251,7 +307,7 @@ impl Drains {
 
     /// Time of the next [`Drains::due`].
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let active = self.active.values();
+        let active = self.active.values().chain(&self.host);
         let active = active.flat_map(|drain| [drain.check_at, drain.unclaimed_until]);
         let steps = self.returns.values().map(|entry| entry.step_until);
         active.chain(steps).flatten().min()
@@ -260,7 +316,7 @@ impl Drains {
     /// Adjusts the ends of drains to a changed clock: a drain for ten minutes still lasts ten
     /// minutes. Stored ends stay, as they are not by that clock.
     pub(super) fn time_moved(&mut self, moved: ClockOffset) {
-        for drain in self.active.values_mut() {
+        for drain in self.active.values_mut().chain(&mut self.host) {
             if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {
                 *until = moved.translate(*until);
                 self.changed = true;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::drains::Drain;
+use super::drains::{Drain, HostDrain};
 
 const FILE: StateFile = StateFile {
     name: "drains.json",
@@ -23,19 +23,30 @@ const FILE: StateFile = StateFile {
 };
 
 /// The drains to store. Its serialised form is the file.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// Increases with each change.
     #[serde(skip)]
     pub revision: u64,
-    /// All drains of this host.
+    /// The drains of single instances.
     pub drains: Vec<Drain>,
+    /// The drain of the whole host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostDrain>,
+}
+
+/// The latest attempt to store the drains.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Written {
+    /// Revision of the drains.
+    pub revision: u64,
+    /// Whether they are on disk.
+    pub is_saved: bool,
 }
 
 /// Loads the drains that the previous agent stored. Returns `None` if there is no readable file. Blocks.
-pub fn load(directory: &StateDirectory) -> Option<Vec<Drain>> {
-    let kept: Kept = directory.load(FILE, |content| Ok(serde_json::from_slice(content)?))?;
-    Some(kept.drains)
+pub fn load(directory: &StateDirectory) -> Option<Kept> {
+    directory.load(FILE, |content| Ok(serde_json::from_slice(content)?))
 }
 
 /// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is also published without
@@ -43,15 +54,16 @@ pub fn load(directory: &StateDirectory) -> Option<Vec<Drain>> {
 pub async fn keep(
     directory: StateDirectory,
     mut kept_rx: watch::Receiver<Kept>,
-    written_tx: watch::Sender<u64>,
+    written_tx: watch::Sender<Written>,
     shutdown: CancellationToken,
 ) {
     while changed(&mut kept_rx, &shutdown).await {
         let kept = kept_rx.borrow_and_update().clone();
         // Plain values can always be encoded.
         let content = serde_json::to_vec(&kept).unwrap_or_default();
-        directory.save_async(FILE, content).await;
-        written_tx.send_replace(kept.revision);
+        let is_saved = directory.save_async(FILE, content).await;
+        let revision = kept.revision;
+        written_tx.send_replace(Written { revision, is_saved });
     }
 }
 
@@ -76,12 +88,11 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         assert_eq!(load(&directory), None);
         let content = r#"{"drains":[{"hostname":"h","id":"1","until":null},{"hostname":"h","id":"2","until":"2026-02-03T09:15:27.5Z"}]}"#;
-        fs::write(path.path().join(FILE.name), content).unwrap();
-        let (revision, drains) = (7, load(&directory).unwrap());
-        assert_eq!(
-            serde_json::to_string(&Kept { revision, drains }).unwrap(),
-            content
-        );
+        for content in [content, r#"{"drains":[],"host":{"until":null}}"#] {
+            fs::write(path.path().join(FILE.name), content).unwrap();
+            let kept = load(&directory).unwrap();
+            assert_eq!(serde_json::to_string(&kept).unwrap(), content);
+        }
     }
 
     #[test]
@@ -104,7 +115,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         let (kept_tx, kept_rx) = watch::channel(Kept::default());
-        let (written_tx, mut written_rx) = watch::channel(0);
+        let (written_tx, mut written_rx) = watch::channel(Written::default());
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(keep(
             directory.clone(),
@@ -115,19 +126,20 @@ mod tests {
         kept_tx.send_replace(Kept {
             revision: 1,
             drains: drains(),
+            host: None,
         });
         written_rx
-            .wait_for(|revision| *revision == 1)
+            .wait_for(|written| written.revision == 1 && written.is_saved)
             .await
             .unwrap();
-        assert_eq!(load(&directory), Some(drains()));
+        assert_eq!(load(&directory).unwrap().drains, drains());
         // The last change is written even if it arrives at shutdown.
         kept_tx.send_replace(Kept {
             revision: 2,
-            drains: Vec::new(),
+            ..Kept::default()
         });
         shutdown.cancel();
         task.await.unwrap();
-        assert_eq!(load(&directory), Some(vec![]));
+        assert_eq!(load(&directory), Some(Kept::default()));
     }
 }

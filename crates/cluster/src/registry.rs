@@ -75,6 +75,15 @@ pub enum DrainOutcome {
     NotHere,
 }
 
+/// A drain command for the whole host.
+#[derive(Debug)]
+pub struct HostDrainRequest {
+    /// The change.
+    pub order: DrainOrder,
+    /// Receives the drains to store, once the published view shows the change.
+    pub reply_tx: oneshot::Sender<Kept>,
+}
+
 /// A request to ask all agents whether they route to instances.
 #[derive(Debug)]
 pub struct RoutingRequest {
@@ -94,6 +103,7 @@ enum Input {
     Local(LocalUpdate),
     Gossip(memberlist::Event),
     Drain(DrainRequest),
+    HostDrain(HostDrainRequest),
     Routing(RoutingRequest),
     Command(Command),
     Routed(RoutedState),
@@ -109,6 +119,8 @@ pub struct Inputs {
     pub gossip_rx: mpsc::Receiver<memberlist::Event>,
     /// Requests to drain or undrain an instance of this host.
     pub drain_rx: mpsc::Receiver<DrainRequest>,
+    /// Requests to drain or undrain the whole host.
+    pub host_drain_rx: mpsc::Receiver<HostDrainRequest>,
     /// Requests to ask all agents whether they route to instances.
     pub routing_rx: mpsc::Receiver<RoutingRequest>,
     /// Commands of the agent.
@@ -145,6 +157,8 @@ pub struct Registry {
     gate: ReadinessGate,
     /// Callers that wait for the result of an inquiry.
     applied_txs: BTreeMap<u64, oneshot::Sender<Applied>>,
+    /// Callers whose drain of the host is not in a published view yet.
+    host_drain_txs: Vec<oneshot::Sender<Kept>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<Change>,
     log: ChangeLog,
@@ -168,6 +182,7 @@ impl Registry {
             deriver,
             gate: ReadinessGate::default(),
             applied_txs: BTreeMap::new(),
+            host_drain_txs: Vec::new(),
             unpublished: Vec::new(),
             log: ChangeLog::default(),
         }
@@ -220,6 +235,10 @@ impl Registry {
             Input::Local(update) => self.core.local(update, now),
             Input::Gossip(event) => self.core.gossip(event, now),
             Input::Drain(request) => self.drain(request, now),
+            Input::HostDrain(request) => {
+                self.core.order_host_drain(request.order, now);
+                self.host_drain_txs.push(request.reply_tx);
+            }
             Input::Routing(request) => {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
@@ -336,6 +355,7 @@ impl Registry {
                 Action::Keep(drains) => self.outputs.kept_tx.send_modify(|kept| {
                     kept.revision += 1;
                     kept.drains = drains;
+                    kept.host = self.core.replica().host_drain();
                 }),
                 Action::Applied { number, applied } => {
                     if let Some(applied_tx) = self.applied_txs.remove(&number) {
@@ -407,6 +427,10 @@ impl Registry {
         for change in self.unpublished.drain(..) {
             (self.outputs.changes).send_modify(|journal| journal.push(change));
         }
+        for reply_tx in self.host_drain_txs.drain(..) {
+            // The order stays in force if the client has disconnected.
+            let _ = reply_tx.send(self.outputs.kept_tx.borrow().clone());
+        }
     }
 }
 
@@ -418,6 +442,7 @@ impl Inputs {
             Some(update) = self.local_rx.recv() => Some(Input::Local(update)),
             Some(event) = self.gossip_rx.recv() => Some(Input::Gossip(event)),
             Some(request) = self.drain_rx.recv() => Some(Input::Drain(request)),
+            Some(request) = self.host_drain_rx.recv() => Some(Input::HostDrain(request)),
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),

@@ -19,6 +19,7 @@
 
 mod claims;
 mod departed;
+mod host_drain;
 mod local;
 mod name_conflict;
 mod start;
@@ -45,7 +46,7 @@ use self::{
 };
 use super::{
     clock::ClockOffset,
-    drains::{Drain, Drains, InstanceKey},
+    drains::{Drain, DrainOrder, Drains, InstanceKey},
     metadata::Kind,
     readiness::PEERS_RETURN_MAX,
 };
@@ -391,6 +392,9 @@ impl Replica {
         self.end_name_conflict(now);
         self.sweep_claims(now);
         self.reach_start(now);
+        if self.drains.is_host_due(now) {
+            self.order_host_drain(DrainOrder::Undrain, now);
+        }
         let (over, steps) = self.drains.due(now);
         self.effects.returned = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {

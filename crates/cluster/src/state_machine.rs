@@ -34,7 +34,7 @@ pub use self::time::SLEEP_MAX;
 use super::{
     anti_entropy,
     clock::ClusterClock,
-    drains::{Drain, DrainOrder},
+    drains::{Drain, DrainOrder, HostDrain},
     initial_sync::InitialSync,
     introductions::NewMemberSync,
     metadata::{self, Kind},
@@ -104,7 +104,7 @@ pub enum Action {
     Changed(Change),
     /// Notify subscribers of a member that has joined or is gone.
     MemberChanged(MemberChange),
-    /// Store the drains of this host for the next agent.
+    /// Store these drains of instances for the next agent, and the drain of the host.
     Keep(Vec<Drain>),
     /// Return the result of an inquiry to its caller.
     Applied {
@@ -153,6 +153,7 @@ pub struct Core {
     replica: Replica,
     quota: Quota,
     limit_problems: Reporter,
+    host_drain_problem: Reporter,
     initial_sync: InitialSync,
     returning_peers: Option<ReturningPeers>,
     new_member_sync: NewMemberSync,
@@ -182,7 +183,10 @@ pub struct Core {
 impl Core {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
     pub fn new(replica: Replica, counters: Arc<Counters>, seed: u64) -> Self {
+        let mut host_drain_problem = Reporter::default();
+        host_drain_problem.set(replica.host_drain().map(HostDrain::problem));
         Self {
+            host_drain_problem,
             initial_sync: InitialSync::default(),
             returning_peers: None,
             new_member_sync: NewMemberSync::new(replica.hostname()),
@@ -308,6 +312,13 @@ impl Core {
         }
         self.apply_effects(now);
         Some(commanded)
+    }
+
+    /// Starts or ends the drain of the whole host.
+    pub fn order_host_drain(&mut self, order: DrainOrder, own: Now) {
+        let now = self.time(own);
+        self.replica.order_host_drain(order, now);
+        self.apply_effects(now);
     }
 
     /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
@@ -588,8 +599,11 @@ impl Core {
         for id in effects.returned {
             info!(instance = id, "no longer draining: the timeout has passed");
         }
-        let drains = self.replica.take_changed_drains();
-        self.actions.extend(drains.map(Action::Keep));
+        if let Some(drains) = self.replica.take_changed_drains() {
+            self.actions.push(Action::Keep(drains));
+            let problem = self.replica.host_drain().map(HostDrain::problem);
+            self.host_drain_problem.set(problem);
+        }
         for news in effects.broadcasts {
             let RecordBroadcast {
                 record,

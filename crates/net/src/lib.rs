@@ -6,6 +6,7 @@ pub mod backoff;
 pub mod bind_address;
 mod certificate;
 pub mod command;
+pub mod connections;
 pub mod connector;
 pub mod descriptors;
 pub mod file_stamp;

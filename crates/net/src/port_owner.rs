@@ -8,7 +8,7 @@ use catalog::Protocol;
 
 /// Maximum number of processes to inspect.
 #[cfg(target_os = "linux")]
-const PROCESSES_MAX: usize = 32_768;
+pub(crate) const PROCESSES_MAX: usize = 32_768;
 
 /// A process that has a port. It is displayed as `nginx (pid 12)`.
 #[derive(Debug)]
@@ -108,7 +108,13 @@ fn bound_socket(line: &str, protocol: Protocol) -> Option<(SocketAddr, u64)> {
     if protocol == Protocol::Tcp && *state != "0A" {
         return None;
     }
-    let (ip, port) = local.split_once(':')?;
+    Some((socket_address(local)?, inode.parse().ok()?))
+}
+
+/// Parses an address in a table of `/proc/net`.
+#[cfg(target_os = "linux")]
+pub(crate) fn socket_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
     // The address is printed as words of 32 bits, in the byte order of this host.
     let mut bytes = Vec::new();
     for start in (0..ip.len()).step_by(8) {
@@ -120,7 +126,7 @@ fn bound_socket(line: &str, protocol: Protocol) -> Option<(SocketAddr, u64)> {
         Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
     let port = u16::from_str_radix(port, 16).ok()?;
-    Some((SocketAddr::new(ip, port), inode.parse().ok()?))
+    Some(SocketAddr::new(ip, port))
 }
 
 #[cfg(all(test, target_os = "linux"))]

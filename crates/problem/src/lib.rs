@@ -38,6 +38,10 @@ pub enum Code {
     TcpPortInUse,
     /// The same for UDP.
     UdpPortInUse,
+    /// All instances of this host are drained.
+    HostDrained,
+    /// The agent has answered a command with the status 404.
+    NotFound,
     /// A code of a later version.
     #[serde(other)]
     Other,

@@ -147,6 +147,9 @@ fn record(instance: &Instance, world: &World) -> Finding {
     let outcome = match &**status {
         "Alive" => return Finding::from(record).passed(),
         "Draining" => {
+            if let Some(drain) = world.host_drain().filter(|_| is_own) {
+                return record.because(&drain.what).run(&drain.command).into();
+            }
             let drained = record.because("it was drained by a command").fix(place);
             return drained
                 .run(format!("sidecar undrain {}", shell_word(id)))

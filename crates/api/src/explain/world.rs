@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use discovery::docker::{ContainerDiagnosis, Endpoint, Naming, diagnose_containers};
 use net::resolver::Resolver;
-use problem::{Finding, Mark, Problem, shell_word};
+use problem::{Code, Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, as_step, port_of};
 use crate::{
@@ -98,6 +98,12 @@ impl World {
 
     pub(super) fn host(&self, name: &str) -> Option<&Host> {
         self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// Returns the problem that says that the agent's whole host is drained.
+    pub(super) fn host_drain(&self) -> Option<&Problem> {
+        let mut problems = self.local.problems.iter();
+        problems.find(|problem| problem.code == Some(Code::HostDrained))
     }
 
     /// Returns why the agent has no routes yet, if it is not ready.

@@ -26,7 +26,7 @@ use cluster::{
 use gotemplate::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a drain to be written to disk before the answer is sent anyway.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest timeout of a drain.
@@ -61,7 +61,7 @@ pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts)
     let (id, api_version) = (command.id, command.api_version);
     let (timeout, wait) = match api_version {
         ApiVersion::Legacy => (None, None),
-        ApiVersion::V2 => timeout_and_wait(head, command.undrain)?,
+        ApiVersion::V2 => timeout_and_wait(&Query::of(head, parameters(command.undrain))?)?,
     };
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = DrainRequest {
@@ -96,9 +96,8 @@ pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts)
         };
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let mut written_rx = api.drains_written_rx.clone();
-    // Fails if the agent stops or the disk is slow; the drain is in force in any case.
-    let _ = tokio::time::timeout(PERSIST_TIMEOUT, written_rx.wait_for(|last| *last >= kept)).await;
+    // The drain is in force, whether it is saved or not.
+    await_saved(api, kept).await;
     if api_version == ApiVersion::Legacy {
         return Ok(legacy_response(&id, &done));
     }
@@ -109,6 +108,14 @@ pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts)
     let applied = applied.await.ok().flatten();
     let document = document(id, &done, applied);
     Ok(body(StatusCode::ACCEPTED, JSON, document))
+}
+
+/// Waits until this revision of the drains is on disk. Returns `false` if that fails or takes too long.
+pub(super) async fn await_saved(api: &Api, revision: u64) -> bool {
+    let mut written_rx = api.drains_written_rx.clone();
+    let written = written_rx.wait_for(|written| written.revision >= revision);
+    let written = tokio::time::timeout(PERSIST_TIMEOUT, written).await;
+    matches!(written, Ok(Ok(written)) if written.is_saved)
 }
 
 fn legacy_response(id: &str, done: &Commanded) -> Response {
@@ -130,6 +137,7 @@ fn document(id: String, done: &Commanded, applied: Option<Applied>) -> String {
             unconfirmed: applied.unconfirmed,
             not_asked: applied.not_asked,
         }),
+        host_drained: done.is_host_drained,
     })
 }
 
@@ -156,14 +164,16 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
     )
 }
 
-/// Returns the parameters of a command. Unknown, empty and repeated ones are rejected: with a mistyped `timeout`, a drain
-/// would never end.
-fn timeout_and_wait(head: &Parts, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
-    let names = match undrain {
-        true => &["wait"][..],
+fn parameters(undrain: bool) -> &'static [&'static str] {
+    match undrain {
+        true => &["wait"],
         false => &["timeout", "wait"],
-    };
-    let query = Query::of(head, names)?;
+    }
+}
+
+/// Returns the durations of a command. Empty and repeated ones are rejected, like unknown parameters: with a mistyped
+/// `timeout`, a drain would never end.
+pub(super) fn timeout_and_wait(query: &Query) -> Outcome<(Option<Duration>, Option<Duration>)> {
     let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
         [] => Ok(None),
         [text] => match parse_duration(text) {
@@ -184,7 +194,10 @@ mod tests {
 
     fn parsed(query: &str, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
         let request = axum::http::Request::post(format!("/?{query}")).body(());
-        timeout_and_wait(&request.unwrap().into_parts().0, undrain)
+        timeout_and_wait(&Query::of(
+            &request.unwrap().into_parts().0,
+            parameters(undrain),
+        )?)
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Api, commands,
     documents::{DocumentCache, DocumentKind, ServiceDocument},
-    envoy_v1, forget, key_commands, profile,
+    envoy_v1, forget, host_drain, key_commands, profile,
     response::{
         self, JSON, Outcome, PLAIN, Rejection, StreamingResponse, allow_any_origin, body, empty,
         error, json, redirect, reject, with_header,
@@ -110,6 +110,8 @@ impl RequestHandler {
             }
             ApiEndpoint::Drain(command) => commands::handle_drain(&self.api, command, head).await?,
             ApiEndpoint::ForgetHost(name) => forget::handle(&self.api, name, head).await?,
+            ApiEndpoint::DrainHost => host_drain::drain(&self.api, head).await?,
+            ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {

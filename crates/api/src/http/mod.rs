@@ -15,7 +15,7 @@
 //! - `connection`: limits and timeouts of one connection
 //! - `access`: access control; `tls`: encryption of connections
 //! - `key_commands`: changes of the gossip keys
-//! - `commands`: drain and undrain; `profile`: CPU profiles
+//! - `commands`, `host_drain`: drain and undrain of an instance, and of the host; `profile`: CPU profiles
 
 mod access;
 mod commands;
@@ -24,6 +24,7 @@ mod documents;
 mod envoy_v1;
 mod forget;
 mod handlers;
+mod host_drain;
 mod key_commands;
 mod limits;
 mod profile;
@@ -99,6 +100,8 @@ pub struct Api {
     pub envoy_v1: EnvoyV1,
     /// Destination of drain and undrain commands.
     pub drain_tx: mpsc::Sender<cluster::registry::DrainRequest>,
+    /// Destination of these commands for the whole host.
+    pub host_drain_tx: mpsc::Sender<cluster::registry::HostDrainRequest>,
     /// Destination of requests to ask all agents whether they route to instances.
     pub routing_tx: mpsc::Sender<cluster::registry::RoutingRequest>,
     /// Destination of commands to forget a dead host; `None` without gossip.
@@ -108,7 +111,7 @@ pub struct Api {
     /// Calls of all hosts.
     pub traffic: traffic::ClusterTraffic,
     /// Version of the drain state last written to disk.
-    pub drains_written_rx: channel::Receiver<u64>,
+    pub drains_written_rx: channel::Receiver<cluster::drains_file::Written>,
     /// Access rules.
     pub access: Arc<Access>,
     /// TLS settings; `None` for plain text.

@@ -47,6 +47,15 @@ impl Query {
         first.filter(|value| !value.is_empty())
     }
 
+    /// Returns a parameter that is `true` or `false`; `false` if it is missing or empty.
+    pub(super) fn flag(&self, name: &str) -> Outcome<bool> {
+        match self.get(name) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(invalid(name, other, "true or false")),
+        }
+    }
+
     /// Returns a duration of at most `longest`; `None` if it is missing or empty.
     pub(super) fn duration(
         &self,

@@ -36,6 +36,10 @@ pub(super) enum ApiEndpoint {
     Drain(DrainCommand),
     /// Forgets a dead host, by name.
     ForgetHost(String),
+    /// Drains the whole host.
+    DrainHost,
+    /// Undrains the whole host.
+    UndrainHost,
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
     /// A CORS preflight request.
@@ -120,6 +124,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             drain(id, order, ApiVersion::V2)
         }
         ["api", "v2", "hosts", name, "forget"] => post(ApiEndpoint::ForgetHost(decode(name)?)),
+        ["api", "v2", "host", "drain"] => post(ApiEndpoint::DrainHost),
+        ["api", "v2", "host", "undrain"] => post(ApiEndpoint::UndrainHost),
         ["api", "v2", "gossip-keys", "rotate"] => post(ApiEndpoint::ChangeKeys(KeyChange::Rotate)),
         ["api", "v2", "gossip-keys", "finish"] => post(ApiEndpoint::ChangeKeys(KeyChange::Finish)),
         ["api", "v2", "gossip-keys", "open"] => post(ApiEndpoint::ChangeKeys(KeyChange::Open)),

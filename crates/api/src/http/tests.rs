@@ -4,6 +4,7 @@
 mod commands;
 mod description;
 mod events;
+mod host_drain;
 mod openapi;
 mod recorded;
 mod streams;
@@ -31,7 +32,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{handlers::RequestHandler, *};
-use cluster::registry::{DrainOrder, DrainOutcome, DrainRequest, RoutingRequest};
+use cluster::{
+    drains_file::Written,
+    registry::{DrainOrder, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
+};
 use health::{CheckEvidence, CheckStatus, Checks};
 use net::journal::{Cursor, Journal, SharedJournal};
 use proxy::{
@@ -104,6 +108,7 @@ struct Agent {
     views_tx: watch::Sender<Arc<View>>,
     ready_tx: watch::Sender<Vec<&'static str>>,
     drain_rx: mpsc::Receiver<DrainRequest>,
+    host_drain_rx: mpsc::Receiver<HostDrainRequest>,
     routing_rx: mpsc::Receiver<RoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     reports: Reports,
@@ -242,6 +247,11 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         results,
     })
     .1;
+    let (host_drain_tx, host_drain_rx) = mpsc::channel(1);
+    let written = Written {
+        revision: u64::MAX,
+        is_saved: true,
+    };
     let api = Api {
         views_rx,
         local,
@@ -251,11 +261,12 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             entrance: net::api_entrance::ApiEntrance::new(([0, 0, 0, 0], 7777).into(), 7946),
         },
         drain_tx,
+        host_drain_tx,
         routing_tx,
         departures: None,
         traffic: traffic::ClusterTraffic::default(),
         history: history::collect::ClusterHistory::default(),
-        drains_written_rx: channel::channel(u64::MAX).1,
+        drains_written_rx: channel::channel(written).1,
         access: Arc::new(Access::new(None, false, vec!["web-01".to_owned()])),
         tls: None,
         metrics: Arc::new(|| "sidecar_up 1\n".to_owned()),
@@ -278,6 +289,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         views_tx,
         ready_tx,
         drain_rx,
+        host_drain_rx,
         routing_rx,
         members_tx,
         reports: api.local.planes.clone(),

@@ -1,5 +1,7 @@
 //! Outcomes of drains, waits and changes of the gossip keys.
 
+use std::net::IpAddr;
+
 use catalog::{Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,6 +20,39 @@ pub struct Commanded {
     pub until: Option<Timestamp>,
     /// Null for a request without `wait`.
     pub applied: Option<Applied>,
+    /// Whether its whole host is drained, which keeps it out of traffic; missing if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_drained: bool,
+}
+
+/// Outcome of a drain or undrain of a whole host.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct HostCommanded {
+    pub hostname: String,
+    /// Whether the host is drained now.
+    pub drained: bool,
+    /// End of the drain, if it has one.
+    pub until: Option<Timestamp>,
+    /// Whether the change is on disk, so that it lasts through a restart of the agent or the host.
+    pub saved: bool,
+    /// Instances of the host that have a ServicePort.
+    pub instances: Vec<HostInstance>,
+    /// Their services that have no healthy instance on any host now.
+    pub down: Vec<String>,
+    pub applied: Applied,
+}
+
+/// An instance after a drain or undrain of its host.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct HostInstance {
+    pub id: String,
+    pub name: String,
+    #[schemars(with = "Status")]
+    pub status: String,
+    /// TCP connections that were still open at the end of a drain. Null if the agent cannot see them, and after an undrain.
+    pub connections: Option<usize>,
+    /// Up to four addresses from which they come.
+    pub clients: Vec<IpAddr>,
 }
 
 /// Hosts by their acknowledgement of a command.

@@ -34,6 +34,8 @@ pub struct Commanded {
     pub status: Status,
     /// Automatic end of the drain, if any.
     pub until: Option<Timestamp>,
+    /// Whether the drain of its host covers it.
+    pub is_host_drained: bool,
 }
 
 /// An instance that this host announces.
@@ -278,7 +280,7 @@ impl Replica {
     fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<Commanded> {
         let own = self.instances.get(key)?;
         let status = match own.checked {
-            _ if self.drains.has(key) => Status::Draining,
+            _ if self.is_drained(key) => Status::Draining,
             true if own.serves_as_last() => Status::Alive,
             true => own.service.status,
             false => Status::Unknown,
@@ -288,6 +290,7 @@ impl Replica {
             hostname: key.0.clone(),
             status,
             until,
+            is_host_drained: self.is_drained_with_host(key),
         })
     }
 
@@ -382,7 +385,7 @@ impl Replica {
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
         let status = match (&stored, own.checked) {
-            _ if self.drains.has(key) => Status::Draining,
+            _ if self.is_drained(key) => Status::Draining,
             (_, true) if own.serves_as_last() => Status::Alive,
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no instance out of service.

@@ -488,6 +488,48 @@ fn drain_ends_by_timeout_or_command() {
 }
 
 #[test]
+fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
+    let mut replica = serving();
+    replica.check("single", Alive, 101);
+    replica.drain("single", None, now(102));
+    let drain = DrainOrder::Drain { timeout: None };
+    replica.input(|replica| replica.order_host_drain(drain, now(103)));
+    let announced = replica.check("later", Alive, 104).broadcasts;
+    assert!(matches!(&announced[..], [record] if record.status == Draining));
+    let done = replica.undrain("1", now(105)).0.unwrap();
+    assert!(done.is_host_drained && done.status == Draining);
+    let elsewhere = LocalUpdate::Present {
+        service: service("appliance", "2", 0, Alive),
+        checked: true,
+        can_serve: false,
+    };
+    replica.local(elsewhere, now(105));
+    assert_eq!(status_of(&replica, "appliance", "2"), Some(Alive));
+
+    replica.input(|replica| replica.order_host_drain(DrainOrder::Undrain, now(106)));
+    let statuses = ["1", "later", "single"].map(|id| status_of(&replica, "me", id));
+    assert_eq!(statuses, [Alive, Alive, Draining].map(Some));
+}
+
+#[test]
+fn stored_host_drain_lasts_until_its_timeout() {
+    let until = Some(now(9000).wall);
+    let replica = Replica::new("me", "c", [SourceName::Static], now(100))
+        .with_drains(Some(Vec::new()), now(100))
+        .with_host_drain(Some(crate::drains::HostDrain { until }), now(100));
+    let mut replica = Observed(replica);
+    replica.joined(now(100));
+    replica.check("1", Alive, 101);
+    replica.tick(now(8999));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Draining));
+    assert!(replica.next_deadline() <= Some(now(9000).monotonic));
+    replica.tick(now(9000));
+    assert_eq!(status_of(&replica, "me", "1"), Some(Alive));
+    assert_eq!(replica.host_drain(), None);
+    assert_eq!(replica.take_changed_drains(), Some(vec![]));
+}
+
+#[test]
 fn drain_ends_with_its_instance() {
     let mut replica = serving();
     replica.drain("1", None, now(102));

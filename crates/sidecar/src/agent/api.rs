@@ -122,6 +122,7 @@ impl Agent {
                 entrance: self.api_entrance(),
             },
             drain_tx: inputs.writer.drain_tx,
+            host_drain_tx: inputs.writer.host_drain_tx,
             routing_tx: inputs.writer.routing_tx,
             departures: Some(inputs.writer.departures),
             history: inputs.history,

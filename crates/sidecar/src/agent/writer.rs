@@ -7,11 +7,12 @@ use cluster::{
     claims_file::{self, StoredTenures},
     departures::Departures,
     departures_file,
-    drains::Drain,
-    drains_file::{self, Kept},
+    drains_file::{self, Kept, Written},
     known_members::KnownMembers,
     query::Topic,
-    registry::{self, Command, DrainRequest, Inputs, Outputs, Registry, RoutingRequest},
+    registry::{
+        self, Command, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
+    },
     replica::Replica,
     route_ack::RoutedState,
     state_machine::{Core, Counters, MemberChange},
@@ -31,7 +32,7 @@ pub(super) struct StoredState {
     pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
     departed: Vec<DepartedHost>,
-    drains: Option<Vec<Drain>>,
+    drains: Option<Kept>,
     tenures: StoredTenures,
 }
 
@@ -46,8 +47,9 @@ type WriterOutputs = (
 pub(super) struct Writer {
     pub(super) commands_tx: mpsc::Sender<Command>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
+    pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
     pub(super) routing_tx: mpsc::Sender<RoutingRequest>,
-    pub(super) drains_written_rx: watch::Receiver<u64>,
+    pub(super) drains_written_rx: watch::Receiver<Written>,
     /// Receives the routes that the data plane has applied.
     pub(super) routed_tx: watch::Sender<RoutedState>,
     pub(super) counters: Arc<Counters>,
@@ -110,10 +112,11 @@ impl Agent {
     ) -> Writer {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
+        let (host_drain_tx, host_drain_rx) = mpsc::channel(16);
         let (routing_tx, routing_rx) = mpsc::channel(64);
         let (routed_tx, routed_rx) = watch::channel(RoutedState::default());
         let (kept_tx, kept_rx) = watch::channel(Kept::default());
-        let (written_tx, drains_written_rx) = watch::channel(0);
+        let (written_tx, drains_written_rx) = watch::channel(Written::default());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         self.tasks
             .spawn(drains_file::keep(directory, kept_rx, written_tx, shutdown));
@@ -123,8 +126,10 @@ impl Agent {
             .spawn(claims_file::keep(directory, tenures_rx, shutdown));
         let counters = Arc::new(Counters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
+        let kept = stored.drains.as_ref();
         let mut replica = Replica::new(name, cluster, sources, registry::now())
-            .with_drains(stored.drains.clone(), registry::now())
+            .with_drains(kept.map(|kept| kept.drains.clone()), registry::now())
+            .with_host_drain(kept.and_then(|kept| kept.host), registry::now())
             .with_uptime(cluster::suspend::boot_time(), registry::now())
             .with_tenures(stored.tenures.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
@@ -154,6 +159,7 @@ impl Agent {
             local_rx,
             gossip_rx: gossip.events_rx,
             drain_rx,
+            host_drain_rx,
             routing_rx,
             commands_rx,
             routed_rx,
@@ -162,6 +168,7 @@ impl Agent {
         Writer {
             commands_tx,
             drain_tx,
+            host_drain_tx,
             routing_tx,
             drains_written_rx,
             routed_tx,

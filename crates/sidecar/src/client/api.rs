@@ -22,7 +22,7 @@ use net::{
     resolver::Resolver,
     user_file,
 };
-use problem::Problem;
+use problem::{Code, Problem};
 
 /// Maximum length of a document. A document with 100,000 instances is half as long.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -186,7 +186,7 @@ impl Agent {
         let refusal = self
             .body(response, REFUSAL_BYTES_MAX, ANSWER_WITHIN)
             .await?;
-        let problem = match (status, message(&refusal)) {
+        let mut problem = match (status, message(&refusal)) {
             // The target does not exist, or does not permit the command now.
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
@@ -206,6 +206,7 @@ impl Agent {
                 self.unexpected(path, &format!("status {status}: {reason}"))
             }
         };
+        problem.code = (status == 404).then_some(Code::NotFound);
         Err(Failure::of(Exit::No, problem))
     }
 

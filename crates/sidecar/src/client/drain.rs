@@ -1,4 +1,7 @@
-//! `sidecar drain` and `sidecar undrain`: take an instance of the agent's own host out of traffic, or put it back.
+//! `sidecar drain` and `sidecar undrain`: take an instance of the agent's own host out of traffic, or put it back. `host`
+//! does the same for all of them.
+
+mod host;
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use super::{
     output::{Colour, Output},
     text::printable,
 };
-use api::schema::{Commanded, Hosts, Instance, Instances, Overview};
+use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
 use api::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use gotemplate::values::{parse_duration, print_duration};
 
@@ -27,6 +30,9 @@ pub struct DrainOptions {
     /// End the drain after this time; default: when the instance is undrained or replaced.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     timeout: Option<Duration>,
+    /// With --host, also drain the last healthy instances of a service.
+    #[arg(long, requires = "host", conflicts_with = "subject")]
+    force: bool,
     #[command(flatten)]
     common: Options,
 }
@@ -34,8 +40,11 @@ pub struct DrainOptions {
 #[derive(Debug, Default, Args)]
 pub struct Options {
     /// Instance ID or its beginning (at least 4 characters), or name of a service with one instance on the host.
-    #[arg(value_name = "ID|NAME")]
-    subject: String,
+    #[arg(value_name = "ID|NAME", required_unless_present = "host")]
+    subject: Option<String>,
+    /// All instances of the agent's host, also later ones; implies --wait. A name, if given, must be that host's.
+    #[arg(long, value_name = "HOST", num_args = 0..=1, default_missing_value = "", conflicts_with = "subject")]
+    host: Option<String>,
     /// Wait until every host has confirmed that it applied the command, at most this long.
     #[arg(
         long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
@@ -61,16 +70,28 @@ pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, 
 }
 
 pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Failure> {
-    options.common.run("drain", options.timeout, output).await
+    let DrainOptions {
+        timeout,
+        force,
+        common,
+    } = options;
+    match &common.subject {
+        Some(subject) => common.run(subject, "drain", *timeout, output).await,
+        None => host::run(common, "drain", *timeout, *force, output).await,
+    }
 }
 
 pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
-    options.run("undrain", None, output).await
+    match &options.subject {
+        Some(subject) => options.run(subject, "undrain", None, output).await,
+        None => host::run(options, "undrain", None, false, output).await,
+    }
 }
 
 impl Options {
     async fn run(
         &self,
+        subject: &str,
         action: &str,
         timeout: Option<Duration>,
         output: &mut Output,
@@ -78,13 +99,18 @@ impl Options {
         let agent = Agent::of(&self.connection)?;
         let overview: Overview = agent.read("/api/v2/overview").await?;
         let all: Instances = agent.read("/api/v2/instances").await?;
-        let instance = select(&self.subject, &overview.hostname, &all.instances)?;
+        let instance = select(subject, &overview.hostname, &all.instances)?;
         let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
         if instance.hostname != overview.hostname {
             let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
             command.extend(timeout.map(|timeout| format!(" --timeout {timeout}")));
             command.extend(wait.map(|wait| format!(" --wait={wait}")));
-            return Err(elsewhere(&agent, instance, &overview.hostname, &command).await);
+            let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
+            let what = format!(
+                "{id} of {name} runs on {host}, not on {}",
+                overview.hostname
+            );
+            return Err(elsewhere(&agent, host, &what, &command).await);
         }
         let id = percent_encoded(&instance.id);
         let path = format!("/api/v2/instances/{id}/{action}");
@@ -97,7 +123,7 @@ impl Options {
             output.lines(&self.lines(&commanded, output))?;
         }
         let is_confirmed = match commanded.applied {
-            Some(applied) => applied.unconfirmed.is_empty() && applied.not_asked.is_empty(),
+            Some(applied) => is_complete(&applied),
             // Without a report of the agent, no host counts as confirmed.
             None => self.wait.is_none(),
         };
@@ -114,21 +140,38 @@ impl Options {
         let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
         outcome.extend(commanded.until.iter().map(|time| format!(" until {time}")));
         let mut lines = vec![printable(&outcome)];
+        if commanded.host_drained {
+            let hint = "its whole host is drained, until `sidecar undrain --host`";
+            lines.push(output.paint(Colour::Yellow, hint));
+        }
         if let Some(applied) = &commanded.applied {
-            let wait = print_duration(self.wait.unwrap_or_default());
-            let late = format!("not confirmed within {wait} by");
-            lines.extend(output.hosts(Colour::Green, "confirmed by", &applied.confirmed));
-            lines.extend(output.hosts(Colour::Red, &late, &applied.unconfirmed));
-            lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &applied.not_asked));
+            lines.extend(confirmations(
+                applied,
+                self.wait.unwrap_or_default(),
+                output,
+            ));
         }
         lines
     }
 }
 
+fn is_complete(applied: &Applied) -> bool {
+    applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
+}
+
+/// Returns the lines with the hosts that have confirmed a command within `wait`, and with the others.
+fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
+    let late = format!("not confirmed within {} by", print_duration(wait));
+    let lines = [
+        output.hosts(Colour::Green, "confirmed by", &applied.confirmed),
+        output.hosts(Colour::Red, &late, &applied.unconfirmed),
+        output.hosts(Colour::Yellow, "cannot confirm:", &applied.not_asked),
+    ];
+    lines.into_iter().flatten().collect()
+}
+
 /// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
-async fn elsewhere(agent: &Agent, instance: &Instance, agent_host: &str, command: &str) -> Failure {
-    let (id, name, host) = (&instance.id, &instance.name, &instance.hostname);
-    let what = format!("{id} of {name} runs on {host}, not on {agent_host}");
+async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Failure {
     let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
     let from_here = from_here.unwrap_or_default();
@@ -212,8 +255,9 @@ mod tests {
     ) -> Result<Exit, Failure> {
         let options = DrainOptions {
             timeout: Some(Duration::from_secs(600)),
+            force: false,
             common: Options {
-                subject: subject.to_owned(),
+                subject: Some(subject.to_owned()),
                 wait,
                 connection: scripted::connection(agent),
                 ..Options::default()

@@ -1,6 +1,6 @@
 //! Outcome of a command: exit codes for scripts, and one error line for users.
 
-use problem::Problem;
+use problem::{Code, Problem};
 
 use super::text::printable_message;
 
@@ -21,7 +21,7 @@ pub enum Exit {
     Refused = 4,
     /// The command was accepted, but not every host has confirmed that it is applied.
     Unconfirmed = 5,
-    /// An instance that was waited for is not healthy, or has not gone.
+    /// An instance that was waited for is not healthy, has not gone, or still has connections.
     Unhealthy = 6,
     /// The instances are as expected, but not every host has confirmed that it routes accordingly.
     Unrouted = 7,
@@ -36,7 +36,7 @@ Exit codes of the commands from members to services-file (others: 0 or 1):
   3  cannot reach the agent
   4  the agent rejects the request (token, host name)
   5  accepted, but not confirmed by every host
-  6  wait: an instance is not healthy, or has not gone
+  6  wait, --host: an instance is not healthy, not gone, or still in use
   7  wait: not confirmed by every host";
 
 /// Error of a command: a problem, which is printed as one line, and the exit code.
@@ -66,6 +66,11 @@ impl Failure {
 
     pub(super) fn usage(text: impl Into<String>) -> Self {
         Self::new(Exit::Usage, text)
+    }
+
+    /// Whether the agent does not know the path or its subject.
+    pub(super) fn is_not_found(&self) -> bool {
+        self.problem.code == Some(Code::NotFound)
     }
 }
 

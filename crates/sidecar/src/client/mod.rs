@@ -56,9 +56,9 @@ pub enum Command {
     Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
-    /// Take an instance out of rotation without stopping it.
+    /// Take an instance or a whole host out of rotation.
     Drain(drain::DrainOptions),
-    /// Put a drained instance back into rotation.
+    /// Put a drained instance or host back into rotation.
     Undrain(drain::Options),
     /// Wait until all hosts route to instances, or no longer do.
     Wait(wait::Options),

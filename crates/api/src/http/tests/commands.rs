@@ -20,12 +20,18 @@ pub(super) fn done(
         hostname: "web-01".to_owned(),
         status,
         until: until.map(|time| time.parse().unwrap()),
+        is_host_drained: false,
     };
     DrainOutcome::Done {
         done,
         kept: 2,
         applied_rx,
     }
+}
+
+fn saved(revision: u64) -> Written {
+    let is_saved = true;
+    Written { revision, is_saved }
 }
 
 /// Sends a command, and acts as the agent.
@@ -131,7 +137,7 @@ async fn blocked_writer_causes_a_timeout() {
 #[tokio::test(start_paused = true)]
 async fn response_waits_for_the_disk_with_a_timeout() {
     for (written, seconds) in [(2, 1), (1, 2)] {
-        let ((mut api, mut agent), written_tx) = (api(empty()), watch::Sender::new(0));
+        let ((mut api, mut agent), written_tx) = (api(empty()), watch::Sender::new(saved(0)));
         api.drains_written_rx = written_tx.subscribe();
         let handler = RequestHandler::new(api, WATCHERS, CancellationToken::new());
         let started = tokio::time::Instant::now();
@@ -142,7 +148,7 @@ async fn response_waits_for_the_disk_with_a_timeout() {
                 .send(done("web", Status::Draining, None, None))
                 .unwrap();
             tokio::time::sleep(Duration::from_secs(1)).await;
-            written_tx.send_replace(written);
+            written_tx.send_replace(saved(written));
         });
         assert_eq!((reply.status, started.elapsed().as_secs()), (202, seconds));
     }

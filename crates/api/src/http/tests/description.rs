@@ -43,6 +43,8 @@ paths! {
     ApiEndpoint::Drain(DrainCommand { undrain: false, api_version: ApiVersion::V2, .. }) => "/api/v2/instances/{id}/drain",
     ApiEndpoint::Drain(DrainCommand { undrain: true, api_version: ApiVersion::V2, .. }) => "/api/v2/instances/{id}/undrain",
     ApiEndpoint::ForgetHost(_) => "/api/v2/hosts/{host}/forget",
+    ApiEndpoint::DrainHost => "/api/v2/host/drain",
+    ApiEndpoint::UndrainHost => "/api/v2/host/undrain",
     ApiEndpoint::ChangeKeys(KeyChange::Rotate) => "/api/v2/gossip-keys/rotate",
     ApiEndpoint::ChangeKeys(KeyChange::Finish) => "/api/v2/gossip-keys/finish",
     ApiEndpoint::ChangeKeys(KeyChange::Open) => "/api/v2/gossip-keys/open",

@@ -18,7 +18,7 @@ mod instance;
 mod overview;
 mod poller;
 mod traffic;
-mod wait;
+pub(super) mod wait;
 
 use std::sync::Arc;
 

@@ -65,11 +65,7 @@ impl Condition {
             let count = count.filter(|count| (1..=INSTANCES_MAX).contains(count));
             count.ok_or_else(|| invalid("count", text, "a number from 1 to 256"))
         };
-        let is_gone = match query.get("gone") {
-            None | Some("false") => false,
-            Some("true") => true,
-            Some(other) => return Err(invalid("gone", other, "true or false")),
-        };
+        let is_gone = query.flag("gone")?;
         let condition = Self {
             subject,
             version: query.get("version").map(str::to_owned),
@@ -129,7 +125,7 @@ impl Condition {
 }
 
 /// Whether an instance is healthy, and left out of no route.
-fn is_routed(routes: &Routes, service: &Service) -> bool {
+pub(in crate::http) fn is_routed(routes: &Routes, service: &Service) -> bool {
     service.is_alive() && exclusion(routes, service).is_none()
 }
 

@@ -55,6 +55,21 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .shared_parameter("Wait")
             .json(202, "The instance has the status of its health check", types.subschema_for::<Commanded>())
             .or(&["BadQuery", "Forbidden", "NotOfThisHost", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/host/drain", "drainHost", &["commands"])
+            .summary("Drain all present and later instances of this host, and wait for confirmations and open connections")
+            .secured()
+            .text("query", "timeout", "Time after which the drain ends, as a Go duration such as 10m.")
+            .text("query", "wait", "Longest wait, as a Go duration; 30s by default, up to 5m.")
+            .parameter("query", "force", "true to drain the last healthy instances of a service, too.", json!({"type": "boolean"}))
+            .json(202, "The host is drained", types.subschema_for::<HostCommanded>())
+            .json(409, "A service has no healthy instance on another host; the host is not drained", named("Error"))
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
+        Operation::new("POST /api/v2/host/undrain", "undrainHost", &["commands"])
+            .summary("End the drain of this host, and wait for checks and confirmations")
+            .secured()
+            .text("query", "wait", "Longest wait, as a Go duration; 30s by default, up to 5m.")
+            .json(202, "The host is not drained", types.subschema_for::<HostCommanded>())
+            .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         key_change(types, "POST /api/v2/gossip-keys/rotate", "rotateKeys", "Distribute a new gossip key to all hosts, and encrypt with it"),
         key_change(types, "POST /api/v2/gossip-keys/finish", "finishKeyChange", "Retire old gossip keys on all hosts, and reject gossip in plain text"),
         key_change(types, "POST /api/v2/gossip-keys/open", "openGossip", "Return to gossip in plain text on all hosts"),

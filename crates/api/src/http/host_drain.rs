@@ -1,0 +1,304 @@
+//! Commands to drain and undrain the whole host, around a reboot or before its retirement.
+//!
+//! Both wait for the confirmations of all hosts. A drain then waits for the end of the open connections, and an undrain
+//! first waits for the checks. Instances without a ServicePort are drained, too, but nothing waits for them.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use axum::http::{StatusCode, request::Parts};
+use catalog::{Access, Protocol, Service, Status};
+use cluster::{
+    drains_file::Kept,
+    registry::{DrainOrder, HostDrainRequest, RoutingRequest},
+};
+use net::{
+    connections::{Connection, InstancePort, Observer},
+    task::blocking,
+};
+use routes::View;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::{
+    Api,
+    commands::{COMMAND_TIMEOUT, await_saved, timeout_and_wait},
+    query::Query,
+    response::{JSON, Outcome, body, reject},
+    v2::wait::is_routed,
+};
+use crate::schema::{Applied, HostCommanded, HostInstance, encode};
+
+/// Longest wait without a parameter.
+const WAIT: Duration = Duration::from_secs(30);
+/// Time for the confirmations, even if an earlier step has used up the wait.
+const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
+/// Maximum number of instances in one request for confirmations.
+const INQUIRY_INSTANCES_MAX: usize = 256;
+/// Pause between two counts of the connections.
+const COUNT_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of services in a refusal, and of clients of one instance.
+const SERVICES_NAMED_MAX: usize = 16;
+const CLIENTS_NAMED_MAX: usize = 4;
+
+/// Open connections of an instance; `None` if some of them are not visible.
+type Connections = Option<BTreeSet<Connection>>;
+
+pub(super) async fn drain(api: &Api, head: &Parts) -> Outcome {
+    let query = Query::of(head, &["timeout", "wait", "force"])?;
+    let (timeout, wait) = timeout_and_wait(&query)?;
+    let is_forced = query.flag("force")?;
+    let until = Instant::now() + wait.unwrap_or(WAIT);
+    let before = await_start(api, until).await?;
+    let mut protected = own_instances(&before);
+    protected.retain(|record| !is_forced && is_routed(&before.routes, record));
+    refuse_outage(&protected, &before)?;
+
+    let kept = order(api, DrainOrder::Drain { timeout }).await?;
+    let instances = own_instances(&current(api));
+    let applied = confirm(api, &instances, false, until).await?;
+    // The other instances may be on a host that was drained at the same time.
+    if let Err(refusal) = refuse_outage(&protected, &current(api)) {
+        order(api, DrainOrder::Undrain).await?;
+        return Err(refusal);
+    }
+    let connections = await_connections(&current(api), &instances, until).await;
+    respond(api, &kept, &instances, connections, applied).await
+}
+
+pub(super) async fn undrain(api: &Api, head: &Parts) -> Outcome {
+    let (_, wait) = timeout_and_wait(&Query::of(head, &["wait"])?)?;
+    let until = Instant::now() + wait.unwrap_or(WAIT);
+    await_start(api, until).await?;
+    let kept = order(api, DrainOrder::Undrain).await?;
+    let mut views_rx = api.views_rx.clone();
+    // After the timeout, the response shows the instances that are not healthy.
+    let _ = timeout_at(until, views_rx.wait_for(|view| are_checks_passed(view))).await;
+
+    let view = current(api);
+    let instances = own_instances(&view);
+    let mut routed = instances.clone();
+    routed.retain(|record| is_routed(&view.routes, record) && !lacks_tunnel(record));
+    let applied = confirm(api, &routed, true, until).await?;
+    respond(api, &kept, &instances, vec![None; instances.len()], applied).await
+}
+
+fn current(api: &Api) -> Arc<View> {
+    api.views_rx.borrow().clone()
+}
+
+/// Returns the first view that has the instances of this host and of the others.
+async fn await_start(api: &Api, until: Instant) -> Outcome<Arc<View>> {
+    let mut views_rx = api.views_rx.clone();
+    match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
+        Ok(Ok(view)) => Ok(view.clone()),
+        _ => reject(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the agent is still starting, and nothing has changed; try again",
+        ),
+    }
+}
+
+/// Returns the existing instances of this host that have a ServicePort.
+fn own_instances(view: &View) -> Vec<Arc<Service>> {
+    let host = view.catalog.hosts.get(&*view.catalog.hostname);
+    let records = host.into_iter().flat_map(|host| host.services());
+    let records = records.filter(|record| {
+        !record.is_tombstone() && record.port_list().iter().any(|port| port.service_port != 0)
+    });
+    records.cloned().collect()
+}
+
+/// Whether all instances of this host are healthy, apart from those with a drain of their own.
+fn are_checks_passed(view: &View) -> bool {
+    let mut instances = own_instances(view).into_iter();
+    instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
+}
+
+/// Whether other hosts cannot route to one of its ports, and so never confirm that they do.
+fn lacks_tunnel(record: &Service) -> bool {
+    record
+        .port_list()
+        .iter()
+        .any(|port| port.access == Access::Local)
+}
+
+/// Returns the services of these instances of which no other host has a healthy instance.
+fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &View) -> BTreeSet<&'a str> {
+    let mut names = BTreeSet::from_iter(instances.iter().map(|record| record.name.as_str()));
+    for other in view.catalog.services() {
+        let is_candidate =
+            *other.hostname != *view.catalog.hostname && names.contains(&*other.name);
+        let has_service_port = other.port_list().iter().any(|port| port.service_port != 0);
+        if is_candidate && has_service_port && is_routed(&view.routes, other) {
+            names.remove(&*other.name);
+        }
+    }
+    names
+}
+
+/// Fails if one of these instances belongs to a service that no other host serves.
+fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
+    let services = without_substitute(instances, view);
+    if services.is_empty() {
+        return Ok(());
+    }
+    let mut names = Vec::from_iter(services.iter().copied().take(SERVICES_NAMED_MAX)).join(", ");
+    if let more @ 1.. = services.len().saturating_sub(SERVICES_NAMED_MAX) {
+        names.push_str(&format!(" and {more} more"));
+    }
+    let host = &view.catalog.hostname;
+    let message = format!(
+        "{host} is not drained: no other host has a healthy instance of {names}; start one there, or accept the outage \
+         with --force (in the API, force=true)"
+    );
+    reject(StatusCode::CONFLICT, message)
+}
+
+/// Passes an order to the writer. The current view shows its effect afterwards.
+async fn order(api: &Api, order: DrainOrder) -> Outcome<Kept> {
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let exchange = async {
+        let request = HostDrainRequest { order, reply_tx };
+        api.host_drain_tx.send(request).await.ok()?;
+        reply_rx.await.ok()
+    };
+    match timeout(COMMAND_TIMEOUT, exchange).await {
+        Ok(Some(kept)) => Ok(kept),
+        _ => stopping(),
+    }
+}
+
+fn stopping<T>() -> Outcome<T> {
+    reject(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "the agent is stopping or does not answer",
+    )
+}
+
+/// Asks all hosts whether they route to all of these instances, or to none.
+async fn confirm(
+    api: &Api,
+    instances: &[Arc<Service>],
+    is_routed: bool,
+    until: Instant,
+) -> Outcome<Applied> {
+    let until = until.max(Instant::now() + CONFIRMATION_TIME_MIN);
+    let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
+    for batch in instances.chunks(INQUIRY_INSTANCES_MAX) {
+        let (applied_tx, applied_rx) = oneshot::channel();
+        let keys = batch
+            .iter()
+            .map(|record| (record.hostname.clone(), record.id.clone()));
+        let request = RoutingRequest {
+            instances: keys.collect(),
+            is_routed,
+            within: until.saturating_duration_since(Instant::now()),
+            applied_tx,
+        };
+        api.routing_tx.send(request).await.or_else(|_| stopping())?;
+        let applied = applied_rx.await.or_else(|_| stopping())?;
+        confirmed.extend(applied.confirmed_hosts().cloned());
+        unconfirmed.extend(applied.unconfirmed);
+        not_asked.extend(applied.not_asked);
+    }
+    Ok(Applied {
+        confirmed: confirmed.difference(&unconfirmed).cloned().collect(),
+        unconfirmed: unconfirmed.into_iter().collect(),
+        not_asked: not_asked.into_iter().collect(),
+    })
+}
+
+/// Waits until each instance has been seen without a connection, or until `until`. Returns the remaining connections.
+async fn await_connections(
+    view: &View,
+    instances: &[Arc<Service>],
+    until: Instant,
+) -> Vec<Connections> {
+    let mut owners = Vec::new();
+    let mut ports = Vec::new();
+    for (index, record) in instances.iter().enumerate() {
+        ports.extend(tcp_ports(view, record));
+        owners.resize(ports.len(), index);
+    }
+    let observer = Arc::new(blocking(move || Observer::new(&ports)).await);
+    // Later connections are those of health checks, or of clients that bypass the routes.
+    let mut was_idle = vec![false; instances.len()];
+    loop {
+        let counting = observer.clone();
+        let of_ports = blocking(move || counting.connections()).await;
+        let mut open = vec![BTreeSet::new(); instances.len()];
+        let mut is_visible = vec![true; instances.len()];
+        for (index, connections) in owners.iter().zip(of_ports) {
+            match connections {
+                _ if was_idle[*index] && connections.is_some() => {}
+                Some(connections) => open[*index].extend(connections),
+                None => is_visible[*index] = false,
+            }
+        }
+        was_idle = open.iter().map(BTreeSet::is_empty).collect();
+        if !was_idle.contains(&false) || Instant::now() >= until {
+            let known = open.into_iter().zip(is_visible);
+            return Vec::from_iter(
+                known.map(|(open, is_visible)| (is_visible || !open.is_empty()).then_some(open)),
+            );
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
+}
+
+/// Returns the TCP ports of an instance to which a ServicePort leads.
+fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
+    // The proxy reaches an isolated container from inside the container's own network.
+    let container = view.host.containers.get(&record.id);
+    let is_isolated = container.is_some_and(|container| container.namespace.is_some());
+    let ports = record.port_list().iter();
+    let ports =
+        ports.filter(|port| port.service_port != 0 && port.protocol() == Some(Protocol::Tcp));
+    let ports = ports.filter_map(|port| {
+        Some(InstancePort {
+            id: record.id.clone(),
+            address: SocketAddr::new(Service::address_of(port)?, port.port),
+            is_relayed: port.is_private() && !is_isolated,
+        })
+    });
+    ports.collect()
+}
+
+async fn respond(
+    api: &Api,
+    kept: &Kept,
+    instances: &[Arc<Service>],
+    connections: Vec<Connections>,
+    applied: Applied,
+) -> Outcome {
+    // Without a revision, nothing has changed since the start.
+    let saved = kept.revision == 0 || await_saved(api, kept.revision).await;
+    let view = current(api);
+    let mut down = without_substitute(instances, &view);
+    for record in instances.iter().filter(|record| record.is_alive()) {
+        down.remove(&*record.name);
+    }
+    let described = instances.iter().zip(connections).map(|(record, open)| {
+        let clients =
+            BTreeSet::from_iter(open.iter().flatten().map(|connection| connection.client));
+        HostInstance {
+            id: record.id.clone(),
+            name: record.name.clone(),
+            status: record.status.to_string(),
+            connections: open.as_ref().map(BTreeSet::len),
+            clients: clients.into_iter().take(CLIENTS_NAMED_MAX).collect(),
+        }
+    });
+    let document = encode(&HostCommanded {
+        hostname: view.catalog.hostname.to_string(),
+        drained: kept.host.is_some(),
+        until: kept.host.and_then(|drain| drain.until),
+        saved,
+        instances: described.collect(),
+        down: down.into_iter().map(str::to_owned).collect(),
+        applied,
+    });
+    Ok(body(StatusCode::ACCEPTED, JSON, document))
+}

@@ -1,0 +1,54 @@
+//! The drain of the whole host.
+//!
+//! It leaves out instances that this agent announces under the names of other hosts: these keep running, and other agents
+//! may announce them, too.
+
+use catalog::Now;
+
+use super::{InstanceKey, Replica};
+use crate::drains::{DrainOrder, HostDrain};
+
+impl Replica {
+    /// Restores the drain of the host that the previous agent stored. Call it after [`Self::with_drains`].
+    #[must_use]
+    pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: Now) -> Self {
+        self.drains.restore_host(stored, now);
+        self
+    }
+
+    /// The drain of the whole host, while it lasts.
+    pub fn host_drain(&self) -> Option<HostDrain> {
+        self.drains.host()
+    }
+
+    /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
+    pub fn order_host_drain(&mut self, order: DrainOrder, now: Now) {
+        let drain = match order {
+            DrainOrder::Drain { timeout } => {
+                let until = timeout.map(|timeout| now.wall.plus(timeout));
+                Some(HostDrain { until })
+            }
+            DrainOrder::Undrain if self.host_drain().is_none() => return,
+            DrainOrder::Undrain => None,
+        };
+        self.drains.set_host(drain, now);
+        let keys = self.instances.keys();
+        let keys = keys.filter(|key| key.0 == self.hostname && !self.drains.has(key));
+        for key in Vec::from_iter(keys.cloned()) {
+            if drain.is_none() {
+                self.drains.end(&key);
+            }
+            self.announce(&key, false, now);
+        }
+    }
+
+    /// Whether the drain of the host covers an own instance.
+    pub(super) fn is_drained_with_host(&self, key: &InstanceKey) -> bool {
+        self.host_drain().is_some() && key.0 == self.hostname
+    }
+
+    /// Whether an own instance drains, by itself or with its host.
+    pub(super) fn is_drained(&self, key: &InstanceKey) -> bool {
+        self.drains.has(key) || self.is_drained_with_host(key)
+    }
+}

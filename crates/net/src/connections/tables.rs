@@ -1,0 +1,229 @@
+//! The tables `/proc/PID/net/tcp` and `tcp6`, which list the sockets in the network of a process.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::SocketAddr,
+    os::unix::fs::MetadataExt as _,
+};
+
+use super::{Connection, InstancePort};
+use crate::{
+    bind_address,
+    port_owner::{PROCESSES_MAX, process_name, processes, socket_address, socket_inodes},
+};
+
+/// States of sockets, as the kernel numbers them.
+const ESTABLISHED: u8 = 1;
+const SYN_RECEIVED: u8 = 3;
+const FIN_WAIT_1: u8 = 4;
+const CLOSE_WAIT: u8 = 8;
+const LISTEN: u8 = 10;
+/// Programs of engines that hold a published port, whose connections bypass them.
+const PORT_HOLDERS: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
+/// Length of the ID of a container, and of its beginning in a record.
+const CONTAINER_ID_CHARS: usize = 64;
+const SHORT_ID_CHARS: usize = 12;
+
+/// The sockets that stand for the connections of a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Filter {
+    /// Those of this host that lead to the address.
+    Outgoing(SocketAddr),
+    /// Those that a program of this host has accepted at the address.
+    Accepted(SocketAddr),
+    /// Those that the container of this process has accepted from outside. A record lacks the port inside the container.
+    Container(u32),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Socket {
+    local: SocketAddr,
+    peer: SocketAddr,
+    state: u8,
+    inode: u64,
+}
+
+/// What the visible processes have.
+#[derive(Default)]
+struct Survey {
+    /// A process of each container with a network of its own, by the beginning of the container's ID.
+    containers: BTreeMap<String, u32>,
+    /// Sockets of this host at which a program accepts connections.
+    listeners: Vec<SocketAddr>,
+}
+
+/// Returns the filter for each port; `None` if no visible table has its connections.
+pub(super) fn filters(ports: &[InstancePort]) -> Vec<Option<Filter>> {
+    let survey = survey();
+    ports.iter().map(|port| survey.filter(port)).collect()
+}
+
+impl Survey {
+    fn filter(&self, port: &InstancePort) -> Option<Filter> {
+        let address = port.address;
+        if port.is_relayed {
+            return Some(Filter::Outgoing(address));
+        }
+        if let Some(process) = self.containers.get(&port.id) {
+            return Some(Filter::Container(*process));
+        }
+        let accepts = |bound: &SocketAddr| {
+            *bound == address || (bound.ip().is_unspecified() && bound.port() == address.port())
+        };
+        let is_here = self.listeners.iter().any(accepts) && bind_address::is_present(address.ip());
+        is_here.then_some(Filter::Accepted(address))
+    }
+}
+
+fn survey() -> Survey {
+    let sockets = read("self").unwrap_or_default().into_iter();
+    let listening = sockets.filter(|socket| socket.state == LISTEN);
+    let mut listening = BTreeMap::from_iter(listening.map(|socket| (socket.inode, socket.local)));
+    let own_network = network("self");
+    let mut survey = Survey::default();
+    for process in processes().take(PROCESSES_MAX) {
+        let is_apart =
+            network(&process.to_string()).is_some_and(|other| Some(other) != own_network);
+        if is_apart && let Some(id) = container_of(process) {
+            // The lowest number is usually that of the first process, which outlives the others.
+            survey.containers.entry(id).or_insert(process);
+        }
+        // A service with a network of its own may have got its socket from systemd.
+        if !PORT_HOLDERS.contains(&&*process_name(process)) {
+            let owned = socket_inodes(process).filter_map(|inode| listening.remove(&inode));
+            survey.listeners.extend(owned);
+        }
+    }
+    survey
+}
+
+/// Identifies the network of a process. Unlike the link `ns/net`, this needs no privilege.
+fn network(process: &str) -> Option<u64> {
+    Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
+}
+
+/// Returns the beginning of the container's ID in the control group of a process.
+fn container_of(process: u32) -> Option<String> {
+    let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
+    let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
+    let id = numbers.find(|number| number.len() == CONTAINER_ID_CHARS)?;
+    Some(id[..SHORT_ID_CHARS].to_owned())
+}
+
+pub(super) fn connections(filters: &[Option<Filter>]) -> Vec<Option<Vec<Connection>>> {
+    let of_host = read("self");
+    let of_port = |filter: &Option<Filter>| match (*filter)? {
+        filter @ Filter::Container(process) => Some(filter.select(&read(&process.to_string())?)),
+        filter => Some(filter.select(of_host.as_ref()?)),
+    };
+    filters.iter().map(of_port).collect()
+}
+
+impl Filter {
+    fn select(self, sockets: &[Socket]) -> Vec<Connection> {
+        let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
+        let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
+        let connections = sockets.iter().filter_map(|socket| {
+            let Socket {
+                local, peer, state, ..
+            } = *socket;
+            // After the server has closed its socket, the end of its response may still be on the way.
+            let is_served = matches!(state, ESTABLISHED | SYN_RECEIVED | FIN_WAIT_1);
+            let (is_selected, client) = match self {
+                Self::Outgoing(address) => (
+                    peer == address && matches!(state, ESTABLISHED | CLOSE_WAIT),
+                    local,
+                ),
+                Self::Accepted(address) => (is_served && local == address, peer),
+                Self::Container(_) => {
+                    let is_incoming = ports.contains(&local.port()) && !peer.ip().is_loopback();
+                    (is_served && is_incoming, peer)
+                }
+            };
+            is_selected.then_some(Connection {
+                client: client.ip(),
+                ports: (local.port(), peer.port()),
+            })
+        });
+        connections.collect()
+    }
+}
+
+/// Reads the TCP sockets in the network of a process; `None` if it has ended.
+fn read(process: &str) -> Option<Vec<Socket>> {
+    let mut tables = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
+    // A kernel without IPv6 has no second table.
+    tables.extend(fs::read_to_string(format!("/proc/{process}/net/tcp6")));
+    Some(tables.lines().filter_map(socket).collect())
+}
+
+/// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode.
+fn socket(line: &str) -> Option<Socket> {
+    let canonical = |text| {
+        let address = socket_address(text)?;
+        Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
+    };
+    let mut columns = line.split_whitespace().skip(1);
+    Some(Socket {
+        local: canonical(columns.next()?)?,
+        peer: canonical(columns.next()?)?,
+        state: u8::from_str_radix(columns.next()?, 16).ok()?,
+        inode: columns.nth(5)?.parse().ok()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::connections::Observer;
+
+    #[test]
+    fn connections_are_counted_where_they_are_visible() {
+        let listener = TcpListener::bind("0.0.0.0:0").unwrap();
+        let number = listener.local_addr().unwrap().port();
+        let port = |ip: [u8; 4], is_relayed| InstancePort {
+            id: "0f".to_owned(),
+            address: (ip, number).into(),
+            is_relayed,
+        };
+        let (here, elsewhere) = ([127, 0, 0, 1], [192, 0, 2, 1]);
+        let ports = [port(here, false), port(here, true), port(elsewhere, false)];
+        let observer = Observer::new(&ports);
+        let counts = || {
+            Vec::from_iter(
+                observer
+                    .connections()
+                    .into_iter()
+                    .map(|open| Some(open?.len())),
+            )
+        };
+        assert_eq!(counts(), [Some(0), Some(0), None]);
+        let _client = TcpStream::connect(ports[0].address).unwrap();
+        let _server = listener.accept().unwrap();
+        assert_eq!(counts(), [Some(1), Some(1), None]);
+    }
+
+    #[test]
+    fn container_counts_only_what_it_has_accepted_from_outside() {
+        let sockets = [
+            ("0.0.0.0:80", "0.0.0.0:0", LISTEN),
+            ("172.17.0.2:80", "10.0.0.1:40000", ESTABLISHED),
+            ("172.17.0.2:80", "10.0.0.2:40000", FIN_WAIT_1),
+            ("172.17.0.2:80", "10.0.0.3:40000", 6),
+            ("127.0.0.1:80", "127.0.0.1:40000", ESTABLISHED),
+            ("172.17.0.2:40000", "10.0.0.4:5432", ESTABLISHED),
+        ];
+        let sockets = sockets.map(|(local, peer, state)| Socket {
+            local: local.parse().unwrap(),
+            peer: peer.parse().unwrap(),
+            state,
+            inode: 0,
+        });
+        let open = Filter::Container(1).select(&sockets).into_iter();
+        let clients = Vec::from_iter(open.map(|connection| connection.client.to_string()));
+        assert_eq!(clients, ["10.0.0.1", "10.0.0.2"]);
+    }
+}

@@ -1,0 +1,134 @@
+//! The drain of a whole host around a reboot, and one that its operator has forgotten.
+
+use std::{io::Write as _, net::TcpStream, thread};
+
+use blackbox::{AgentBuilder, Lab, PROXY_IP, Responder, Status};
+use rustix::process::Signal;
+
+use super::Shell;
+use crate::{
+    check::{SETTLED, ensure, serves, wait},
+    cluster_fixtures::{
+        PORT, expect_endpoints, on_all, run, run_until, service, set_services, stop,
+    },
+    dock::Dock,
+};
+
+const DRAINED: &str = "this host is drained";
+
+#[test]
+fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
+    let lab = Lab::new(&["a", "b"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let (web, db) = (service("web", 9500), service("db", 9501));
+    let mut agents = [
+        AgentBuilder::new(&lab, 0)
+            .services(&[web.clone(), db.clone()])
+            .start(),
+        AgentBuilder::new(&lab, 1)
+            .services(std::slice::from_ref(&web))
+            .start(),
+    ];
+    on_all("both instances are routed", &agents, |agent| {
+        expect_endpoints(agent, "web", &["a", "b"])
+    });
+    let (host, shell) = (lab.host(0), Shell::new(&lab, 0));
+    // These requests leave idle connections in the pool of the other host's proxy.
+    wait("the other host calls this one", || {
+        serves(lab.host(1), 9501, "a")
+    });
+
+    run(host, "drain --host").fails(1, &["a is not drained", "instance of db;", "--force"]);
+    run(host, "drain --host b").fails(1, &["not of b", "sidecar drain --host --addr"]);
+    agents[1]
+        .expect_instances("db", &[("a", Status::Alive)])
+        .unwrap();
+    let outcome = [
+        "of db has no open connection",
+        "confirmed by a, b",
+        "without a healthy instance: db",
+        "also after a reboot",
+    ];
+    run(host, "drain --host --force").prints(0, &outcome);
+    expect_endpoints(&agents[1], "web", &["b"]).unwrap();
+    // The second host now has the last instance.
+    run(lab.host(1), "drain --host").fails(1, &["instance of web;"]);
+    run(host, "undrain web").prints(0, &["is Draining", "sidecar undrain --host"]);
+
+    stop(&mut agents[0]);
+    set_services(&lab, 0, &[web, db, service("later", 9502)]);
+    agents[0].restart();
+    wait("a later instance is drained, too", || {
+        agents[1].expect_instances("later", &[("a", Status::Draining)])
+    });
+    assert_eq!(
+        shell.remedy("explain later", DRAINED),
+        "sidecar undrain --host"
+    );
+    shell.corrects("doctor", DRAINED);
+    expect_endpoints(&agents[1], "web", &["a", "b"]).unwrap();
+
+    agents[1].signal(Signal::STOP);
+    let silent = run(host, "drain --host --force --wait=1s");
+    agents[1].signal(Signal::CONT);
+    silent.prints(5, &["not confirmed within 1s by b"]);
+}
+
+/// Sends the beginning of a request, which keeps the connection to the instance open.
+fn begin_request(dock: &Dock, host: usize, port: u16) -> TcpStream {
+    let mut connection = dock
+        .lab
+        .host(host)
+        .connect((PROXY_IP, port).into())
+        .unwrap();
+    connection.write_all(b"GET / HTTP/1.0\r\n").unwrap();
+    connection
+}
+
+#[test]
+fn drain_of_a_host_waits_for_the_requests_in_its_containers() {
+    let dock = Dock::with_consumer();
+    let (host, labels) = (
+        dock.lab.host(0),
+        "-l ProxyMode=tcp -l HealthCheck=AlwaysSuccessful",
+    );
+    dock.engine.run(
+        "public",
+        &format!("-P {labels} -l ServiceName=public -l ServicePort_80=9500"),
+    );
+    dock.engine.run(
+        "private",
+        &format!("{labels} -l ServiceName=private -l ServicePort_80=9501"),
+    );
+    dock.await_served(9500);
+    wait("the private port is served", || {
+        serves(host, 9501, crate::dock::PAGE)
+    });
+    let requests = [begin_request(&dock, 1, 9500), begin_request(&dock, 0, 9501)];
+    // A later request has passed each proxy, so the earlier one has its connection.
+    dock.await_served(9500);
+    serves(host, 9501, crate::dock::PAGE).unwrap();
+
+    let public = format!(
+        "of public still has 1 open connection after 1s, from {}",
+        dock.lab.host(1).ip
+    );
+    let parts = [&*public, "of private still has 1 open connection"];
+    run_until(host, "drain --host --force --wait=1s", 6, &parts);
+    thread::scope(|scope| {
+        let draining = scope.spawn(|| run(host, "drain --host --force --wait=2m"));
+        run_until(host, "drain --host --force --wait=1s", 6, &parts);
+        assert!(!draining.is_finished());
+        drop(requests);
+        blackbox::eventually("the command ends", SETTLED, || {
+            ensure(draining.is_finished(), "it waits")
+        });
+        let idle = [
+            "of public has no open connection",
+            "of private has no open connection",
+        ];
+        draining.join().unwrap().prints(0, &idle);
+    });
+    run(host, "undrain --host").prints(0, &["of public is Alive", "confirmed by consumer, dock"]);
+    dock.served(9500).unwrap();
+}
