@@ -19,6 +19,7 @@ mod cluster_traffic;
 mod command_line;
 mod completions;
 mod config_errors;
+mod container_names;
 mod datagrams;
 mod dead_hosts;
 mod demo;

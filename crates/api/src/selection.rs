@@ -4,15 +4,32 @@ use crate::schema::Instance;
 
 /// Minimum length of an ID prefix.
 pub const PREFIX_CHARS_MIN: usize = 4;
+/// Length of a container's ID in a record, and as `docker run` prints it.
+pub const SHORT_ID_CHARS: usize = 12;
+pub const FULL_ID_CHARS: usize = 64;
 /// Maximum number of suggestions for an unknown name.
 const SIMILAR_MAX: usize = 3;
 
-/// Returns the instances with this ID or, if there are none, with this prefix of an ID.
+/// Returns the ID that a container has as an instance, if the word is a longer beginning of the container's ID or all of
+/// it. Other words are returned unchanged.
+pub fn short_id(word: &str) -> &str {
+    let is_hexadecimal = word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match is_hexadecimal && (SHORT_ID_CHARS..=FULL_ID_CHARS).contains(&word.len()) {
+        true => &word[..SHORT_ID_CHARS],
+        false => word,
+    }
+}
+
+/// Returns whether a word is the beginning of an instance's ID, or a longer ID of its container.
+pub fn begins_id(word: &str, id: &str) -> bool {
+    (word.chars().count() >= PREFIX_CHARS_MIN && id.starts_with(word)) || id == short_id(word)
+}
+
+/// Returns the instances with this ID or, if there are none, those for which the word [`begins_id`].
 pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
-    let matching = instances.iter().filter(|other| other.id.starts_with(id));
+    let matching = instances.iter().filter(|other| begins_id(id, &other.id));
     let (exact, longer): (Vec<_>, _) = matching.partition(|other| other.id == id);
-    let is_prefix = exact.is_empty() && id.chars().count() >= PREFIX_CHARS_MIN;
-    if is_prefix { longer } else { exact }
+    if exact.is_empty() { longer } else { exact }
 }
 
 /// Returns the instances of the service with this name. Instances that are gone are returned only if there are no
@@ -84,6 +101,18 @@ mod tests {
         assert_eq!(ids(by_id("abc", &instances)), [""; 0]);
         assert_eq!(ids(by_id("ffff", &instances)), ["ffff"]);
         assert_eq!(ids(by_id("fffff", &instances)), [""; 0]);
+    }
+
+    #[test]
+    fn longer_id_of_a_container_selects_its_instance() {
+        let instances = ["5f0c3a9e1b22", "5f0c"].map(|id| instance(id, "web", "Alive"));
+        let full = format!("5f0c3a9e1b22{}", "0".repeat(52));
+        for word in [&full[..], &full[..13]] {
+            assert_eq!(ids(by_id(word, &instances)), ["5f0c3a9e1b22"]);
+        }
+        for word in [&format!("{full}0"), "5f0c3a9e1b22-web", "5f0c3a9e1b230"] {
+            assert_eq!(ids(by_id(word, &instances)), [""; 0], "{word}");
+        }
     }
 
     #[test]

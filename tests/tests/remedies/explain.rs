@@ -27,10 +27,8 @@ fn drained_stopped_paused_or_misnamed_instance() {
         shell.corrects(EXPLAIN, problem);
         await_routed();
     }
-    for (name, problem) in [("webb", "similar names"), ("frontend-1", "runs as web")] {
-        let remedy = shell.remedy(&format!("explain {name}"), problem);
-        assert_parts(shell.types(&remedy), ": routed on dock");
-    }
+    let remedy = shell.remedy("explain webb", "similar names");
+    assert_parts(shell.types(&remedy), ": routed on dock");
 }
 
 #[test]

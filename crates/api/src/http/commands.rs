@@ -17,7 +17,10 @@ use super::{
     query::{Query, invalid},
     response::{JSON, Outcome, body, go_string, reject},
 };
-use crate::schema;
+use crate::{
+    schema,
+    selection::{FULL_ID_CHARS, short_id},
+};
 use cluster::{
     registry::{DrainOrder, DrainOutcome, DrainRequest},
     replica::Commanded,
@@ -58,7 +61,10 @@ pub(super) struct DrainCommand {
 
 /// Executes a permitted command and returns the answer.
 pub(super) async fn handle_drain(api: &Api, command: DrainCommand, head: &Parts) -> Outcome {
-    let (id, api_version) = (command.id, command.api_version);
+    let (mut id, api_version) = (command.id, command.api_version);
+    if api_version == ApiVersion::V2 && id.len() == FULL_ID_CHARS {
+        id = short_id(&id).to_owned();
+    }
     let (timeout, wait) = match api_version {
         ApiVersion::Legacy => (None, None),
         ApiVersion::V2 => timeout_and_wait(&Query::of(head, parameters(command.undrain))?)?,

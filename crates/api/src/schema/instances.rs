@@ -286,5 +286,29 @@ pub struct InstanceRoute {
     pub explanation: Option<String>,
 }
 
+/// A container of the agent's host, whether it runs or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Container {
+    /// The beginning of its ID, which is its ID as an instance.
+    pub id: String,
+    /// Name of its service.
+    pub service: String,
+    /// Status of its instance; null if the agent has no record of it.
+    #[schemars(with = "Option<Status>")]
+    pub status: Option<String>,
+}
+
+/// The meanings of a name on the agent's host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Named {
+    /// Number of instances of the service with this name, on all hosts and without removed ones.
+    pub instances: usize,
+    /// The container with this name; null if there is none.
+    pub container: Option<Container>,
+    /// Reason why the containers are not known; missing if they are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
+}
+
 /// Evidence of failed checks, by host and ID of the instance.
 pub type Failures = BTreeMap<(String, String), String>;

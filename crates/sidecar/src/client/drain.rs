@@ -12,6 +12,7 @@ use super::{
     address::Connection,
     api::{Agent, with_query},
     output::{Colour, Output},
+    subject::{ONLY_LOCAL_NAMES, Subject},
     text::printable,
 };
 use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
@@ -39,7 +40,7 @@ pub struct DrainOptions {
 
 #[derive(Debug, Default, Args)]
 pub struct Options {
-    /// Instance ID or its beginning (at least 4 characters), or name of a service with one instance on the host.
+    /// ID or its beginning (at least 4 characters), or name of a container or of a service with one instance on the host.
     #[arg(value_name = "ID|NAME", required_unless_present = "host")]
     subject: Option<String>,
     /// All instances of the agent's host, also later ones; implies --wait. A name, if given, must be that host's.
@@ -91,15 +92,17 @@ pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Ex
 impl Options {
     async fn run(
         &self,
-        subject: &str,
+        word: &str,
         action: &str,
         timeout: Option<Duration>,
         output: &mut Output,
     ) -> Result<Exit, Failure> {
         let agent = Agent::of(&self.connection)?;
         let overview: Overview = agent.read("/api/v2/overview").await?;
+        let subject = Subject::of(&agent, word).await;
         let all: Instances = agent.read("/api/v2/instances").await?;
-        let instance = select(subject, &overview.hostname, &all.instances)?;
+        let instance = select(subject.selector(), &overview.hostname, &all.instances);
+        let instance = instance.map_err(|failure| with_container(failure, word, &subject))?;
         let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
         if instance.hostname != overview.hostname {
             let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
@@ -185,6 +188,22 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
     Some(member.ip()?.to_string())
 }
 
+/// Adds the container of this name to the failure of a selection.
+fn with_container(failure: Failure, word: &str, subject: &Subject<'_>) -> Failure {
+    match (failure.exit, subject.namesake()) {
+        (_, None) => failure,
+        (Exit::Usage, Some(container)) => Failure::usage(format!(
+            "{failure}; the container of that name is {}",
+            container.id
+        )),
+        (_, Some(container)) => Failure::no(format!(
+            "container {word} ({}) is not announced; see `sidecar explain {}`",
+            container.id,
+            shell_word(word)
+        )),
+    }
+}
+
 /// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
 fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Failure> {
     let mut matching = by_name(word, all);
@@ -197,7 +216,8 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
     }
     match matching.as_slice() {
         [] => {
-            let mut text = format!("no instance has the ID or the name {word:?}");
+            let mut text =
+                format!("no instance has the ID or the name {word:?}; {ONLY_LOCAL_NAMES}");
             if word.chars().count() < PREFIX_CHARS_MIN {
                 text.push_str("; the beginning of an ID needs at least 4 characters");
             }

@@ -17,6 +17,7 @@ use super::{
     callers, finding,
     output::{Colour, Output},
     settings::Settings,
+    subject::Subject,
     text::{printable, printable_message},
     traffic,
 };
@@ -30,7 +31,7 @@ const FIREWALL: &str = "if containers on this host cannot connect, its firewall 
 /// What is to be explained.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Service name, instance ID or its beginning (at least 4 characters), or service port.
+    /// Name of a service or container, ID or its beginning (at least 4 characters), or service port.
     #[arg(value_name = "NAME|ID|PORT")]
     subject: String,
     #[command(flatten)]
@@ -55,7 +56,8 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let explanation = fetch(&agent, &options.subject, flags).await?;
+    let subject = Subject::of(&agent, &options.subject).await;
+    let explanation = fetch(&agent, subject.announced_selector(), flags).await?;
     let service = explanation.service.as_deref();
     if options.json {
         let traffic = match service {

@@ -27,6 +27,7 @@ mod scripted;
 mod services;
 mod services_file;
 mod settings;
+mod subject;
 mod table;
 mod text;
 mod top;

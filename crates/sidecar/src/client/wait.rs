@@ -7,22 +7,26 @@ use clap::Args;
 use super::{
     Exit, Failure,
     address::Connection,
-    api::{Agent, with_query},
+    api::{Agent, Document, with_query},
     drain::duration_up_to,
-    output::{Colour, Output},
+    output::{Colour, Output, tell},
+    subject::{ONLY_LOCAL_NAMES, Subject},
     text::{millis, printable},
 };
 use api::schema::{Instance, Waited, WaitedInstance};
 use gotemplate::values::print_duration;
 use net::percent_encoded;
+use tokio::time::{Instant, sleep};
 
 /// Longest wait, as in the API.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Pause between two searches for a container that does not exist yet.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of a service, or ID of an instance or its beginning (at least 4 characters).
+    /// Name of a service or container, or ID or its beginning (at least 4 characters).
     #[arg(value_name = "NAME|ID")]
     subject: String,
     /// Only instances of this version, the tag of their image.
@@ -46,8 +50,18 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let agent = Agent::of(&options.connection)?;
-    let document = agent.get_later(&options.path(), options.timeout).await?;
+    let subject = Subject::of(&agent, &options.subject).await;
+    let until = Instant::now() + options.timeout;
+    let document = tokio::select! {
+        document = options.request(&agent, subject.selector(), options.timeout) => document,
+        id = await_container(&agent, &options.subject), if subject.is_unknown_name() => {
+            options.request(&agent, &id, until.saturating_duration_since(Instant::now())).await
+        }
+    }?;
     let waited: Waited = document.read()?;
+    if let Some(notice) = options.notice(&subject, &waited) {
+        tell(&notice);
+    }
     if options.json {
         output.json(&document.text)?;
     } else {
@@ -61,16 +75,53 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
+/// Returns the ID of the container with this name, once there is one: Compose may still be pulling its image.
+async fn await_container(agent: &Agent, name: &str) -> String {
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        if let Some(container) = Subject::look_up(agent, name).await.container() {
+            return container.id.clone();
+        }
+    }
+}
+
 impl Options {
-    fn path(&self) -> String {
-        let path = format!("/api/v2/wait/{}", percent_encoded(&self.subject));
+    async fn request(
+        &self,
+        agent: &Agent,
+        selector: &str,
+        timeout: Duration,
+    ) -> Result<Document, Failure> {
+        let path = format!("/api/v2/wait/{}", percent_encoded(selector));
         let query = [
-            ("timeout", Some(print_duration(self.timeout))),
+            ("timeout", Some(print_duration(timeout))),
             ("version", self.version.clone()),
             ("count", self.count.map(|count| count.to_string())),
             ("gone", self.gone.then(|| "true".to_owned())),
         ];
-        with_query(&path, query)
+        agent.get_later(&with_query(&path, query), timeout).await
+    }
+
+    /// Returns a message if the user may have meant a container that the outcome is not about.
+    fn notice(&self, subject: &Subject<'_>, waited: &Waited) -> Option<String> {
+        if waited.instances.is_empty() && subject.is_unknown_name() {
+            return Some(ONLY_LOCAL_NAMES.to_owned());
+        }
+        let (name, container) = (&self.subject, subject.namesake()?);
+        let mut instances = waited.instances.iter().map(|waited| &waited.instance);
+        let is_healthy =
+            instances.any(|instance| instance.id == container.id && instance.status == "Alive");
+        let is_passed_over = container.service == *name
+            && !self.gone
+            && waited.outcome == "confirmed"
+            && !is_healthy;
+        is_passed_over.then(|| {
+            format!(
+                "{name:?} is ambiguous, and means the service; the container of that name is not among its healthy \
+                 instances; its ID is {}",
+                container.id
+            )
+        })
     }
 
     fn lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
@@ -162,7 +213,8 @@ mod tests {
         options.connection.addr = Some(agent.place.address.to_string());
         let mut output = Output::kept();
         let exit = run(&options, &mut output).await.unwrap();
-        let head = heads_rx.recv().await.unwrap();
+        let heads = std::iter::from_fn(|| heads_rx.try_recv().ok());
+        let head = heads.last().unwrap();
         let line = head.lines().next().unwrap_or_default();
         format!("{line}\n{}exit: {exit:?}\n", output.text())
     }

@@ -75,6 +75,7 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::History) => "/api/v2/history",
     ApiEndpoint::V2(V2Endpoint::Traffic) => "/api/v2/traffic",
     ApiEndpoint::V2(V2Endpoint::Wait { .. }) => "/api/v2/wait/{name}",
+    ApiEndpoint::V2(V2Endpoint::Named(_)) => "/api/v2/names/{name}",
     ApiEndpoint::V2(V2Endpoint::Explain(_)) => "/api/v2/explain/{subject}",
 }
 
@@ -199,7 +200,7 @@ async fn responses_match_their_schemas() {
         assert_ne!(violations(&json!({"version": "1"})), [""; 0], "{schema}");
         compared += 1;
     }
-    assert_eq!(compared, 22);
+    assert_eq!(compared, 23);
     for path in [
         "/api/v2/services/unknown",
         "/api/services/unknown.json",

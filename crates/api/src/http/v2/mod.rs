@@ -5,6 +5,7 @@
 //! - `event_log`: journals of events, and their clients
 //! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and traffic
 //! - `explain`: why a service is routed or not
+//! - `names`: the service and the container of a name
 //! - `history`: events of the last day on all hosts; `traffic`: their calls
 //! - `wait`: waits until all hosts route to instances
 
@@ -15,6 +16,7 @@ mod explain;
 mod history;
 mod hosts;
 mod instance;
+mod names;
 mod overview;
 mod poller;
 mod traffic;
@@ -88,6 +90,8 @@ pub(super) enum V2Endpoint {
     Wait(String),
     /// Why a service, an instance or a port is routed or not.
     Explain(String),
+    /// The service and the container with this name.
+    Named(String),
     /// A stream of events from now on.
     Events,
 }
@@ -117,6 +121,7 @@ pub(super) fn resolve(
         ["traffic"] => V2Endpoint::Traffic,
         ["wait", subject] => V2Endpoint::Wait(some(subject)?),
         ["explain", subject] => V2Endpoint::Explain(some(subject)?),
+        ["names", name] => V2Endpoint::Named(some(name)?),
         ["events"] => V2Endpoint::Events,
         _ => return None,
     })
@@ -154,6 +159,7 @@ impl RequestHandler {
             V2Endpoint::Traffic => self.traffic(head).await,
             V2Endpoint::Wait(subject) => wait::handle(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.explain(subject, head).await,
+            V2Endpoint::Named(name) => self.named(&name).await,
             V2Endpoint::Events => self.events(head),
         }
     }

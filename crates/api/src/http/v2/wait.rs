@@ -25,7 +25,7 @@ use crate::{
         response::Outcome,
     },
     schema::{ConfirmedHost, Waited, WaitedInstance, encode},
-    selection::PREFIX_CHARS_MIN,
+    selection::begins_id,
 };
 
 /// Timeout without a parameter, and the longest one.
@@ -84,10 +84,10 @@ impl Condition {
         };
         let all = || snapshot.services().filter(is_version);
         let named: Vec<_> = all().filter(|record| record.name == self.subject).collect();
-        if !named.is_empty() || self.subject.chars().count() < PREFIX_CHARS_MIN {
+        if !named.is_empty() {
             return named;
         }
-        Vec::from_iter(all().filter(|record| record.id.starts_with(&self.subject)))
+        Vec::from_iter(all().filter(|record| begins_id(&self.subject, &record.id)))
     }
 
     fn progress(&self, view: &View) -> Progress {

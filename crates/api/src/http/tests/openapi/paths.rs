@@ -100,6 +100,10 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("path", "subject", "Name of a service, ID of an instance or its beginning, or a ServicePort.")
             .json(200, "The explanation, also of an unknown subject", types.subschema_for::<Explanation>())
             .or(&["Unavailable"]),
+        Operation::new("GET /api/v2/names/{name}", "named", &["documents"])
+            .summary("The service and the container of this host that have a name")
+            .text("path", "name", "Name of a service or a container.")
+            .json(200, "The meanings, also of an unknown name", types.subschema_for::<Named>()),
         Operation::new("GET /api/v2/settings", "settings", &["documents"])
             .summary("The settings of this agent, without secrets")
             .json(200, "The settings", types.subschema_for::<Settings>()),

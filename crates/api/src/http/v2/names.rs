@@ -1,0 +1,66 @@
+//! `/api/v2/names/NAME`: whether a name is that of a service, of a container of this host, or of both.
+//!
+//! Records do not have the names of containers. The engine is asked each time, as a name passes to a new container at
+//! each deploy.
+
+use std::time::Duration;
+
+use discovery::docker::{ContainerDiagnosis, diagnose_containers};
+use tokio::time::{Instant, timeout};
+
+use super::uncached_json;
+use crate::{
+    http::{handlers::RequestHandler, response::Outcome},
+    schema::{Container, Named, encode},
+};
+
+/// Timeout for the list of containers.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for the name of a service, whose commands must not wait for an engine that hangs.
+const SERVICE_LISTING_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl RequestHandler {
+    pub(super) async fn named(&self, name: &str) -> Outcome {
+        let catalog = self.api.views_rx.borrow().catalog.clone();
+        let of_service = catalog.services().filter(|record| record.name == name);
+        let instances = of_service.filter(|record| !record.is_tombstone()).count();
+        let within = match instances {
+            0 => LISTING_TIMEOUT,
+            _ => SERVICE_LISTING_TIMEOUT,
+        };
+        let listing = self.containers(within).await;
+        let mut containers = listing.iter().flatten();
+        // `docker inspect` prints names with a slash.
+        let container = containers.find(|container| container.name == name.trim_start_matches('/'));
+        let container = container.map(|container| {
+            let record = catalog.service(&catalog.hostname, &container.id);
+            Container {
+                id: container.id.clone(),
+                service: container.service.clone(),
+                status: record.map(|record| record.status.to_string()),
+            }
+        });
+        let trouble = listing.err();
+        Ok(uncached_json(encode(&Named {
+            instances,
+            container,
+            trouble,
+        })))
+    }
+
+    /// Lists the containers of this host; none if the agent follows no engine.
+    async fn containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
+        let has_source = self.api.local.sources().contains_key("docker");
+        let Some(engine) = self.api.engine.as_ref().filter(|_| has_source) else {
+            return Ok(Vec::new());
+        };
+        let until = Instant::now() + within;
+        // Explanations and names share one limit of requests to the engine.
+        let turn = timeout(within, self.explanations.acquire()).await;
+        let _permit = turn.map_err(|_| "too many requests at once")?;
+        let within = until.saturating_duration_since(Instant::now());
+        let listing =
+            diagnose_containers(&engine.endpoint, &engine.naming, &engine.resolver, within);
+        listing.await.map_err(|error| error.to_string())
+    }
+}
