@@ -7,6 +7,7 @@ mod host;
 mod host_drain;
 mod keys;
 mod rotation;
+mod settings_file;
 mod sources;
 
 use std::{process::Output, sync::Arc, thread};

@@ -12,12 +12,15 @@ use zeroize::Zeroizing;
 pub const VARIABLE: &str = "SIDECAR_JOIN";
 /// Gossip port of the seeds without one.
 pub const SEED_PORT: u16 = 7946;
-const PREFIX: &str = "sidecar1-";
+/// Beginning of every token.
+pub const PREFIX: &str = "sidecar1-";
 /// Flag of a cluster that still has hosts without a key.
 const OPEN: u8 = 1;
 /// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain text.
 const PRIVATE: u8 = 2;
 const CHECKSUM_BYTES: usize = 4;
+/// Length after the prefix from which a word counts as a token. Complete ones are longer.
+const CHARS_MIN: usize = 24;
 
 /// Content of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +49,17 @@ pub enum TokenError {
     /// The content has another format.
     #[error("it is of a newer version of sidecar")]
     Format,
+}
+
+/// Returns whether a text has a token in it, even a damaged one.
+pub fn is_in(text: &str) -> bool {
+    let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    let mut rests = text.split(PREFIX).skip(1);
+    rests.any(|rest| {
+        let word = Vec::from_iter(rest.bytes().take_while(is_part));
+        // Names of hosts and clusters may begin like a token, but are in lower case.
+        word.len() >= CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
+    })
 }
 
 impl JoinToken {

@@ -9,16 +9,14 @@ use sidecar::proxy_worker as worker;
 use sidecar::{
     agent,
     cli::{self, Cli, Command, StaticAction},
-    client::{self, Comparison, Exit, Failure, Output},
-    config::{self, ConfigError, LogFormat},
+    client::{self, Exit, Failure, Output},
+    config::{self, LogFormat},
     demo,
     haproxy_api::{self, settings::HaproxyApiFlags},
     keygen, logging, man_page, process, sample_service,
     signals::Signals,
     static_check,
 };
-
-const UNUSABLE: &str = "the configuration is not usable";
 
 fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
@@ -62,7 +60,9 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             let running = client::run(command, &cli.agent, Cli::command, output);
             return Ok(block_on(running)??);
         }
-        Some(Command::Config { json }) => block_on(print_config(cli, *json, output))??,
+        Some(Command::Config { json }) => {
+            block_on(client::print_config(&cli.agent, *json, output))??;
+        }
         Some(Command::Keygen { bytes }) => {
             output.write(&keygen::generate(*bytes)?)?;
             output.write("\n")?;
@@ -138,36 +138,9 @@ fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
 }
 
 fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
-    cli.agent.resolve().map_err(|errors| unusable(&errors))
-}
-
-fn unusable(errors: &[ConfigError]) -> anyhow::Error {
-    let lines: Vec<String> = errors.iter().map(|error| format!("\n  {error}")).collect();
-    anyhow::anyhow!("{UNUSABLE}:{}", lines.concat())
-}
-
-/// Prints the settings. Refuses those with which the agent starts but is of no use to other hosts, too.
-async fn print_config(cli: &Cli, json: bool, output: &mut Output) -> anyhow::Result<()> {
-    let outcome = cli.agent.resolve().and_then(|config| {
-        let error = config.unreachable_address();
-        error.map_or(Ok(config), |error| Err(vec![error]))
-    });
-    let running = match &outcome {
-        Ok(config) => Comparison::of(config).await,
-        Err(_) => None,
-    };
-    if json {
-        let printed = output.json(&config::print::json(&outcome, running.as_ref()));
-        let problems = outcome.err().unwrap_or_default().len();
-        anyhow::ensure!(problems == 0, "{UNUSABLE}: it has {problems} problems");
-        return Ok(printed?);
-    }
-    let config = outcome.map_err(|errors| unusable(&errors))?;
-    let mut lines = config.lines();
-    let warnings = config.warnings.iter();
-    lines.extend(warnings.map(|warning| format!("warning: {warning}")));
-    lines.extend(running.iter().flat_map(Comparison::lines));
-    Ok(output.lines(&lines)?)
+    cli.agent
+        .resolve()
+        .map_err(|errors| client::unusable(&errors))
 }
 
 async fn check_static_file(

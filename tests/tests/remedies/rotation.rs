@@ -1,6 +1,9 @@
 //! A change of the key that its operator leaves half done.
 
-use blackbox::Lab;
+use std::fs;
+
+use blackbox::{AgentBuilder, Lab};
+use serde_json::Value;
 
 use super::Shell;
 use crate::{
@@ -48,4 +51,60 @@ fn rotation_is_never_finished() {
     shells[0].remedy("doctor", OLD_KEY);
     shells[0].types("sidecar join-token --finish --without db-01");
     shells[1].expect_gone("doctor", OLD_KEY);
+}
+
+#[test]
+fn conversion_is_never_finished() {
+    let lab = Lab::new(&["a", "b"]);
+    let mut agents = [0, 1].map(|host| AgentBuilder::new(&lab, host).start());
+    on_all("both have joined", &agents, |agent| {
+        agent.expect_members(&["a", "b"])
+    });
+    let shells = [0, 1].map(|host| Shell::new(&lab, host));
+    let line = shells[0].types(&shells[0].remedy("doctor", "gossip is in plain text"));
+    for (shell, agent) in shells.iter().zip(&mut agents) {
+        shell.restart_with(agent, line.trim());
+    }
+    on_all("both have returned", &agents, |agent| {
+        agent.expect_members(&["a", "b"])
+    });
+    shells[1].corrects("doctor", "gossip is in plain text");
+}
+
+/// Each host is a cluster of its own, with the keys that a killed command has left.
+#[test]
+fn change_is_interrupted() {
+    let lab = Lab::new(&["rotating", "converting"]);
+    let steps = [
+        (
+            "next",
+            "AAAAAAAAAAAAAAAAAAAAAA==",
+            "the new key is not in use",
+        ),
+        ("protection", "mixed", "plain text is still accepted"),
+    ];
+    let shells = [0, 1].map(|host| Shell::new(&lab, host));
+    let _agents = [0, 1].map(|number| {
+        let (host, (key, value, _)) = (lab.host(number), steps[number]);
+        let state = lab.dir().join(format!("state-{}", host.name));
+        let variables = format!(
+            "SIDECAR_STATE_DIR={} SIDECAR_ADVERTISE_IP={}",
+            state.display(),
+            host.ip
+        );
+        let line = shells[number].types(&format!("{variables} sidecar join-token"));
+        let file = state.join("gossip-keys.json");
+        let mut keys: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        keys[key] = value.into();
+        fs::write(&file, keys.to_string()).unwrap();
+        private(
+            &lab,
+            number,
+            line.trim().trim_start_matches("SIDECAR_JOIN="),
+        )
+        .start()
+    });
+    for (shell, (.., problem)) in shells.iter().zip(steps) {
+        shell.corrects("doctor", problem);
+    }
 }

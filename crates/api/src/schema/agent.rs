@@ -100,6 +100,9 @@ pub struct Settings {
     pub directory: Option<String>,
     /// Network namespace, on Linux.
     pub network: Option<String>,
+    /// Whether a variable with an unknown name seems to hold a join line or a key; missing if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub misnamed_key: bool,
 }
 
 /// One setting.

@@ -20,12 +20,13 @@ use super::{
     api::Agent,
     key_proof::{AgentProcess, is_accepted},
     output::{Output, tell},
+    packaged::{Packaged, Role},
     settings::Settings,
 };
 use crate::{
     agent::{advertise_address, other_addresses},
     api_beacon,
-    config::{AgentFlags, Config, HIDDEN, Purpose, Seed, environment},
+    config::{AgentFlags, Config, HIDDEN, Purpose, Seed, environment, service::RESTART},
 };
 use api::schema::{ChangeReport, Host, HostProblem, Hosts};
 use net::percent_encoded;
@@ -103,10 +104,14 @@ pub(super) async fn run(
         }
     }
     let is_running = running.is_some();
-    let mut token = match (running, flags.resolve_for(Purpose::Keyless)) {
-        (Some(running), own) => running.token(own.ok()).await?,
-        (None, Ok(config)) => token_without_agent(&config).await?,
-        (None, Err(errors)) => {
+    let written = match running.as_ref().is_some_and(Running::has_key) {
+        true => None,
+        false => service_with_key(flags, is_running).await?,
+    };
+    let mut token = match (written, running, flags.resolve_for(Purpose::Keyless)) {
+        (Some(config), ..) | (_, None, Ok(config)) => token_without_agent(&config).await?,
+        (_, Some(running), own) => running.token(own.ok()).await?,
+        (_, None, Err(errors)) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
             return Err(Failure::no(errors.join("; ")));
         }
@@ -131,6 +136,44 @@ pub(super) async fn run(
         );
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the configuration of the service if that has a key which no agent uses yet.
+///
+/// # Errors
+/// If a key is written in its file and has no effect: a new one would begin a second cluster.
+async fn service_with_key(flags: &AgentFlags, is_running: bool) -> Result<Option<Config>, Failure> {
+    let Some(packaged) = Packaged::find(flags, is_running).await else {
+        return Ok(None);
+    };
+    let Ok(settings) = &packaged.settings else {
+        return Ok(None);
+    };
+    let Some(place) = settings.written_key() else {
+        return Ok(None);
+    };
+    if matches!(packaged.role, Role::Beside | Role::Other) {
+        tell(&format!(
+            "this line is not made from the key in {place}, which only the service sidecar uses"
+        ));
+        return Ok(None);
+    }
+    let config = packaged
+        .resolve()
+        .ok()
+        .filter(|_| settings.key_in_force().is_some());
+    if config.is_none() {
+        return Err(Failure::no(format!(
+            "{place} has a key that the service cannot use, and a new key would begin a second cluster; `sidecar doctor` \
+             shows the correction. To begin a new cluster, delete that line"
+        )));
+    }
+    if is_running {
+        tell(&format!(
+            "the running agent does not use the key in {place} yet: {RESTART}"
+        ));
+    }
+    Ok(config)
 }
 
 /// The running agent of this host.
@@ -211,6 +254,13 @@ impl Running {
             hosts,
             process,
         })
+    }
+
+    fn has_key(&self) -> bool {
+        let is_hidden = |name| self.settings.value(name) == Some(HIDDEN);
+        self.config.gossip_security.keys != GossipKeys::None
+            || is_hidden(VARIABLE)
+            || is_hidden("SIDECAR_GOSSIP_KEY")
     }
 
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.

@@ -7,6 +7,7 @@ mod address;
 mod api;
 mod callers;
 mod completions;
+mod config;
 mod coverage;
 mod doctor;
 mod drain;
@@ -20,6 +21,7 @@ mod key_proof;
 mod keyboard;
 mod members;
 mod output;
+mod packaged;
 mod preview;
 mod screen;
 #[cfg(test)]
@@ -41,10 +43,10 @@ use clap::Subcommand;
 
 use crate::config::AgentFlags;
 
+pub use config::{print_config, unusable};
 pub use exit::{EXIT_CODES_HELP, Exit, Failure};
 pub use output::Output;
 pub use preview::preview_lines;
-pub use settings::Comparison;
 
 /// Commands for operators.
 #[derive(Debug, Subcommand)]

@@ -92,7 +92,7 @@ impl Settings {
 
 /// Comparison of the running agent of this host with a configuration.
 #[derive(Debug, Serialize)]
-pub struct Comparison {
+pub(super) struct Comparison {
     /// Address of the agent.
     agent: String,
     /// Settings of the agent with different values.
@@ -102,7 +102,7 @@ pub struct Comparison {
 impl Comparison {
     /// Compares `config` with the running agent; `None` if no agent responds, or an older one that does not publish
     /// its settings.
-    pub async fn of(config: &Config) -> Option<Self> {
+    pub(super) async fn of(config: &Config) -> Option<Self> {
         let agents = api_beacon::published();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
@@ -120,7 +120,7 @@ impl Comparison {
     }
 
     /// Returns one line per difference, below a title.
-    pub fn lines(&self) -> Vec<String> {
+    pub(super) fn lines(&self) -> Vec<String> {
         let verdict = match self.differing.as_slice() {
             [] => "has the same settings.",
             _ => "uses these other settings until it is restarted:",

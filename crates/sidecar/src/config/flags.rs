@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use net::invisible::is_invisible;
 
-use super::{Config, ConfigError, Flags, Purpose, row::Argument, variables::VARIABLES};
+use super::{
+    Config, ConfigError, Flags, PREFIX, Purpose,
+    row::Argument,
+    variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
+};
 
 /// Flags of the agent.
 #[derive(Debug, Default, Args)]
@@ -69,6 +73,17 @@ impl AgentFlags {
         self.resolve_for(Purpose::Agent)
     }
 
+    /// Whether these flags or the environment of this process have a setting for an agent.
+    pub(crate) fn has_settings(&self) -> bool {
+        // Users of Docker have its own variables in every shell.
+        let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
+        let is_ours = |name: &String| {
+            (is_setting(name) && !is_dockers(name))
+                || (name.starts_with(PREFIX) && name != COMMAND_ADDRESS)
+        };
+        !self.settings.0.is_empty() || environment().keys().any(is_ours)
+    }
+
     /// Like [`Self::resolve`], with the requirements of a purpose.
     pub(crate) fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
         let mut config =
@@ -85,15 +100,24 @@ impl AgentFlags {
 /// Container engines and systemd pass the values of environment files with their quotes, so these are removed, as are
 /// invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    normalised(
+        std::env::vars_os()
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
+    )
+}
+
+/// Returns variables as [`environment`] does.
+pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let commands = VARIABLES.iter().filter(|variable| variable.is_command);
     let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
-    let variables = std::env::vars_os().map(|(name, value)| {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+    let variables = variables.into_iter().map(|(name, value)| {
         let mut value = without_invisible_edges(&value);
         if !commands.contains(&Some(&name)) {
             value = without_invisible_edges(unquoted(value));
         }
-        (name.to_string(), value.to_owned())
+        (name, value.to_owned())
     });
     variables.collect()
 }

@@ -1,11 +1,12 @@
 //! Configuration: parses flags and variables into validated values.
 //!
 //! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
-//! are in `security`, `planes` and `sources`.
+//! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
 //!
 //! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
 //! format, before any file or socket is opened.
 
+mod environment_file;
 mod flags;
 pub(crate) mod parse;
 mod planes;
@@ -13,6 +14,7 @@ pub mod print;
 mod reader;
 pub(crate) mod row;
 mod security;
+pub mod service;
 mod sources;
 pub mod variables;
 
@@ -148,6 +150,8 @@ pub struct Config {
     pub settings: Vec<Setting>,
     /// Warnings to log at the start.
     pub warnings: Vec<String>,
+    /// Whether a variable with an unknown name was meant to hold the key.
+    pub has_misnamed_key: bool,
 }
 
 /// One setting as it was given.
@@ -170,6 +174,8 @@ pub enum Origin {
     Variable(String),
     /// A flag, by its name.
     Flag(&'static str),
+    /// A file and its line, or the unit, of the systemd service.
+    Service(String),
 }
 
 /// An invalid setting.
@@ -304,6 +310,9 @@ impl Config {
             log_format: reader.get(&LOGGING_FORMAT),
             settings: Vec::new(),
             warnings: warnings(environment),
+            has_misnamed_key: environment
+                .iter()
+                .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
         };
         if purpose == Purpose::Agent && config.gossip_security.is_private {
             reader.require_key();

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{Config, ConfigError, HIDDEN, Origin, Setting, variables::find};
-use problem::shell_word;
+use problem::{Finding, shell_word};
 
 /// Width of the title and of the closing line, in characters.
 const WIDTH: usize = 50;
@@ -80,6 +80,7 @@ fn origin(setting: &Setting) -> String {
         Origin::Variable(name) if *name == setting.name => "environment".to_owned(),
         Origin::Variable(name) => format!("environment, {name}"),
         Origin::Flag(flag) => format!("--{flag}"),
+        Origin::Service(place) => place.clone(),
     }
 }
 
@@ -103,6 +104,7 @@ pub fn document(config: &Config) -> String {
         warnings: config.warnings.clone(),
         directory: directory.map(|path| path.display().to_string()),
         network: network_namespace(),
+        misnamed_key: config.has_misnamed_key,
     })
 }
 
@@ -113,12 +115,14 @@ pub fn network_namespace() -> Option<String> {
 }
 
 /// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the warnings and the
-/// comparison with the running agent (`null` if there is none), or all errors.
+/// comparison with the running agent (`null` if there is none), or all errors. `service` has the findings about the
+/// settings of the systemd service, if there are any.
 pub fn json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,
+    service: &[Finding],
 ) -> String {
-    let document = match outcome {
+    let mut document = match outcome {
         Ok(config) => {
             let settings = settings(config, |setting| &setting.value);
             json!({
@@ -127,5 +131,8 @@ pub fn json(
         }
         Err(errors) => json!({ "valid": false, "errors": errors }),
     };
+    if !service.is_empty() {
+        document["service"] = json!(service);
+    }
     format!("{document:#}")
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use keys::token;
 use net::{command::SECRETS, http_client::without_credentials};
 
 use super::{
@@ -45,13 +46,28 @@ impl<'a> Reader<'a> {
             self.errors.push(error);
             text = default.to_owned();
         }
+        // A missing quote or line break makes the join line part of another value.
+        let has_secret = token::is_in(&text)
+            || SECRETS
+                .iter()
+                .any(|name| text.contains(&format!("{name}=")));
         let value = match &*text {
+            _ if has_secret => HIDDEN.to_owned(),
             _ if SECRETS.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
             // Only URLs: a pattern may contain a colon and an `@`, too.
             url if url.contains("://") => without_credentials(url),
             text => text.to_owned(),
         };
         let mut parsed = (row.parse)(&text);
+        for rejection in parsed
+            .as_mut()
+            .err()
+            .into_iter()
+            .flatten()
+            .filter(|_| has_secret)
+        {
+            rejection.quoted = None;
+        }
         // The shell that runs a command ignores its comment.
         if matches!(origin, Origin::Variable(_)) && !row.variable.is_command && has_comment(&text) {
             self.report_comment(&given_as, &mut parsed);

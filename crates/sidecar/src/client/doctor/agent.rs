@@ -6,7 +6,7 @@ use api::schema::{Local, Overview};
 use net::port_trouble::AgentPort;
 use problem::{Finding, Problem, Severity};
 
-use super::taken_ports;
+use super::{join_line::NEW_LINE, taken_ports};
 use crate::client::{Exit, address::Place, api::Agent, settings::Settings};
 
 /// Documents of a running agent; all are empty if it rejects the requests.
@@ -102,7 +102,7 @@ fn is_other_program(place: &Place) -> bool {
 fn plain_text() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
         .because("every host that reaches the gossip port can join and take over services, and there are no tunnels")
-        .run("sidecar join-token")
+        .run(NEW_LINE)
 }
 
 fn readiness(agent: &Agent, overview: &Overview) -> Finding {

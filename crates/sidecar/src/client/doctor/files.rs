@@ -5,10 +5,10 @@ use std::{os::unix::fs::PermissionsExt as _, path::Path};
 use keys::key_file::{self, GossipKeys};
 use problem::{Finding, Problem, shell_word};
 
-use crate::config::Config;
-
-/// Variables of the agent, as the package and its unit name it.
-const SETTINGS_FILE: &str = "/etc/default/sidecar";
+use crate::{
+    client::packaged::SETTINGS_FILE,
+    config::{Config, service::PART},
+};
 
 pub(super) async fn look(config: &Config, is_running: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -31,7 +31,7 @@ async fn keys(path: &Path, is_running: bool) -> Result<Finding, Problem> {
 
 /// Reports a file of settings, which may hold the join line, if its mode is not that of the package.
 fn settings(path: &Path) -> Option<Problem> {
-    too_open("settings-file", path, !0o600).map(Problem::demoted)
+    too_open(PART, path, !0o600).map(Problem::demoted)
 }
 
 /// Reports a file that has one of these permissions.

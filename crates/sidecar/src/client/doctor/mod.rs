@@ -2,7 +2,7 @@
 //!
 //! A running agent knows its problems, with its own user, files and network: the command shows them, and tests only what
 //! the agent cannot see, such as a firewall between its host and the containers. Without an agent, the command tests what
-//! one would need, with the settings of this shell and without changing anything.
+//! one would need, with the settings of this shell or of the service, and without changing anything.
 
 mod agent;
 mod container;
@@ -10,6 +10,7 @@ mod files;
 #[cfg(target_os = "linux")]
 pub(super) mod firewall;
 mod host;
+mod join_line;
 mod seeds;
 mod sources;
 mod taken_ports;
@@ -23,6 +24,7 @@ use super::{
     address::{Connection, Place},
     api::Agent,
     output::{Colour, Output},
+    packaged::Packaged,
     settings::Settings,
 };
 use crate::{
@@ -57,7 +59,7 @@ pub(super) async fn run(
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
         (place, _) => Some(place?),
     };
-    let findings = look(place, config).await?;
+    let findings = look(place, config, Some(flags)).await?;
     let failed = count(&findings, Mark::Failed);
     let warnings = count(&findings, Mark::Warning);
     if options.json {
@@ -87,12 +89,14 @@ fn count(findings: &[Finding], mark: Mark) -> usize {
     findings.iter().filter(|step| step.state == mark).count()
 }
 
+/// `own` is the configuration of this shell. Without its `flags`, the service of this machine is left out.
 async fn look(
     place: Option<Place>,
     own: Result<Config, Vec<ConfigError>>,
+    flags: Option<&AgentFlags>,
 ) -> Result<Vec<Finding>, Failure> {
     let agent = place.map(Agent::at).transpose()?;
-    let (reported, running) = match &agent {
+    let (mut reported, running) = match &agent {
         Some(agent) => agent::look(agent).await,
         None => (Vec::new(), None),
     };
@@ -105,7 +109,30 @@ async fn look(
     let settings = running
         .as_ref()
         .and_then(|running| running.settings.as_ref());
-    let (mut findings, config) = configuration(running.is_some(), settings, own);
+    let packaged = match flags {
+        Some(flags) => Packaged::find(flags, running.is_some()).await,
+        None => None,
+    };
+    if let Some(settings) = settings {
+        join_line::prefer_existing(
+            &mut reported,
+            settings,
+            own.as_ref().ok(),
+            packaged.as_ref(),
+        );
+    }
+    let (mut findings, config) = match &packaged {
+        Some(service) if running.is_none() && service.replaces_shell() => {
+            let config = service.resolve().ok();
+            (config.iter().flat_map(warnings).collect(), config)
+        }
+        _ => configuration(running.is_some(), settings, own),
+    };
+    findings.extend(
+        packaged
+            .iter()
+            .flat_map(|service| service.findings("doctor")),
+    );
     findings.extend(reported);
     let Some(config) = config else {
         return Ok(findings);
@@ -126,6 +153,13 @@ async fn look(
         }
     }
     Ok(findings)
+}
+
+fn warnings(config: &Config) -> Vec<Finding> {
+    let warnings = config.warnings.iter();
+    warnings
+        .map(|warning| Problem::warning("config", warning).into())
+        .collect()
 }
 
 /// Returns the configuration of the running agent, or without one that of this process, with findings about it.
@@ -152,9 +186,10 @@ fn configuration(
                 "config",
                 "the settings of this shell are valid; no agent responds",
             );
-            let warnings = config.warnings.iter();
-            let warnings = warnings.map(|warning| Problem::warning("config", warning).into());
-            ([valid].into_iter().chain(warnings).collect(), Some(config))
+            (
+                [valid].into_iter().chain(warnings(&config)).collect(),
+                Some(config),
+            )
         }
         Err(errors) => {
             let findings = errors.iter().map(|error| {

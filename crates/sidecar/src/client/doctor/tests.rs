@@ -39,7 +39,7 @@ fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
 #[tokio::test]
 async fn every_invalid_variable_is_reported() {
     let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
-    let findings = look(None, bad).await.unwrap();
+    let findings = look(None, bad, None).await.unwrap();
     assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
     assert!(findings.iter().all(|finding| finding.fix.is_some()));
 }
@@ -137,7 +137,7 @@ fn running(settings: &[(&str, &str)], local: &str) -> Script {
 
 async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
     let (agent, _heads_rx) = scripted::agent(script).await;
-    look(Some(agent.place), resolve(own)).await.unwrap()
+    look(Some(agent.place), resolve(own), None).await.unwrap()
 }
 
 #[tokio::test]
@@ -167,4 +167,26 @@ async fn seed_with_the_api_port_is_corrected() {
     let findings = seeds::look(&config.join_settings()).await;
     let command = failure(&findings, "seeds").command.as_deref();
     assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
+}
+
+#[tokio::test]
+async fn new_key_is_not_proposed_beside_a_key_that_is_meant() {
+    let key = crate::keygen::generate(32).unwrap();
+    let overview = r#"{"hostname":"web-01","ready":true,"encrypted":false,"problems":0}"#;
+    let (misspelt, right) = (
+        [("SIDECAR_GOSIP_KEY", key.as_str())],
+        [("SIDECAR_GOSSIP_KEY", key.as_str())],
+    );
+    for (of_agent, of_shell, command) in [
+        (&[][..], &[][..], Some("sidecar join-token")),
+        (&misspelt, &[], None),
+        (&[], &right, None),
+    ] {
+        let findings = diagnosis(running(of_agent, "").v2("overview", overview), of_shell).await;
+        assert_eq!(
+            of(&findings, "keys")[0].command.as_deref(),
+            command,
+            "{findings:?}"
+        );
+    }
 }

@@ -1,0 +1,133 @@
+//! What systemd knows about the service `sidecar`.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    process::Stdio,
+    time::{Duration, SystemTime},
+};
+
+use net::shell_words;
+use tokio::{process::Command, time::timeout};
+
+use super::SETTINGS_FILE;
+
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Link that systemd makes at each start of the service, and removes at its end. Every user can see it.
+const INVOCATION: &str = "/run/systemd/units/invocation:sidecar.service";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// The package was removed and has left its file, or the unit is masked.
+    Absent,
+    Stopped,
+    Running,
+    /// The agent has ended with an error.
+    Failing,
+}
+
+/// It has no `Debug`, as its variables may be secrets.
+pub(super) struct Unit {
+    pub(super) state: State,
+    pub(super) variables: BTreeMap<String, String>,
+    /// Its files with variables, in their order.
+    pub(super) files: Vec<String>,
+    pub(super) started: Option<SystemTime>,
+    process: Option<u32>,
+}
+
+impl Unit {
+    /// Asks systemd. If that does not answer, as for a user without D-Bus, the unit counts as that of the package.
+    pub(super) async fn load() -> Self {
+        let link = fs::symlink_metadata(INVOCATION);
+        let started = link.and_then(|link| link.modified()).ok();
+        Self::of(&properties().await.unwrap_or_default(), started)
+    }
+
+    fn of(properties: &str, started: Option<SystemTime>) -> Self {
+        let properties = Vec::from_iter(properties.lines().filter_map(|line| line.split_once('=')));
+        let all = |wanted| {
+            properties
+                .iter()
+                .filter(move |(name, _)| *name == wanted)
+                .map(|(_, value)| *value)
+        };
+        let one = |wanted| all(wanted).next().unwrap_or_default();
+        let is_loaded = one("LoadState") == "loaded";
+        let state = match (one("LoadState"), one("ActiveState")) {
+            ("", _) if started.is_some() => State::Running,
+            (_, "activating") if one("SubState") == "start" && one("NRestarts") == "0" => {
+                State::Running
+            }
+            (_, "active" | "reloading") => State::Running,
+            ("not-found" | "masked", _) => State::Absent,
+            (_, "activating" | "failed") => State::Failing,
+            _ => State::Stopped,
+        };
+        let files = all("EnvironmentFiles").filter_map(|file| Some(file.rsplit_once(" (")?.0));
+        let variables = shell_words::split(one("Environment")).unwrap_or_default();
+        Self {
+            state,
+            variables: assignments(variables.iter().map(String::as_str)),
+            files: match is_loaded {
+                true => files.map(str::to_owned).collect(),
+                false => vec![SETTINGS_FILE.to_owned()],
+            },
+            started,
+            process: one("MainPID").parse().ok().filter(|process| *process != 0),
+        }
+    }
+
+    /// Returns the variables with which the running agent was started; `None` if this user may not read them.
+    pub(super) fn running_variables(&self) -> Option<BTreeMap<String, String>> {
+        let content = fs::read(format!("/proc/{}/environ", self.process?)).ok()?;
+        Some(assignments(String::from_utf8_lossy(&content).split('\0')))
+    }
+}
+
+async fn properties() -> Option<String> {
+    let names =
+        "--property=LoadState,ActiveState,SubState,NRestarts,MainPID,Environment,EnvironmentFiles";
+    let mut command = Command::new("systemctl");
+    command
+        .args(["show", "sidecar.service", names])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = timeout(SYSTEMCTL_TIMEOUT, command.output())
+        .await
+        .ok()?
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn assignments<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
+    let pairs = texts.filter_map(|text| text.split_once('='));
+    pairs
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_variables_and_files_are_those_of_systemd() {
+        let properties = "MainPID=0\nNRestarts=3\nEnvironment=A=1 \"B=two words\"\nEnvironmentFiles=/a (ignore_errors=yes)\n\
+            EnvironmentFiles=/b c (ignore_errors=no)\nLoadState=loaded\nActiveState=activating\nSubState=start\n";
+        let unit = Unit::of(properties, None);
+        assert_eq!((unit.state, unit.process), (State::Failing, None));
+        assert_eq!(unit.files, ["/a", "/b c"]);
+        assert_eq!(unit.variables["B"], "two words");
+        let removed = Unit::of("LoadState=not-found\nActiveState=inactive", None);
+        assert_eq!(removed.state, State::Absent);
+        let unasked = Unit::of("", Some(SystemTime::UNIX_EPOCH));
+        assert_eq!(
+            (unasked.state, &*unasked.files[0]),
+            (State::Running, SETTINGS_FILE)
+        );
+    }
+}

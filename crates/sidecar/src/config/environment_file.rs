@@ -1,0 +1,177 @@
+//! The syntax of systemd's `EnvironmentFile=`. Pure.
+//!
+//! It differs from that of a shell: there is no `export`, no expansion and no comment after a value, `;` begins a comment,
+//! too, and quotes count only at the beginning of a value or after other quotes. A comment that ends with a backslash
+//! takes the next line with it, as in systemd before version 254.
+
+use std::{iter::Peekable, ops::RangeInclusive, str::Chars};
+
+const BLANKS: [char; 2] = [' ', '\t'];
+const LINE_ENDS: [char; 2] = ['\n', '\r'];
+
+/// A part of the file that begins on a line of its own.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// Its lines, from 1.
+    pub(super) lines: RangeInclusive<usize>,
+    pub(super) content: Content,
+}
+
+/// It has no `Debug`: even a name may be a secret that was pasted without its variable.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Content {
+    Comment,
+    /// A line without `=`.
+    Text,
+    /// systemd drops it unless [`is_name`] accepts the name.
+    Assignment {
+        name: String,
+        value: String,
+    },
+}
+
+pub(super) fn is_name(text: &str) -> bool {
+    let is_part = |char: char| char.is_ascii_alphanumeric() || char == '_';
+    text.starts_with(|char: char| !char.is_ascii_digit()) && text.chars().all(is_part)
+}
+
+/// Returns the entries in their order. Of two assignments to one name, the later one counts.
+pub(super) fn parse(text: &str) -> Vec<Entry> {
+    let mut scanner = Scanner {
+        chars: text.chars().peekable(),
+        line: 1,
+    };
+    let mut entries = Vec::new();
+    while let Some(&first) = scanner.chars.peek() {
+        let first_line = scanner.line;
+        let content = match first {
+            ' ' | '\t' | '\n' | '\r' => {
+                scanner.next();
+                continue;
+            }
+            '#' | ';' => scanner.comment(),
+            _ => scanner.assignment(),
+        };
+        let lines = first_line..=scanner.line;
+        entries.push(Entry { lines, content });
+    }
+    entries
+}
+
+struct Scanner<'a> {
+    chars: Peekable<Chars<'a>>,
+    line: usize,
+}
+
+impl Scanner<'_> {
+    fn next(&mut self) -> Option<char> {
+        let char = self.chars.next()?;
+        self.line += usize::from(char == '\n');
+        Some(char)
+    }
+
+    /// Returns the next character, unless the line ends.
+    fn next_in_line(&mut self) -> Option<char> {
+        self.chars.next_if(|char| !LINE_ENDS.contains(char))
+    }
+
+    fn comment(&mut self) -> Content {
+        while let Some(char) = self.next_in_line() {
+            if char == '\\' {
+                self.next();
+            }
+        }
+        Content::Comment
+    }
+
+    fn assignment(&mut self) -> Content {
+        let mut name = String::new();
+        while let Some(char) = self.next_in_line() {
+            if char == '=' && !name.is_empty() {
+                let name = name.trim_end_matches(BLANKS).to_owned();
+                let value = self.value();
+                return Content::Assignment { name, value };
+            }
+            name.push(char);
+        }
+        Content::Text
+    }
+
+    fn value(&mut self) -> String {
+        let mut value = String::new();
+        while let Some(char) = self.next_in_line() {
+            match char {
+                ' ' | '\t' => {}
+                '\'' | '"' => self.quoted(char, &mut value),
+                _ => self.unquoted(char, &mut value),
+            }
+        }
+        value
+    }
+
+    /// Appends the text up to the closing quote, or up to the end of the file.
+    fn quoted(&mut self, quote: char, value: &mut String) {
+        while let Some(char) = self.next().filter(|char| *char != quote) {
+            if char != '\\' || quote == '\'' {
+                value.push(char);
+                continue;
+            }
+            match self.next() {
+                None | Some('\n') => {}
+                Some(escaped @ ('"' | '\\' | '`' | '$')) => value.push(escaped),
+                Some(other) => value.extend(['\\', other]),
+            }
+        }
+    }
+
+    /// Appends the rest of the line and its continuations, without the blanks at the end.
+    fn unquoted(&mut self, first: char, value: &mut String) {
+        let mut length = value.len();
+        let mut next = Some(first);
+        while let Some(char) = next {
+            match char {
+                '\\' => value.extend(self.next().filter(|char| !LINE_ENDS.contains(char))),
+                _ => value.push(char),
+            }
+            if !BLANKS.contains(&char) {
+                length = value.len();
+            }
+            next = self.next_in_line();
+        }
+        value.truncate(length);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assignments(text: &str) -> Vec<String> {
+        let entries = parse(text).into_iter();
+        let assignments = entries.filter_map(|entry| match entry.content {
+            Content::Assignment { name, value } if is_name(&name) => {
+                Some(format!("{:?} {name}={value}", entry.lines))
+            }
+            _ => None,
+        });
+        assignments.collect()
+    }
+
+    /// `tests/tests/remedies/settings_file.rs` compares the values with those of a real systemd.
+    #[test]
+    fn assignments_have_their_lines() {
+        let text = "\u{feff}A=1\r\n# B=2 \\\nC=3\n; D=4\nexport E=5\n F = a \\\n b # c \r\nG='x\ny'\nH=\"open\nI=9";
+        assert_eq!(
+            assignments(text),
+            ["6..=7 F=a  b # c", "8..=9 G=x\ny", "10..=11 H=open\nI=9"]
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn entries_lie_within_any_text(text in "[A=#; \t\r\n'\"\\\\é]{0,40}") {
+            let lines = text.split('\n').count();
+            proptest::prop_assert!(parse(&text).iter().all(|entry| *entry.lines.end() <= lines));
+        }
+    }
+}
