@@ -53,6 +53,7 @@ impl ClusterTraffic {
     pub async fn summary(&self, snapshot: &Snapshot, question: Question) -> TrafficSummary {
         let (host, departed) = (snapshot.hostname.to_string(), snapshot.departed.clone());
         let (hour, peers) = tokio::join!(self.own.hour(), self.ask(&host, &question));
+        let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
         blocking(move || {
             let own = hour.report(&question);
             let answered = peers.iter().flat_map(|(_, answer)| answer);
@@ -82,14 +83,27 @@ impl ClusterTraffic {
         from: &str,
         question: &Question,
     ) -> Vec<(Member, Result<Box<RawValue>, JoinError>)> {
+        let mut members = self
+            .gossip
+            .as_ref()
+            .map(Handle::members)
+            .unwrap_or_default();
+        members
+            .retain(|member| member.name != from && metadata::kind(&member.meta) != Kind::Foreign);
+        self.ask_members(from, question, members).await
+    }
+
+    pub(crate) async fn ask_members(
+        &self,
+        from: &str,
+        question: &Question,
+        members: Vec<Member>,
+    ) -> Vec<(Member, Result<Box<RawValue>, JoinError>)> {
         let traffic = question.clone();
         let body = serde_json::to_vec(&PeerQuestion { traffic });
         let (Some(gossip), Ok(body)) = (&self.gossip, &body) else {
             return Vec::new();
         };
-        let mut members = gossip.members();
-        members
-            .retain(|member| member.name != from && metadata::kind(&member.meta) != Kind::Foreign);
         let topic = Topic::Traffic;
         let question = query::Question { from, topic, body };
         query::ask(gossip, members, question, ANSWER_TIMEOUT).await

@@ -11,6 +11,8 @@ use crate::{
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
 const HOUR_BYTES_MAX: usize = 16 << 20;
+/// Part of it for the figures of instances. Beyond it, the oldest slices lose them, so that they keep their callers.
+const INSTANCE_BYTES_MAX: usize = HOUR_BYTES_MAX / 2;
 const LIFESPAN: Duration = Duration::from_secs(3600);
 /// Length of slices from an age on: about 70 slices in all.
 const RESOLUTIONS: [(Duration, Duration); 3] = [
@@ -26,7 +28,7 @@ pub(crate) struct Hour {
     slices: VecDeque<Slice>,
     /// Time of the last reading.
     pub(crate) end: Instant,
-    /// Connections that were open then.
+    /// Figures of that moment: open connections, overdue requests and closed ports.
     open: Arc<Table>,
     /// Reason why a data plane could not be read then.
     trouble: Option<String>,
@@ -37,6 +39,8 @@ struct Slice {
     length: Duration,
     calls: Arc<Table>,
     bytes: usize,
+    /// Their part for instances; `None` if those were dropped.
+    instance_bytes: Option<usize>,
 }
 
 /// Result of one reading of all data planes.
@@ -55,7 +59,15 @@ impl Slice {
         Self {
             length,
             bytes: calls.heap_bytes(),
+            instance_bytes: Some(calls.instance_bytes()),
             calls,
+        }
+    }
+
+    fn drop_instances(&mut self) {
+        if self.instance_bytes.take().is_some() {
+            Arc::make_mut(&mut self.calls).retain_instances(|_| false);
+            self.bytes = self.calls.heap_bytes();
         }
     }
 }
@@ -85,12 +97,22 @@ impl Hour {
                 let mut calls = Arc::unwrap_or_clone(older.calls);
                 calls.add(newer.calls.rows());
                 *newer = Slice::new(older.length + newer.length, &calls);
+                if older.instance_bytes.is_none() {
+                    newer.drop_instances();
+                }
             } else {
                 age += newer.length;
                 kept.push_front(older);
             }
         }
         self.slices = kept;
+        let mut instance_bytes = 0;
+        for slice in self.slices.iter_mut().rev() {
+            instance_bytes += slice.instance_bytes.unwrap_or(0);
+            if instance_bytes > INSTANCE_BYTES_MAX {
+                slice.drop_instances();
+            }
+        }
         let mut bytes = 0;
         let fits = |(age, slice): &(Duration, &Slice)| {
             bytes += slice.bytes;
@@ -106,12 +128,16 @@ impl Hour {
         let service = question.service.as_ref();
         let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
         let (mut table, mut observed) = (Table::default(), Duration::ZERO);
+        let mut without_instances = Duration::ZERO;
         table.add(self.open.rows().iter().filter(is_wanted));
         for (age, slice) in self.newest_first() {
             let rows = || slice.calls.rows().iter().filter(is_wanted);
             if age.is_zero() || age + slice.length / 2 < window {
                 table.add(rows());
                 observed += slice.length;
+                if slice.instance_bytes.is_none() {
+                    without_instances += slice.length;
+                }
             }
             for (step, weight) in steps(age, slice.length) {
                 for row in rows() {
@@ -121,12 +147,19 @@ impl Hour {
                 }
             }
         }
+        if service.is_none() {
+            table.retain_instances(|row| {
+                row.has_errors() || question.instances_of.contains(&row.name)
+            });
+        }
         let mut services = table.into_rows();
         for rate in services.iter_mut().flat_map(|row| &mut row.curve) {
             *rate = significant(f64::from(*rate), 3) as f32;
         }
         HostReport {
             seconds: observed.as_secs_f64(),
+            instance_seconds: (!without_instances.is_zero())
+                .then(|| (observed - without_instances).as_secs_f64()),
             trouble: self.trouble.clone(),
             services,
         }
@@ -158,7 +191,7 @@ mod tests {
     use proxy::calls::Unit;
 
     use super::*;
-    use crate::table::CallerRow;
+    use crate::table::{CallerRow, InstanceRow};
 
     /// Records `total` calls of one caller to each service after `seconds`.
     fn record(hour: &mut Hour, seconds: f64, services: &[String], caller: &str, total: u64) {
@@ -174,10 +207,7 @@ mod tests {
     }
 
     fn report(hour: &Hour, window_seconds: u64) -> HostReport {
-        hour.report(&Question {
-            window_seconds,
-            service: None,
-        })
+        hour.report(&Question::new(window_seconds, None))
     }
 
     #[test]
@@ -213,6 +243,26 @@ mod tests {
         assert_eq!(after_minutes(9, 60), None);
         assert_eq!(after_minutes(48, 3600), Some((1, 0)));
         assert_eq!(after_minutes(8, 3600), None);
+    }
+
+    #[test]
+    fn many_instances_shorten_only_their_own_time() {
+        let mut hour = Hour::new(Instant::now());
+        for _ in 0..60 {
+            let mut sample = Sample::default();
+            let row = sample.calls.row("web", Unit::Requests);
+            row.instances.extend((0..500).map(|number| InstanceRow {
+                id: format!("{number:01000}"),
+                total: 1,
+                ..InstanceRow::default()
+            }));
+            hour.record(hour.end + Duration::from_secs(10), sample);
+        }
+        assert_eq!(report(&hour, 600).services[0].instances, []);
+        let report = hour.report(&Question::new(600, Some("web".to_owned())));
+        let seconds = report.instance_seconds.unwrap();
+        assert!(seconds < 400.0 && report.seconds == 600.0, "{seconds}");
+        assert_eq!(report.services[0].instances[0].total as f64, seconds / 10.0);
     }
 
     #[test]

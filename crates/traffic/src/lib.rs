@@ -6,21 +6,25 @@
 //!
 //! - `recorder`: the task that reads the data planes and names the callers
 //! - `table`: calls by service and caller; `hour`: tables of the last hour; `report`: the answer of one host
-//! - `collect`: asks all agents; `summary`: adds their answers
+//! - `totals`: sums since the start, for metrics
+//! - `collect`: asks all agents; `follow_up`: asks some again for instances; `summary`: adds their answers
 
 mod collect;
+mod follow_up;
 mod hour;
 mod recorder;
 mod report;
 mod summary;
 mod table;
+mod totals;
 
 pub use self::{
     collect::ClusterTraffic,
-    recorder::{HostTraffic, Recorder},
+    recorder::{HostTraffic, Recorder, version_of},
     report::{Question, WINDOWS},
     summary::{
         CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,
     },
     table::CallerKind,
+    totals::Total,
 };

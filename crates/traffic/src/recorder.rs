@@ -1,13 +1,19 @@
 //! The task that reads the calls of this host's data planes, names their callers, and keeps the last hour.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
+use catalog::Snapshot;
 use discovery::{Containers, Origin, Sources};
+use net::lock;
 use proxy::{
-    calls::{Calls, Reading, Source},
+    calls::{Calls, Histogram, InstanceCalls, Reading, Source, Unit, Unseen},
     plane::Reports,
 };
-use routes::View;
+use routes::{Routes, View};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep_until, timeout},
@@ -15,7 +21,8 @@ use tokio::{
 
 use crate::{
     hour::{Hour, Sample},
-    table::{CallerKind, CallerRow},
+    table::{CallerKind, CallerRow, InstanceRow},
+    totals::{Total, Totals},
 };
 
 /// Range of the time between two readings without a question. Within it, readings take a hundredth of the time.
@@ -34,6 +41,7 @@ const READING_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Debug, Clone)]
 pub struct HostTraffic {
     hour_tx: watch::Sender<Hour>,
+    totals: Arc<Mutex<Totals>>,
     /// Asks for a reading.
     wanted: Arc<Notify>,
 }
@@ -53,12 +61,21 @@ impl Default for HostTraffic {
     fn default() -> Self {
         Self {
             hour_tx: watch::Sender::new(Hour::new(Instant::now())),
+            totals: Arc::default(),
             wanted: Arc::default(),
         }
     }
 }
 
 impl HostTraffic {
+    /// Returns the counts of each service until the last reading, and asks for another one.
+    pub fn totals(&self, routes: &Routes) -> BTreeMap<String, Total> {
+        self.wanted.notify_one();
+        let mut totals = lock(&self.totals).clone();
+        totals.add_idle(routes);
+        totals.0
+    }
+
     /// Returns the last hour until now or, if the data planes are slow, until the last reading.
     pub(crate) async fn hour(&self) -> Hour {
         let (requested, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());
@@ -83,8 +100,10 @@ impl Recorder {
                 routes: &view.routes,
                 has_host_network,
             };
-            let (calls, trouble) = self.planes.take_calls(reading).await;
-            let took = began.elapsed();
+            let (readout, trouble) = self.planes.take_calls(reading).await;
+            let (calls, took) = (readout.calls, began.elapsed());
+            let newest = self.views_rx.borrow().clone();
+            lock(&traffic.totals).record(&calls, &newest.routes);
             // Sources that had no name at the last reading are no new containers.
             let is_named = |sources: &Sources| {
                 unnamed_sources(&calls, &sources.containers).is_subset(&unnamed)
@@ -92,14 +111,17 @@ impl Recorder {
             let _ = timeout(DISCOVERY_TIMEOUT, self.sources_rx.wait_for(is_named)).await;
             let containers = self.sources_rx.borrow().containers.clone();
             unnamed = unnamed_sources(&calls, &containers);
-            let sample = Sample {
+            let mut sample = Sample {
                 trouble,
                 ..sample(&calls, &containers, &view.catalog.hostname)
             };
+            for calls in readout.instances {
+                add_instance(&mut sample, calls, &newest.catalog);
+            }
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.record(began, sample));
-            drop((calls, view));
+            drop((calls, view, newest));
             let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
             let question = async {
                 sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
@@ -155,9 +177,22 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
             let row = sample.open.row(&calls.service, calls.unit);
             row.add(&caller(0, 0, calls.open));
         }
+        if calls.waiting.count() > 0 {
+            let row = sample.open.row(&calls.service, calls.unit);
+            row.waiting += calls.waiting.count();
+            row.latency.add(&calls.waiting);
+        }
         if calls.total > 0 || calls.errors > 0 {
             let row = sample.calls.row(&calls.service, calls.unit);
             row.add(&caller(calls.total, calls.errors, 0));
+            row.unseen.add(calls.unseen);
+            if calls.unseen == Unseen::KERNEL {
+                row.unobserved += calls.total;
+            }
+        } else if calls.unseen != Unseen::NONE {
+            // An open connection or a closed port may have errors that nothing counts.
+            let row = sample.open.row(&calls.service, calls.unit);
+            row.unseen.add(calls.unseen);
         }
         if calls.latency.count() > 0 {
             let row = sample.calls.row(&calls.service, calls.unit);
@@ -167,12 +202,41 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
     sample
 }
 
+fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
+    let (name, unit) = (calls.name, Unit::default());
+    // An instance that has gone keeps a record for hours.
+    let record = catalog.service(&name.host, &name.id);
+    let version = record.map_or("", |record| version_of(&record.image));
+    let mut row = InstanceRow {
+        host: name.host,
+        id: name.id,
+        version: version.to_owned(),
+        latency: calls.waiting,
+        ..InstanceRow::default()
+    };
+    if row.latency != Histogram::default() {
+        sample.open.row(&name.service, unit).add_instance(&row);
+    }
+    if calls.total > 0 || calls.errors > 0 || calls.latency != Histogram::default() {
+        (row.total, row.errors, row.latency) = (calls.total, calls.errors, calls.latency);
+        row.unobserved = if calls.is_unobserved { calls.total } else { 0 };
+        sample.calls.row(&name.service, unit).add_instance(&row);
+    }
+}
+
+/// Returns the version of an instance with this image: its tag, or nothing.
+pub fn version_of(image: &str) -> &str {
+    let tag = image.rsplit_once(':').map(|(_, tag)| tag);
+    // A colon before the last slash belongs to the port of a registry.
+    tag.filter(|tag| !tag.contains('/')).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     use futures_util::future::BoxFuture;
-    use proxy::plane::Counters;
+    use proxy::{calls::Readout, plane::Counters};
     use tokio::time::sleep;
 
     use super::*;
@@ -186,18 +250,22 @@ mod tests {
     }
 
     impl Counters for Plane {
-        fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+        fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
                 self.readings.fetch_add(1, Relaxed);
                 let connected = std::time::SystemTime::UNIX_EPOCH;
                 let ip = [10, 0, 0, 9].into();
-                Ok(vec![Calls {
+                let calls = vec![Calls {
                     source: Source::Address { ip, connected },
                     total: 1,
                     open: 1,
                     ..Calls::default()
-                }])
+                }];
+                Ok(Readout {
+                    calls,
+                    ..Readout::default()
+                })
             })
         }
     }
@@ -226,10 +294,7 @@ mod tests {
         sleep(Duration::from_secs(95)).await;
         assert_eq!(readings.load(Relaxed), 10);
         let requested = Instant::now();
-        let report = traffic.hour().await.report(&Question {
-            window_seconds: 3600,
-            service: None,
-        });
+        let report = traffic.hour().await.report(&Question::new(3600, None));
         assert_eq!(
             (requested.elapsed(), report.seconds),
             (Duration::ZERO, 95.0)

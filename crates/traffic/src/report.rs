@@ -1,6 +1,6 @@
 //! Question and answer between agents. Keys may be added, but never changed.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,20 @@ pub struct Question {
     pub window_seconds: u64,
     /// Only calls to this service.
     pub service: Option<String>,
+    /// Services whose instances are wanted, besides that one and those with errors on the host that answers.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) instances_of: BTreeSet<String>,
+}
+
+impl Question {
+    /// Creates a request for the calls of the last seconds, to one service or to all.
+    pub fn new(window_seconds: u64, service: Option<String>) -> Self {
+        Self {
+            window_seconds,
+            service,
+            instances_of: BTreeSet::new(),
+        }
+    }
 }
 
 /// Calls of one host's clients.
@@ -27,6 +41,9 @@ pub struct Question {
 pub(crate) struct HostReport {
     /// Time in which they were made.
     pub(crate) seconds: f64,
+    /// Time that the figures of instances cover, if it is shorter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) instance_seconds: Option<f64>,
     /// Reason why a data plane cannot be read.
     pub(crate) trouble: Option<String>,
     pub(crate) services: Vec<ServiceRow>,

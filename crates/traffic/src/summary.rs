@@ -1,15 +1,18 @@
 //! Sum of the reports of all hosts. Pure. The types are those of `/api/v2/traffic`: keys are added, never changed.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
 use catalog::Timestamp;
-use proxy::calls::Unit;
+use proxy::calls::{Histogram, Unit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     report::{CURVE_STEP, CURVE_STEPS, HostReport, significant},
-    table::{CallerKind, CallerRow, ServiceRow, Table},
+    table::{CallerKind, CallerRow, InstanceRow, ServiceRow, Table},
 };
 
 /// Share and number of errors from which the calls of a service, version or instance count as failing.
@@ -63,9 +66,9 @@ pub struct ServiceTraffic {
     pub total: u64,
     /// Calls per second.
     pub per_second: f64,
-    /// Responses with a status from 500, and connections that no instance accepted.
+    /// Calls that failed: with a status from 500 or a gRPC error, given up by the client, cut off, or refused.
     pub errors: u64,
-    /// Their share of the calls, from 0 to 1; null without calls.
+    /// Their share of the calls, from 0 to 1; null without calls whose errors a data plane can see.
     pub error_share: Option<f64>,
     /// Whether its calls fail: at least 5 % of them, and at least 3.
     pub failing: bool,
@@ -168,6 +171,7 @@ impl TrafficSummary {
         answers: &[Answer],
     ) -> Self {
         let (mut table, mut rates) = (Table::default(), HashMap::new());
+        let mut instance_rates = HashMap::new();
         for report in answers.iter().flat_map(|(_, report)| report) {
             table.add(&report.services);
             // Each host has observed a time of its own, so rates add up, not totals.
@@ -176,11 +180,20 @@ impl TrafficSummary {
                     let rate = rates.entry((&*row.name, caller.kind, &*caller.name));
                     *rate.or_insert(0.0) += caller.total as f64 / report.seconds.max(1.0);
                 }
+                let seconds = report.instance_seconds.unwrap_or(report.seconds);
+                for instance in &row.instances {
+                    let rate = instance_rates.entry((&*row.name, instance.key()));
+                    *rate.or_insert(0.0) += instance.total as f64 / seconds.max(1.0);
+                }
             }
         }
         let service = |row: &ServiceRow| {
             let rate = |caller: &CallerRow| rates[&(&*row.name, caller.kind, &*caller.name)];
-            ServiceTraffic::of(row, rate)
+            let mut service = ServiceTraffic::of(row, rate);
+            service.add_instances(&row.instances, |instance| {
+                instance_rates[&(&*row.name, instance.key())]
+            });
+            service
         };
         let mut hosts = Vec::from_iter(answers.iter().map(TrafficHost::of));
         hosts.sort_unstable_by(|left, right| left.name.cmp(&right.name));
@@ -225,7 +238,7 @@ impl ServiceTraffic {
         );
         // A response may be in the window while its request is not.
         let share = |part: u64| significant((part as f64 / total as f64).min(1.0), 4);
-        let millis = |time: Duration| significant(time.as_secs_f64() * 1e3, 3);
+        let error_share = error_share(errors, total, row.unobserved);
         let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
             kind: caller.kind,
             name: caller.name.clone(),
@@ -243,11 +256,13 @@ impl ServiceTraffic {
             total,
             per_second: significant(row.callers.iter().map(rate).sum(), 4),
             errors,
-            error_share: (total > 0).then(|| share(errors)),
-            failing: is_failing(errors, share(errors)),
+            error_share,
+            failing: is_failing(errors, error_share),
+            unseen_errors: row.unseen.phrases(),
+            waiting: row.waiting,
             open: row.sum(|caller| caller.open),
-            p50_ms: row.latency.quantile(0.5).map(millis),
-            p99_ms: row.latency.quantile(0.99).map(millis),
+            p50_ms: quantile_ms(&row.latency, 0.5),
+            p99_ms: quantile_ms(&row.latency, 0.99),
             timed_share: match total {
                 0 => 0.0,
                 _ => share(row.latency.count()),
@@ -257,10 +272,62 @@ impl ServiceTraffic {
             ..Self::default()
         }
     }
+
+    fn add_instances(&mut self, rows: &[InstanceRow], rate: impl Fn(&InstanceRow) -> f64) {
+        let mut versions = BTreeMap::<&str, (InstanceRow, f64)>::new();
+        for row in rows {
+            let (sum, sum_of_rates) = versions.entry(&row.version).or_default();
+            sum.add(row);
+            *sum_of_rates += rate(row);
+            self.instances.push(InstanceTraffic::of(row, rate(row)));
+        }
+        for (version, (sum, rate)) in versions {
+            let all = InstanceTraffic::of(&sum, rate);
+            self.versions.push(VersionTraffic {
+                version: version.to_owned(),
+                total: all.total,
+                per_second: all.per_second,
+                errors: all.errors,
+                error_share: all.error_share,
+                p50_ms: all.p50_ms,
+                p99_ms: all.p99_ms,
+                failing: all.failing,
+            });
+        }
+    }
 }
 
-fn is_failing(errors: u64, share: f64) -> bool {
-    errors >= FAILING_ERRORS && share >= FAILING_SHARE
+impl InstanceTraffic {
+    fn of(row: &InstanceRow, rate: f64) -> Self {
+        let error_share = error_share(row.errors, row.total, row.unobserved);
+        Self {
+            host: row.host.clone(),
+            id: row.id.clone(),
+            version: row.version.clone(),
+            total: row.total,
+            per_second: significant(rate, 4),
+            errors: row.errors,
+            error_share,
+            p50_ms: quantile_ms(&row.latency, 0.5),
+            p99_ms: quantile_ms(&row.latency, 0.99),
+            failing: is_failing(row.errors, error_share),
+        }
+    }
+}
+
+/// Returns the share of the errors in the calls that can have one.
+fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
+    // A call may fail in the window although it began before.
+    let observed = total.saturating_sub(unobserved).max(errors);
+    (observed > 0).then(|| significant(errors as f64 / observed as f64, 4))
+}
+
+fn is_failing(errors: u64, share: Option<f64>) -> bool {
+    errors >= FAILING_ERRORS && share.is_some_and(|share| share >= FAILING_SHARE)
+}
+
+fn quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {
+    Some(significant(latency.quantile(share)?.as_secs_f64() * 1e3, 3))
 }
 
 #[cfg(test)]
@@ -304,6 +371,53 @@ mod tests {
         let missing = (false, false, &Some("no answer".to_owned()));
         let expected = [complete, complete, (true, true, &None), missing];
         assert_eq!(Vec::from_iter(gaps), expected);
+    }
+
+    #[test]
+    fn share_is_that_of_the_calls_whose_errors_are_seen() {
+        for (errors, total, unobserved, share, fails) in [
+            (0, 0, 0, None, false),
+            (0, 90, 90, None, false),
+            (3, 100, 90, Some(0.3), true),
+            (3, 60, 0, Some(0.05), true),
+            (3, 75, 0, Some(0.04), false),
+            (2, 2, 0, Some(1.0), false),
+            // Timeouts of requests from before the window.
+            (5, 0, 0, Some(1.0), true),
+        ] {
+            assert_eq!(error_share(errors, total, unobserved), share);
+            assert_eq!(is_failing(errors, share), fails, "{errors} of {total}");
+        }
+    }
+
+    #[test]
+    fn instances_and_versions_add_up_and_an_older_agent_is_named() {
+        let report = r#"{"seconds":10,"services":[{"name":"web","unseen":0,"instances":[
+            {"host":"a","id":"1","version":"v1","total":10},{"host":"b","id":"2","version":"v1","total":30},
+            {"host":"b","id":"3","version":"v2","total":10,"errors":2,"latency":[[79,10]]}]}]}"#;
+        let older = r#"{"seconds":10,"services":[{"name":"db"}]}"#;
+        let summary = summary(&[("a", Ok(report)), ("b", Ok(report)), ("c", Ok(older))]);
+        let [db, web] = &summary.services[..] else {
+            panic!("two services: {summary:?}")
+        };
+        assert!(db.unseen_errors[0].contains("older agent") && web.unseen_errors.is_empty());
+        let instances = web
+            .instances
+            .iter()
+            .map(|row| (&*row.id, row.total, row.failing));
+        assert_eq!(
+            Vec::from_iter(instances),
+            [("1", 20, false), ("2", 60, false), ("3", 20, true)]
+        );
+        let versions = web
+            .versions
+            .iter()
+            .map(|row| (&*row.version, row.per_second, row.error_share, row.p50_ms));
+        let expected = [
+            ("v1", 8.0, Some(0.0), None),
+            ("v2", 2.0, Some(0.2), Some(0.981)),
+        ];
+        assert_eq!(Vec::from_iter(versions), expected);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! The rows are also part of the answers between agents: keys may be added, but never changed.
 
-use proxy::calls::{Histogram, Unit};
+use proxy::calls::{Histogram, Unit, Unseen};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,39 @@ pub(crate) struct ServiceRow {
     pub(crate) callers: Vec<CallerRow>,
     /// Rates of the last ten minutes; only in answers.
     pub(crate) curve: Vec<f32>,
+    /// Errors that the data planes cannot see. Older agents do not send the key.
+    #[serde(default = "unseen_by_older_agent")]
+    pub(crate) unseen: Unseen,
+    /// Calls of which they see no error at all.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) unobserved: u64,
+    /// Requests that are overdue now. The latency has their times so far.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) waiting: u64,
+    /// In the order of host, ID and version.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) instances: Vec<InstanceRow>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct InstanceRow {
+    pub(crate) host: String,
+    pub(crate) id: String,
+    pub(crate) version: String,
+    pub(crate) total: u64,
+    pub(crate) errors: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) unobserved: u64,
+    pub(crate) latency: Histogram,
+}
+
+fn unseen_by_older_agent() -> Unseen {
+    Unseen::OLDER_AGENT
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -86,6 +119,13 @@ impl Table {
         for other in rows {
             let row = self.row(&other.name, other.unit);
             row.latency.add(&other.latency);
+            row.unseen.add(other.unseen);
+            row.unobserved = row.unobserved.saturating_add(other.unobserved);
+            row.waiting = row.waiting.saturating_add(other.waiting);
+            other
+                .instances
+                .iter()
+                .for_each(|instance| row.add_instance(instance));
             other.callers.iter().for_each(|caller| row.add(caller));
             row.curve
                 .resize(row.curve.len().max(other.curve.len()), 0.0);
@@ -93,6 +133,23 @@ impl Table {
                 *sum += rate;
             }
         }
+    }
+
+    /// Removes the instances of all services but the wanted ones.
+    pub(crate) fn retain_instances(&mut self, is_wanted: impl Fn(&ServiceRow) -> bool) {
+        for row in self.0.iter_mut().filter(|row| !is_wanted(row)) {
+            row.instances = Vec::new();
+        }
+    }
+
+    /// Allocated memory of the instances.
+    pub(crate) fn instance_bytes(&self) -> usize {
+        let instances = self.0.iter().flat_map(|row| &row.instances);
+        let bytes = instances.map(|row| {
+            let texts = row.host.capacity() + row.id.capacity() + row.version.capacity();
+            size_of::<InstanceRow>() + texts + row.latency.heap_bytes() + 5 * BLOCK_BYTES
+        });
+        bytes.sum()
     }
 
     /// Allocated memory.
@@ -103,7 +160,9 @@ impl Table {
             let callers = row.callers.capacity() * size_of::<CallerRow>();
             text(&row.name) + names + callers + row.latency.heap_bytes() + 2 * BLOCK_BYTES
         };
-        self.0.capacity() * size_of::<ServiceRow>() + self.0.iter().map(row).sum::<usize>()
+        self.0.capacity() * size_of::<ServiceRow>()
+            + self.0.iter().map(row).sum::<usize>()
+            + self.instance_bytes()
     }
 }
 
@@ -122,9 +181,41 @@ impl ServiceRow {
         row.open = row.open.saturating_add(other.open);
     }
 
+    pub(crate) fn add_instance(&mut self, other: &InstanceRow) {
+        let position = self
+            .instances
+            .binary_search_by(|row| row.key().cmp(&other.key()));
+        let row = found_or_inserted(&mut self.instances, position, || InstanceRow {
+            host: other.host.clone(),
+            id: other.id.clone(),
+            version: other.version.clone(),
+            ..InstanceRow::default()
+        });
+        row.add(other);
+    }
+
+    pub(crate) fn has_errors(&self) -> bool {
+        self.callers.iter().any(|caller| caller.errors > 0)
+    }
+
     /// Returns the sum of one figure over all callers.
     pub(crate) fn sum(&self, figure: impl Fn(&CallerRow) -> u64) -> u64 {
         self.callers.iter().map(figure).fold(0, u64::saturating_add)
+    }
+}
+
+impl InstanceRow {
+    /// An instance of a static file may keep its ID with another version.
+    pub(crate) fn key(&self) -> [&str; 3] {
+        [&self.host, &self.id, &self.version]
+    }
+
+    /// Adds the figures of another row.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.total = self.total.saturating_add(other.total);
+        self.errors = self.errors.saturating_add(other.errors);
+        self.unobserved = self.unobserved.saturating_add(other.unobserved);
+        self.latency.add(&other.latency);
     }
 }
 

@@ -174,9 +174,6 @@ pub struct Port {
 
 impl From<&Service> for Instance {
     fn from(service: &Service) -> Self {
-        // A colon before the last slash belongs to the port of a registry.
-        let tag = service.image.rsplit_once(':').map(|(_, tag)| tag);
-        let version = tag.filter(|tag| !tag.contains('/')).unwrap_or_default();
         let ports = service.port_list().iter().map(|port| Port {
             kind: port.kind.clone(),
             port: port.port,
@@ -192,7 +189,7 @@ impl From<&Service> for Instance {
             id: service.id.clone(),
             name: service.name.clone(),
             image: service.image.clone(),
-            version: version.to_owned(),
+            version: traffic::version_of(&service.image).to_owned(),
             hostname: service.hostname.clone(),
             status: service.status.to_string(),
             down: false,

@@ -240,7 +240,7 @@ impl EndpointPool {
         }
     }
 
-    fn upstreams(&self) -> Vec<Arc<Upstream>> {
+    pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
         Vec::from_iter(inner.entries.iter().map(|entry| entry.endpoint.clone()))
     }

@@ -17,6 +17,7 @@ use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
 use super::{
     SHORTAGE_PAUSE, Shared,
     balance::SelectedEndpoint,
+    call::Call,
     copy, http,
     link::{Link, Socket},
     listener::Port,
@@ -144,22 +145,25 @@ pub(super) async fn serve_tcp(
     meter: &Meter,
     shared: &Shared,
 ) {
-    meter.count_call();
     let connected = tokio::select! {
         biased;
         connected = connect(caller, port, shared) => connected,
-        () = shared.cut_off.cancelled() => None,
+        () = shared.cut_off.cancelled() => Err(None),
     };
-    let Some((endpoint, selected)) = connected else {
-        port.counts.unserved.fetch_add(1, Relaxed);
-        meter.count_error();
-        reset(client);
-        return;
+    let (endpoint, selected) = match connected {
+        Ok(connected) => connected,
+        Err(last_tried) => {
+            port.counts.unserved.fetch_add(1, Relaxed);
+            let instance = last_tried.and_then(|upstream| shared.meters.of_instance(&upstream));
+            Call::connection(meter, instance).fail();
+            return reset(client);
+        }
     };
+    let call = Call::connection(meter, shared.meters.of_instance(selected.upstream()));
     set_socket_options(&client, None);
     // A failure appears in the relay.
     let _ = endpoint.socket().write(early).await;
-    relay(client, endpoint, &selected, port, shared).await;
+    relay(client, endpoint, &selected, call, port, shared).await;
 }
 
 /// Relays bytes until both sides are done.
@@ -167,12 +171,13 @@ pub(super) async fn relay(
     client: TcpStream,
     endpoint: Link,
     selected: &SelectedEndpoint,
+    mut call: Call<'_>,
     port: &Port,
     shared: &Shared,
 ) {
     let ended = tokio::select! {
         biased;
-        ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream()) => ended,
+        ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
     if let Err(error) = ended {
@@ -185,26 +190,30 @@ pub(super) async fn relay(
 }
 
 /// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once.
+///
+/// # Errors
+/// When none accepts, with the one that was tried last.
 pub(super) async fn connect(
     caller: Caller,
     port: &Port,
     shared: &Shared,
-) -> Option<(Link, SelectedEndpoint)> {
+) -> Result<(Link, SelectedEndpoint), Option<Arc<Upstream>>> {
     let limits = &shared.limits;
     let start = Instant::now();
-    let mut tried = Vec::new();
-    while start.elapsed() < limits.connect_deadline {
-        let selected = port.pool.pick(&tried, Instant::now())?;
+    let (mut tried, mut last_tried) = (Vec::new(), None);
+    while start.elapsed() < limits.connect_deadline
+        && let Some(selected) = port.pool.pick(&tried, Instant::now())
+    {
         if !caller.may_proceed(port, shared) {
-            return None;
+            return Err(None);
         }
-        let destination = selected.destination();
-        match dial(&selected, port, shared, None).await {
-            Ok(endpoint) => return Some((endpoint, selected)),
-            Err(_) => tried.push(destination),
+        if let Ok(endpoint) = dial(&selected, port, shared, None).await {
+            return Ok((endpoint, selected));
         }
+        tried.push(selected.destination());
+        last_tried = Some(selected.upstream().clone());
     }
-    None
+    Err(last_tried)
 }
 
 /// Connects to one endpoint and records the result in the pool; `unheard_max` as in [`set_socket_options`].
@@ -368,7 +377,7 @@ pub(super) fn reset(stream: TcpStream) {
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
     pub(super) port: Arc<Port>,
-    meter: Arc<Meter>,
+    pub(super) meter: Arc<Meter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -12,12 +12,13 @@ use std::{
     pin::pin,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::{task::coop, time::timeout};
 
 use super::{
+    call::{Call, HALF_CLOSE_WITHIN},
     connection::{KEEPALIVE_SHORT, set_keepalive, wait_for_host_loss},
     link::Socket,
     listener::PortCounters,
@@ -27,6 +28,8 @@ use super::{
 
 /// Time for the last data of an endpoint that has stopped reading to reach the client, before the reset.
 const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which a working endpoint answers or closes, after its client has given up.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one pair of calls: large enough that the calls cost little beside the copy, small
 /// enough for a processor's cache. A tunnel, which cannot splice, takes [`CALL_BYTES_MAX`]. One buffer per thread.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -84,8 +87,45 @@ impl From<CopyError> for io::Error {
     }
 }
 
+/// Time since which the client of a connection may be waiting for the endpoint: that of its last bytes, unless the endpoint
+/// has sent some since. One task uses it; it is atomic so that the task can change its thread.
+struct Wait {
+    connected: Instant,
+    /// After the connect. The endpoint may have to speak first.
+    since_millis: AtomicU64,
+}
+
+impl Wait {
+    const NONE: u64 = u64::MAX;
+
+    fn new() -> Self {
+        Self {
+            connected: Instant::now(),
+            since_millis: AtomicU64::new(0),
+        }
+    }
+
+    fn begin(&self) {
+        let millis = u64::try_from(self.connected.elapsed().as_millis());
+        self.since_millis
+            .store(millis.unwrap_or(Self::NONE), Relaxed);
+    }
+
+    fn end(&self) {
+        self.since_millis.store(Self::NONE, Relaxed);
+    }
+
+    fn exceeds(&self, limit: Duration) -> bool {
+        let since = Duration::from_millis(self.since_millis.load(Relaxed));
+        self.connected.elapsed().saturating_sub(since) > limit
+    }
+}
+
 /// Copies until both sides have closed their half, or until either fails. There is no time limit, except for the loss of
 /// the endpoint's host.
+///
+/// The `call` fails if the endpoint breaks the connection, or if the client gives up and the endpoint does not react. A
+/// receiver of one-way traffic never answers either, but it closes after its client.
 ///
 /// # Errors
 /// The first failure of either direction. The other direction is then interrupted in the middle.
@@ -94,34 +134,63 @@ pub(super) async fn copy_bidirectional(
     endpoint: Socket<'_>,
     counts: &PortCounters,
     upstream: &Upstream,
+    mut call: Option<&mut Call<'_>>,
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters(counts, upstream);
-    let is_broken = AtomicBool::new(false);
-    let mut up = pin!(copy_one_way(client, endpoint, to_endpoint, &is_broken));
-    let mut down = pin!(copy_one_way(endpoint, client, to_client, &is_broken));
+    let (is_broken, wait) = (AtomicBool::new(false), Wait::new());
+    let mut up = pin!(copy_one_way(client, endpoint, &is_broken, |count| {
+        to_endpoint.add(count);
+        wait.begin();
+    }));
+    let mut down = pin!(copy_one_way(endpoint, client, &is_broken, |count| {
+        to_client.add(count);
+        wait.end();
+    }));
     let copying = async {
         tokio::select! {
             biased;
             sent = &mut up => match sent {
                 // The endpoint may have sent the reason, such as a response to an upload that is too large.
                 Err(CopyError::To(error)) => {
+                    // A write after the endpoint's orderly end is a broken pipe.
+                    fail_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
                     is_broken.store(true, Relaxed);
                     let _ = Box::pin(timeout(LAST_DATA_TIMEOUT, down)).await;
                     Err(CopyError::To(error))
                 }
-                Err(error) => Err(error),
-                Ok(()) => down.await,
+                Err(error) => {
+                    fail_if(wait.exceeds(REACTION_TIMEOUT), &mut call);
+                    Err(error)
+                }
+                Ok(()) => {
+                    if call.is_some() && wait.exceeds(HALF_CLOSE_WITHIN) {
+                        match Box::pin(timeout(REACTION_TIMEOUT, &mut down)).await {
+                            Ok(received) => return received,
+                            Err(_) => fail_if(wait.exceeds(REACTION_TIMEOUT), &mut call),
+                        }
+                    }
+                    down.await
+                }
             },
             received = &mut down => {
+                fail_if(matches!(received, Err(CopyError::From(_))), &mut call);
                 received?;
                 up.await
             }
         }
     };
-    tokio::select! {
+    let lost = tokio::select! {
         biased;
-        copied = copying => Ok(copied?),
+        copied = copying => return Ok(copied?),
         lost = lose_host(endpoint, upstream) => lost,
+    };
+    fail_if(lost.is_err(), &mut call);
+    lost
+}
+
+fn fail_if(has_failed: bool, call: &mut Option<&mut Call<'_>>) {
+    if has_failed && let Some(call) = call {
+        call.fail();
     }
 }
 
@@ -140,10 +209,10 @@ async fn lose_host(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> 
 async fn copy_one_way(
     from: Socket<'_>,
     to: Socket<'_>,
-    tally: ByteCounters<'_>,
     is_broken: &AtomicBool,
+    moved: impl Fn(usize),
 ) -> Result<(), CopyError> {
-    copy_up_to(from, to, u64::MAX, |count| tally.add(count)).await?;
+    copy_up_to(from, to, u64::MAX, moved).await?;
     if !is_broken.load(Relaxed) {
         to.shutdown().await.map_err(CopyError::To)?;
     }

@@ -460,6 +460,9 @@ impl Link {
             match way {
                 Ok(way) => {
                     port.pool.count_connection(&endpoint);
+                    if let Some(instance) = shared.meters.of_instance(endpoint.upstream()) {
+                        instance.count_call();
+                    }
                     return Some(Self {
                         way,
                         endpoint,
@@ -620,6 +623,12 @@ impl Replies {
                     }
                     has_reply = false;
                     if !self.session.redirect(port, &self.shared, &mut tried) {
+                        self.guard.meter.count_error();
+                        if let Some(instance) =
+                            self.shared.meters.of_instance(link.endpoint.upstream())
+                        {
+                            instance.count_error();
+                        }
                         break;
                     }
                 }

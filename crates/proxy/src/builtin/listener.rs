@@ -27,9 +27,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     EndpointStatus, Intake, PortStatus, Shared, balance::EndpointPool, connection,
-    datagrams::ServiceSocket, http::foreign::Protocol, is_listener, lock,
+    datagrams::ServiceSocket, http::foreign::Protocol, is_listener, lock, meters::Holder,
 };
-use crate::admission::Gate;
+use crate::{admission::Gate, calls::InstanceName};
 use net::repeated_failure::RepeatedFailure;
 use routes::{Destination, Route};
 
@@ -142,6 +142,7 @@ impl Port {
             let residence = residences.entry(endpoint.address).or_default();
             *residence = endpoint.residence.max(*residence);
         }
+        let mut holders = BTreeMap::new();
         // The weight 0 marks the reserve.
         let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
         let endpoints = route.endpoints.iter();
@@ -156,10 +157,20 @@ impl Port {
                 };
                 let weight = weights.entry(destination).or_default();
                 *weight = wanted.max(*weight);
+                if endpoint.residence == destination.residence
+                    || !holders.contains_key(&destination)
+                {
+                    holders.insert(destination, endpoint);
+                }
             }
         }
         self.gate
             .follow(route.is_private, || self.pool.replace(&weights));
+        for upstream in self.pool.upstreams() {
+            if let Some(endpoint) = holders.get(&upstream.destination) {
+                Holder::set(&upstream, InstanceName::of(route, endpoint));
+            }
+        }
         let mut owner = lock(&self.owner);
         if let Some(endpoint) = own.difference(&owner.own).next() {
             tracing::warn!(

@@ -1,37 +1,60 @@
-//! Counters of calls by ServicePort and source. A connection looks its meter up once, so a request costs two additions.
+//! Counters of calls: by ServicePort and source, and by instance. A connection looks its meter up once, so a request costs a
+//! few additions.
 //!
-//! A reading resets the meters, and removes those without a connection.
+//! A reading resets the meters, and removes those that nothing uses any more.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use catalog::{Protocol, ProxyMode};
 use futures_util::future::BoxFuture;
 
-use super::listener::Port;
+use super::{listener::Port, upstream::Upstream};
 use crate::{
-    calls::{AtomicHistogram, Calls, Reading, Source, Unit},
+    calls::{
+        AtomicHistogram, Calls, Histogram, InstanceCalls, InstanceName, Reading, Readout, Source,
+        Unit, Unseen,
+    },
     kernel, lock,
     plane::Counters,
 };
 
 /// Maximum number of meters. Further sources count as programs of this host, which take one more meter for each port.
 const METERS_MAX: usize = 4096;
+/// Pause between two connections from one address after which the second gets another meter. An engine needs longer to
+/// give the address of a container to the next one.
+const REUSE_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Maximum numbers of such replaced meters, with and without an open connection. Beyond them, an address keeps its meter.
+const LINGERING_MAX: usize = 1024;
+const ENDED_MAX: usize = 8192;
 
 /// Meters of one proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Meters {
-    /// By the address of the port in memory, which its entry reserves, and by client.
-    entries: Arc<Mutex<HashMap<(usize, Client), Entry>>>,
+pub struct Meters(Arc<AllMeters>);
+
+#[derive(Debug, Default)]
+struct AllMeters {
+    sources: Mutex<SourceMeters>,
+    /// Instances that have had a call. Each endpoint and each call in progress holds a reference.
+    instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
     /// Whether to look up the control groups of this host's clients, which costs a system call for each connection.
-    has_host_network: Arc<AtomicBool>,
+    has_host_network: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct SourceMeters {
+    /// By the address of the port in memory, which its entry reserves, and by client.
+    current: HashMap<(usize, Client), Entry>,
+    /// Replaced entries with open connections, and the calls of the other replaced ones.
+    lingering: Vec<Entry>,
+    ended: Vec<Calls>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,6 +68,7 @@ enum Client {
 struct Entry {
     /// Each connection holds a reference.
     meter: Arc<Meter>,
+    client: Client,
     port: Weak<Port>,
     /// Service of the port, for the time after it is closed.
     service: String,
@@ -53,13 +77,23 @@ struct Entry {
     connected: SystemTime,
 }
 
-/// Calls of one source to one port.
+/// Instance that has the address of an endpoint now.
+#[derive(Debug)]
+pub(super) struct Holder {
+    name: InstanceName,
+    /// Allocated by the first call.
+    meter: Option<Arc<Meter>>,
+}
+
+/// Calls of one source to one port, or to one instance.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     total: AtomicU64,
     errors: AtomicU64,
     /// Allocated by the first response.
     latency: OnceLock<Box<AtomicHistogram>>,
+    /// Numbers of overdue requests by their start.
+    overdue: Mutex<BTreeMap<Instant, u64>>,
 }
 
 impl Meters {
@@ -73,7 +107,7 @@ impl Meters {
         let ip = client.ip().to_canonical();
         let client = if ip != port.address.ip() && !ip.is_loopback() {
             Client::Address(ip)
-        } else if self.has_host_network.load(Relaxed) {
+        } else if self.0.has_host_network.load(Relaxed) {
             let mut to = port.address;
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
@@ -83,58 +117,153 @@ impl Meters {
         } else {
             Client::Host
         };
-        let (mut key, connected) = ((Arc::as_ptr(port).addr(), client), SystemTime::now());
-        let mut entries = lock(&self.entries);
-        if entries.len() >= METERS_MAX && !entries.contains_key(&key) {
-            key.1 = Client::Host;
+        lock(&self.0.sources).open(port, protocol, client, SystemTime::now())
+    }
+
+    /// Returns the meter of the instance at an endpoint.
+    pub(super) fn of_instance(&self, upstream: &Upstream) -> Option<Arc<Meter>> {
+        let mut holder = lock(&upstream.holder);
+        let Holder { name, meter } = holder.as_mut()?;
+        let meter = meter.get_or_insert_with(|| {
+            let meter = Arc::<Meter>::default();
+            lock(&self.0.instances).push((name.clone(), meter.clone()));
+            meter
+        });
+        Some(meter.clone())
+    }
+
+    /// Returns the calls since the last reading: see [`Reading`] for `has_host_network`.
+    pub fn take(&self, has_host_network: bool) -> Readout {
+        self.0.has_host_network.store(has_host_network, Relaxed);
+        let calls = lock(&self.0.sources).take();
+        // Outside of the lock, for which the first call to an instance waits.
+        let mut meters = std::mem::take(&mut *lock(&self.0.instances));
+        let mut instances = Vec::new();
+        meters.retain(|(name, meter)| {
+            let is_used = Arc::strong_count(meter) > 1;
+            let calls = meter.take();
+            if calls != Calls::default() {
+                instances.push(InstanceCalls {
+                    name: name.clone(),
+                    total: calls.total,
+                    errors: calls.errors,
+                    latency: calls.latency,
+                    waiting: calls.waiting,
+                    is_unobserved: false,
+                });
+            }
+            is_used
+        });
+        lock(&self.0.instances).append(&mut meters);
+        Readout { calls, instances }
+    }
+}
+
+impl Counters for Meters {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        Box::pin(async move { Ok(self.take(reading.has_host_network)) })
+    }
+}
+
+impl SourceMeters {
+    fn open(
+        &mut self,
+        port: &Arc<Port>,
+        protocol: Protocol,
+        client: Client,
+        now: SystemTime,
+    ) -> Arc<Meter> {
+        let mut key = (Arc::as_ptr(port).addr(), client);
+        match self.current.get(&key) {
+            Some(entry) if entry.may_have_another_client(now) => self.replace(key),
+            None if self.current.len() >= METERS_MAX => key.1 = Client::Host,
+            _ => {}
         }
-        let entry = entries.entry(key).or_insert_with(|| Entry {
+        let entry = self.current.entry(key).or_insert_with(|| Entry {
             meter: Arc::default(),
+            client: key.1,
             port: Arc::downgrade(port),
             service: port.service(),
             unit: match (protocol, port.mode()) {
                 (Protocol::Udp, _) | (_, ProxyMode::Tcp) => Unit::Connections,
                 _ => Unit::Requests,
             },
-            connected,
+            connected: now,
         });
-        entry.connected = connected;
+        entry.connected = now;
         entry.meter.clone()
     }
 
-    /// Returns the calls since the last reading: see [`Reading`] for `has_host_network`.
-    pub fn take(&self, has_host_network: bool) -> Vec<Calls> {
-        self.has_host_network.store(has_host_network, Relaxed);
-        let mut calls = Vec::new();
-        lock(&self.entries).retain(|(_, client), entry| {
-            let open = Arc::strong_count(&entry.meter) as u64 - 1;
-            if let Some(port) = entry.port.upgrade() {
-                entry.service = port.service();
-            }
-            let (meter, connected) = (&entry.meter, entry.connected);
-            let latency = meter.latency.get().map(|latency| latency.take());
-            calls.push(Calls {
-                service: entry.service.clone(),
-                source: match *client {
-                    Client::Host => Source::Host,
-                    Client::Address(ip) => Source::Address { ip, connected },
-                    Client::ControlGroup(id) => Source::ControlGroup(id),
-                },
-                unit: entry.unit,
-                total: meter.total.swap(0, Relaxed),
-                errors: meter.errors.swap(0, Relaxed),
-                open,
-                latency: latency.unwrap_or_default(),
-            });
-            open > 0
-        });
-        calls
+    /// Sets an entry aside with the time of its last connection, by which the agent finds the container that made it.
+    fn replace(&mut self, key: (usize, Client)) {
+        let Some(mut entry) = self.current.remove(&key) else {
+            return;
+        };
+        match entry.open() {
+            0 if self.ended.len() < ENDED_MAX => self.ended.push(entry.take()),
+            1.. if self.lingering.len() < LINGERING_MAX => self.lingering.push(entry),
+            _ => drop(self.current.insert(key, entry)),
+        }
+    }
+
+    fn take(&mut self) -> Vec<Calls> {
+        let mut all = std::mem::take(&mut self.ended);
+        self.lingering.retain_mut(|entry| entry.take_into(&mut all));
+        self.current.retain(|_, entry| entry.take_into(&mut all));
+        all
     }
 }
 
-impl Counters for Meters {
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
-        Box::pin(async move { Ok(self.take(reading.has_host_network)) })
+impl Entry {
+    fn open(&self) -> u64 {
+        Arc::strong_count(&self.meter) as u64 - 1
+    }
+
+    fn may_have_another_client(&self, now: SystemTime) -> bool {
+        let pause = now.duration_since(self.connected).unwrap_or_default();
+        matches!(self.client, Client::Address(_)) && pause >= REUSE_PAUSE_MIN
+    }
+
+    /// Adds the calls to `all`. Returns whether further ones may follow.
+    fn take_into(&mut self, all: &mut Vec<Calls>) -> bool {
+        let calls = self.take();
+        let is_open = calls.open > 0;
+        all.push(calls);
+        is_open
+    }
+
+    fn take(&mut self) -> Calls {
+        // Before the counts: a connection that ends in between may still add to them.
+        let open = self.open();
+        if let Some(port) = self.port.upgrade() {
+            self.service = port.service();
+        }
+        let connected = self.connected;
+        Calls {
+            service: self.service.clone(),
+            source: match self.client {
+                Client::Host => Source::Host,
+                Client::Address(ip) => Source::Address { ip, connected },
+                Client::ControlGroup(id) => Source::ControlGroup(id),
+            },
+            unit: self.unit,
+            open,
+            unseen: match self.unit {
+                Unit::Connections => Unseen::BUILTIN_CONTENT,
+                Unit::Requests => Unseen::NONE,
+            },
+            ..self.meter.take()
+        }
+    }
+}
+
+impl Holder {
+    /// Counts further calls to an endpoint for this instance.
+    pub(super) fn set(upstream: &Upstream, name: InstanceName) {
+        let mut holder = lock(&upstream.holder);
+        if holder.as_ref().is_none_or(|holder| holder.name != name) {
+            *holder = Some(Self { name, meter: None });
+        }
     }
 }
 
@@ -147,11 +276,36 @@ impl Meter {
         self.errors.fetch_add(1, Relaxed);
     }
 
-    /// Records the head of a response, an endpoint's or the proxy's own.
-    pub(super) fn record_response(&self, status: u16, after: Duration) {
-        self.latency.get_or_init(Box::default).record(after);
-        if status >= 500 {
-            self.count_error();
+    /// Records the time for which a request has waited.
+    pub(super) fn record_time(&self, time: Duration) {
+        self.latency.get_or_init(Box::default).record(time);
+    }
+
+    pub(super) fn add_overdue(&self, started: Instant) {
+        *lock(&self.overdue).entry(started).or_default() += 1;
+    }
+
+    pub(super) fn remove_overdue(&self, started: Instant) {
+        let mut overdue = lock(&self.overdue);
+        match overdue.get_mut(&started) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(overdue.remove(&started)),
+        }
+    }
+
+    /// Returns the counts, and resets them.
+    pub(super) fn take(&self) -> Calls {
+        let mut waiting = Histogram::default();
+        for (started, count) in &*lock(&self.overdue) {
+            waiting.record(started.elapsed(), *count);
+        }
+        let latency = self.latency.get().map(|latency| latency.take());
+        Calls {
+            total: self.total.swap(0, Relaxed),
+            errors: self.errors.swap(0, Relaxed),
+            latency: latency.unwrap_or_default(),
+            waiting,
+            ..Calls::default()
         }
     }
 }
@@ -170,7 +324,7 @@ mod tests {
         let meter = meters.open(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: Calls| (calls.service, calls.total, calls.open);
-            Vec::from_iter(meters.take(false).into_iter().map(figures))
+            Vec::from_iter(meters.take(false).calls.into_iter().map(figures))
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
@@ -190,8 +344,47 @@ mod tests {
             let client = ((0x0a00_0000 + number).to_be_bytes(), 1).into();
             meters.open(&port, Protocol::Tcp, client).count_call();
         }
-        let calls = meters.take(false);
+        let calls = meters.take(false).calls;
         assert_eq!(calls.len(), METERS_MAX + 1);
         assert_eq!(calls.iter().map(|calls| calls.total).sum::<u64>(), 10_000);
+    }
+
+    #[test]
+    fn connections_of_one_address_keep_their_times_after_a_pause() {
+        let port = Arc::new(Port::new(([192, 168, 168, 168], 80).into()));
+        let (mut meters, ip) = (SourceMeters::default(), [172, 17, 0, 2].into());
+        let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
+        let mut call = |millis| {
+            let meter = meters.open(&port, Protocol::Tcp, Client::Address(ip), at(millis));
+            meter.count_call();
+            meter
+        };
+        call(0);
+        call(10);
+        let _open = call(500);
+        call(900);
+        let calls = meters.take().into_iter();
+        let figures = calls.map(|calls| (calls.source, calls.total, calls.open));
+        let expected = [(10, 2, 0), (500, 1, 1), (900, 1, 0)].map(|(millis, total, open)| {
+            let connected = at(millis);
+            (Source::Address { ip, connected }, total, open)
+        });
+        assert_eq!(Vec::from_iter(figures), expected);
+    }
+
+    #[test]
+    fn successor_at_an_address_has_its_own_calls() {
+        let (meters, port) = (Meters::default(), Port::new(([0, 0, 0, 0], 80).into()));
+        let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
+        for (id, calls) in [("old", 2), ("new", 3)] {
+            id.clone_into(&mut route.endpoints[0].id);
+            port.follow(&route);
+            let meter = meters.of_instance(&port.pool.upstreams()[0]).unwrap();
+            (0..calls).for_each(|_| meter.count_call());
+        }
+        let instances = meters.take(false).instances;
+        let totals = instances.iter().map(|calls| (&*calls.name.id, calls.total));
+        assert_eq!(Vec::from_iter(totals), [("old", 2), ("new", 3)]);
+        assert_eq!(lock(&meters.0.instances).len(), 1);
     }
 }

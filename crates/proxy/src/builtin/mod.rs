@@ -21,6 +21,7 @@
 //! Ports, modes and owners are decided by the crate [`routes`]. [`ports`] opens and closes the sockets.
 
 mod balance;
+mod call;
 mod capacity;
 mod connection;
 mod copy;

@@ -1,6 +1,7 @@
 //! Tests with real sockets on loopback addresses. Each test binds an address of its own, so that
 //! ports chosen by one cannot be taken by another.
 
+mod calls;
 mod datagrams;
 mod http;
 mod idle;

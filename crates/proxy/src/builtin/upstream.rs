@@ -2,7 +2,10 @@
 //! the pool while connections last.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -11,6 +14,7 @@ use routes::Destination;
 use super::{
     http::{h1::pool::H1Pool, h2::pool::H2Pool},
     latch::Latch,
+    meters::Holder,
     request_metrics::RequestMetrics,
     source_ports::SourcePorts,
     tunnel::datagrams::CarrierSlot,
@@ -37,6 +41,8 @@ pub(super) struct Upstream {
     pub(super) sent_bytes: AtomicU64,
     pub(super) received_bytes: AtomicU64,
     pub(super) requests: RequestMetrics,
+    /// `None` at the receiver of a tunnel, which counts no calls.
+    pub(super) holder: Mutex<Option<Holder>>,
     /// Idle HTTP/1.1 connections.
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
@@ -66,6 +72,7 @@ impl Upstream {
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             requests: RequestMetrics::default(),
+            holder: Mutex::default(),
             h1_pool: H1Pool::default(),
             h2_pool: H2Pool::default(),
             carrier: CarrierSlot::default(),

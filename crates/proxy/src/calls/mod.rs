@@ -4,15 +4,29 @@
 //! retries and the receiver of a tunnel add nothing.
 
 mod histogram;
+mod unseen;
 
-use std::{collections::BTreeMap, net::IpAddr, time::SystemTime};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::SystemTime,
+};
 
-use routes::Routes;
+use routes::{Endpoint, PortKey, Route, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::histogram::AtomicHistogram;
-pub use self::histogram::Histogram;
+pub use self::{histogram::Histogram, unseen::Unseen};
+
+/// Result of a reading.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Readout {
+    /// All calls, by service and source.
+    pub calls: Vec<Calls>,
+    /// The same calls by the instance at which they ended, if they reached one.
+    pub instances: Vec<InstanceCalls>,
+}
 
 /// Calls from one source to one service since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,12 +39,83 @@ pub struct Calls {
     pub unit: Unit,
     /// Number of calls.
     pub total: u64,
-    /// Responses with a status from 500, those of the proxy included, and connections that no instance accepted.
+    /// Calls that failed, each once. They may have begun before the last reading.
     pub errors: u64,
     /// Connections that are open at the reading.
     pub open: u64,
     /// Times until the heads of the responses; empty if the data plane does not measure them.
     pub latency: Histogram,
+    /// Times so far of the requests that are overdue at the reading.
+    pub waiting: Histogram,
+    /// Errors that the data plane cannot see.
+    pub unseen: Unseen,
+}
+
+/// Calls that ended at one instance since the last reading. The fields are those of [`Calls`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceCalls {
+    pub name: InstanceName,
+    pub total: u64,
+    pub errors: u64,
+    pub latency: Histogram,
+    pub waiting: Histogram,
+    /// Whether the data plane sees none of their errors.
+    pub is_unobserved: bool,
+}
+
+/// Identity of an instance. Unlike its address, it never passes to another one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct InstanceName {
+    pub service: String,
+    pub host: String,
+    pub id: String,
+}
+
+impl Readout {
+    /// Adds the calls of another data plane.
+    pub fn add(&mut self, other: Self) {
+        self.calls.extend(other.calls);
+        self.instances.extend(other.instances);
+    }
+}
+
+impl InstanceName {
+    pub(crate) fn of(route: &Route, endpoint: &Endpoint) -> Self {
+        Self {
+            service: route.service.clone(),
+            host: endpoint.hostname.clone(),
+            id: endpoint.id.clone(),
+        }
+    }
+
+    /// Returns the instance that has an address in a route.
+    pub(crate) fn at(route: &Route, address: SocketAddr) -> Option<Self> {
+        let endpoint = route
+            .instances()
+            .find(|endpoint| endpoint.address == address)?;
+        Some(Self::of(route, endpoint))
+    }
+
+    /// Returns the instance that has received the calls to an address between two readings with these routes.
+    pub(crate) fn between(
+        routes: [&Routes; 2],
+        (protocol, port): PortKey,
+        address: SocketAddr,
+    ) -> Option<Self> {
+        let [earlier, current] = routes.map(|routes| {
+            let route = routes.of_protocol(protocol).get(&port)?;
+            Self::at(route, address)
+        });
+        Self::sole(earlier, current)
+    }
+
+    /// Returns the only holder of an address at two readings. If there were two, a counter does not show whose calls it has.
+    pub(crate) fn sole(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
+        match (earlier, current) {
+            (Some(earlier), Some(current)) if earlier != current => None,
+            (earlier, current) => current.or(earlier),
+        }
+    }
 }
 
 /// Origin of calls, as far as the data plane knows it.

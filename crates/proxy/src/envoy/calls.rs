@@ -2,6 +2,8 @@
 //!
 //! A cluster counts the responses of Envoy itself as well, and the agent configures no retries. Envoy measures whole
 //! milliseconds until the end of a response, and adds them to its histograms every 5 s.
+//!
+//! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response: see [`super::outcomes`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,10 +12,11 @@ use net::percent_encoded;
 use routes::{Route, Routes};
 use serde::Deserialize;
 
-use crate::calls::{Calls, Increase, Unit};
+use super::outcomes::Outcomes;
+use crate::calls::{Calls, Increase, Readout, Unit, Unseen};
 
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
-const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|5xx|active|time)|cx_(total|connect_fail|none_healthy|overflow|active))$";
+const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Statistics at the last reading, by name. Buckets of histograms have their time as well.
 pub(super) type LastStats = Increase<(String, Option<Duration>)>;
@@ -68,8 +71,13 @@ pub(super) fn path(with_buckets: bool) -> String {
 }
 
 impl Stats {
-    /// Returns the calls since the `last` reading.
-    pub(super) fn take_calls(self, last: &mut LastStats, routes: &Routes) -> Vec<Calls> {
+    /// Returns the calls since the `last` reading, with the `outcomes` at the endpoints if those could be read.
+    pub(super) fn take_calls(
+        self,
+        last: &mut LastStats,
+        outcomes: Option<Outcomes>,
+        routes: &Routes,
+    ) -> Readout {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
         for stat in self.stats {
             for Histogram { name, totals } in stat.histograms.details {
@@ -83,28 +91,26 @@ impl Stats {
                 gauges.push(((stat.name, None), stat.value));
             }
         }
-        let mut by_service = BTreeMap::<&str, Calls>::new();
+        limit_protocol_errors(&mut counters);
+        let mut clusters = BTreeMap::<u16, [Calls; 2]>::new();
         for ((name, time), count) in last.advance(counters).into_iter().chain(gauges) {
-            let Some((route, stat)) = route_of(&name, routes) else {
+            let Some((cluster, stat)) = split_name(&name) else {
                 continue;
             };
-            let unit = match route.mode {
-                ProxyMode::Tcp => Unit::Connections,
-                ProxyMode::Http | ProxyMode::Ws => Unit::Requests,
+            let Some((port, route)) = route_of_cluster(cluster, routes) else {
+                continue;
             };
-            let (total, errors, open) = match (unit, stat) {
+            let (total, errors, open) = match (unit_of(route), stat) {
                 (Unit::Requests, "rq_completed") | (Unit::Connections, "cx_total") => (count, 0, 0),
-                (Unit::Requests, "rq_5xx") | (Unit::Connections, "cx_connect_fail") => {
-                    (0, count, 0)
-                }
+                (Unit::Requests, "rq_5xx" | "cx_protocol_error")
+                | (Unit::Connections, "cx_connect_fail") => (0, count, 0),
                 (Unit::Requests, "rq_active") | (Unit::Connections, "cx_active") => (0, 0, count),
                 // Envoy has tried no endpoint.
                 (Unit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
                 (Unit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
             };
-            let calls = by_service.entry(&route.service).or_default();
-            calls.unit = calls.unit.max(unit);
+            let calls = &mut clusters.entry(port).or_default()[usize::from(is_grpc(cluster))];
             calls.total += total;
             calls.errors += errors;
             calls.open += open;
@@ -112,11 +118,56 @@ impl Stats {
                 calls.latency.record(time, count);
             }
         }
-        let named = by_service.into_iter().map(|(service, calls)| Calls {
-            service: service.to_owned(),
-            ..calls
-        });
-        named.collect()
+        let has_outcomes = outcomes.is_some();
+        let Outcomes { by_port, instances } = outcomes.unwrap_or_default();
+        for (port, outcome) in by_port {
+            let [plain, grpc] = clusters.entry(port).or_default();
+            plain.total += outcome.given_up;
+            plain.errors += outcome.given_up;
+            // Both have the failed connects, and only the cluster has the requests that reach no endpoint.
+            grpc.errors = grpc.errors.max(outcome.grpc_errors);
+        }
+        let mut calls = Vec::new();
+        for (port, [plain, grpc]) in clusters {
+            let Some(route) = routes.by_port.get(&port) else {
+                continue;
+            };
+            let unit = unit_of(route);
+            let both = [(plain, Unseen::NONE), (grpc, Unseen::ENVOY_GRPC_ABORTS)];
+            let used = both
+                .into_iter()
+                .filter(|(counts, _)| *counts != Calls::default());
+            calls.extend(used.map(|(counts, unseen)| Calls {
+                service: route.service.clone(),
+                unit,
+                unseen: match unit {
+                    Unit::Connections => Unseen::ENVOY_CONTENT,
+                    Unit::Requests if has_outcomes => unseen,
+                    Unit::Requests => Unseen::ENVOY_ENDPOINTS,
+                },
+                ..counts
+            }));
+        }
+        Readout { calls, instances }
+    }
+}
+
+/// Leaves the protocol errors that may be bodies cut off after a successful head. The others have a status from 500.
+fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+    let mut limited = Vec::new();
+    for (key, count) in &*counters {
+        if let Some(prefix) = key.0.strip_suffix("cx_protocol_error") {
+            let successful = counters.get(&(format!("{prefix}rq_2xx"), None));
+            limited.push((key.clone(), *count.min(successful.unwrap_or(&0))));
+        }
+    }
+    counters.extend(limited);
+}
+
+fn unit_of(route: &Route) -> Unit {
+    match route.mode {
+        ProxyMode::Tcp => Unit::Connections,
+        ProxyMode::Http | ProxyMode::Ws => Unit::Requests,
     }
 }
 
@@ -128,10 +179,14 @@ impl Bucket {
     }
 }
 
-/// Returns the route and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
-fn route_of<'a, 'b>(name: &'a str, routes: &'b Routes) -> Option<(&'b Route, &'a str)> {
-    let (cluster, stat) = name.strip_prefix("cluster.")?.rsplit_once(".upstream_")?;
-    Some((route_of_cluster(cluster, routes)?.1, stat))
+/// Returns the cluster and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
+fn split_name(name: &str) -> Option<(&str, &str)> {
+    name.strip_prefix("cluster.")?.rsplit_once(".upstream_")
+}
+
+/// Returns whether a cluster of the agent has the gRPC requests. All other names end with a ServicePort.
+pub(super) fn is_grpc(cluster: &str) -> bool {
+    cluster.ends_with("grpc")
 }
 
 /// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
@@ -163,11 +218,11 @@ mod tests {
         let histograms = json!({"histograms": histograms});
         let stats = counters.iter().map(stat).chain([histograms]);
         let stats = Stats::deserialize(json!({"stats": Value::from_iter(stats)})).unwrap();
-        stats.take_calls(last, &routes)
+        stats.take_calls(last, None, &routes).calls
     }
 
     #[test]
-    fn clusters_of_a_service_add_up_by_its_mode() {
+    fn clusters_are_counted_by_the_mode_of_their_service() {
         let mut last = LastStats::default();
         // The histograms of an Envoy without buckets.
         let summary = json!({"supported_quantiles": [50], "computed_quantiles": []});
@@ -176,6 +231,8 @@ mod tests {
         let counters = [
             ("acme/web_1.2_80.upstream_rq_completed", 110),
             ("acme/web_1.2_80.upstream_rq_5xx", 2),
+            ("acme/web_1.2_80.upstream_rq_2xx", 8),
+            ("acme/web_1.2_80.upstream_cx_protocol_error", 1),
             ("acme/web_1.2_80.upstream_cx_none_healthy", 2),
             ("acme/web_1.2_80.upstream_cx_active", 9),
             ("acme/web_1.2_80_grpc.upstream_rq_completed", 5),
@@ -190,7 +247,11 @@ mod tests {
         let figures = calls
             .iter()
             .map(|calls| (calls.unit, calls.total, calls.errors, calls.open));
-        let expected = [(Unit::Requests, 15, 2, 1), (Unit::Connections, 10, 4, 4)];
+        let expected = [
+            (Unit::Requests, 10, 3, 0),
+            (Unit::Requests, 5, 0, 1),
+            (Unit::Connections, 10, 4, 4),
+        ];
         assert_eq!(Vec::from_iter(figures), expected);
         assert_eq!(calls[0].service, "acme/web:1.2");
     }

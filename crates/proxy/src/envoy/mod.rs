@@ -17,6 +17,7 @@ mod calls;
 mod draining;
 mod encode;
 mod hostnames;
+mod outcomes;
 pub mod resources;
 mod server;
 pub mod service_settings;

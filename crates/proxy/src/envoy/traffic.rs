@@ -16,9 +16,12 @@ use routes::Routes;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
-use super::calls::{self, LastStats, Stats, route_of_cluster};
+use super::{
+    calls::{self, LastStats, Stats, route_of_cluster},
+    outcomes::{EndpointCounts, Endpoints, LastEndpoints},
+};
 use crate::{
-    calls::{Calls, Reading},
+    calls::{Reading, Readout},
     lock,
     plane::Counters,
     traffic::{EndpointTraffic, Traffic},
@@ -38,6 +41,7 @@ pub struct Admin {
     address: Option<String>,
     client: HttpClient,
     last_stats: Mutex<LastStats>,
+    last_endpoints: Mutex<LastEndpoints>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -104,10 +108,15 @@ impl Counters for Admin {
         })
     }
 
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         Box::pin(async move {
-            let stats = self.read_stats().await?;
-            Ok(stats.take_calls(&mut lock(&self.last_stats), reading.routes))
+            let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
+            let stats = stats?;
+            // The list of endpoints is far longer than the statistics, which are of use without it.
+            let endpoints = clusters.ok().map(|clusters| clusters.endpoints());
+            let outcomes = endpoints
+                .map(|endpoints| lock(&self.last_endpoints).advance(endpoints, reading.routes));
+            Ok(stats.take_calls(&mut lock(&self.last_stats), outcomes, reading.routes))
         })
     }
 }
@@ -119,15 +128,20 @@ impl Admin {
             address,
             client,
             last_stats: Mutex::default(),
+            last_endpoints: Mutex::default(),
         }
     }
 
     async fn read(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
-        let get = |path| self.get(path, RESPONSE_TIMEOUT);
-        let times = get("/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24");
-        let ((_, clusters), (_, times)) = tokio::try_join!(get("/clusters?format=json"), times)?;
-        let clusters = self.decode("/clusters", &clusters)?;
+        let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
+        let (clusters, (_, times)) =
+            tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;
         Ok((clusters, sums(&String::from_utf8_lossy(&times))))
+    }
+
+    async fn read_clusters(&self) -> Result<Clusters, String> {
+        let (_, body) = self.get("/clusters?format=json", RESPONSE_TIMEOUT).await?;
+        self.decode("/clusters", &body)
     }
 
     async fn read_stats(&self) -> Result<Stats, String> {
@@ -166,6 +180,28 @@ impl Admin {
 }
 
 impl Clusters {
+    fn endpoints(&self) -> Endpoints {
+        let mut endpoints = Endpoints::new();
+        for cluster in &self.cluster_statuses {
+            for host in &cluster.host_statuses {
+                let Some(at) = &host.address.socket_address else {
+                    continue;
+                };
+                let counts = EndpointCounts {
+                    connections: host.stat("cx_total"),
+                    failed_connects: host.stat("cx_connect_fail"),
+                    requests: host.stat("rq_total"),
+                    active: host.stat("rq_active"),
+                    successes: host.stat("rq_success"),
+                    errors: host.stat("rq_error"),
+                };
+                let address = SocketAddr::new(at.address, at.port_value);
+                endpoints.insert((cluster.name.clone(), address), counts);
+            }
+        }
+        endpoints
+    }
+
     fn count(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
         for cluster in &self.cluster_statuses {
             let Some((number, route)) = route_of_cluster(&cluster.name, routes) else {

@@ -2,16 +2,23 @@
 //!
 //! A backend counts each request or connection once, whatever its retries, and also its own 503. The counters belong to
 //! one process: a new one begins at zero, and the last calls of its predecessor are lost unless they were collected before.
+//!
+//! No counter has the clients that give up. `cli_abrt` also has those that cancel a download; but only for the former does the
+//! backend count a status 4xx that no server has sent.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     time::Duration,
 };
 
+use routes::Route;
 use tokio::time::Instant;
 
-use super::stat::{Table, named_port};
-use crate::calls::{Calls, Unit, increase};
+use super::stat::{Row, Table, named_port};
+use crate::calls::{Calls, InstanceCalls, InstanceName, Readout, Unit, Unseen, increase};
+
+/// First version that ends a request when its client closes the connection (`option abortonclose` by default).
+const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
 
 /// State of the last reading.
 #[derive(Debug)]
@@ -25,15 +32,105 @@ pub(super) struct Ledger {
     proxies: HashMap<String, Counts>,
     /// Calls that no reader has taken yet, by service.
     untaken: BTreeMap<String, Calls>,
+    /// Their total and errors by instance.
+    untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Counts {
     service: Option<String>,
     unit: Unit,
-    total: u64,
-    errors: u64,
+    unseen: Unseen,
     open: u64,
+    figures: Figures,
+    /// By name.
+    servers: HashMap<String, (Option<InstanceName>, Figures)>,
+}
+
+/// Counters of a proxy or a server, or their increase.
+#[derive(Debug, Clone, Copy, Default)]
+struct Figures {
+    total: u64,
+    /// Responses with such a status. Those of a backend include HAProxy's own.
+    status_4xx: u64,
+    status_5xx: u64,
+    /// Other failures, which have no such status there.
+    broken: u64,
+    client_aborts: u64,
+}
+
+impl Figures {
+    fn of(row: &Row<'_>) -> Self {
+        let failed = row.number("econ") + row.number("eresp");
+        let (total, broken) = match (row.text("svname"), row.text("mode")) {
+            ("FRONTEND", "http") => (row.number("req_tot"), 0),
+            ("BACKEND", "http") => {
+                // The end of a WebSocket is no error, and a response with a status from 500 is one already.
+                let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
+                (row.number("stot"), row.number("srv_abrt").min(successful))
+            }
+            ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
+            // A server counts each attempt.
+            _ => {
+                let repeated = row.number("wretr") + row.number("wredis");
+                (row.number("stot").saturating_sub(repeated), failed)
+            }
+        };
+        Self {
+            total,
+            status_4xx: row.number("hrsp_4xx"),
+            status_5xx: row.number("hrsp_5xx"),
+            broken,
+            client_aborts: row.number("cli_abrt"),
+        }
+    }
+
+    fn since(self, earlier: Self) -> Self {
+        Self {
+            total: increase(self.total, earlier.total),
+            status_4xx: increase(self.status_4xx, earlier.status_4xx),
+            status_5xx: increase(self.status_5xx, earlier.status_5xx),
+            broken: increase(self.broken, earlier.broken),
+            client_aborts: increase(self.client_aborts, earlier.client_aborts),
+        }
+    }
+}
+
+impl Counts {
+    /// Returns total and errors since the `earlier` counts, and adds those of the servers to the `instances`.
+    fn since(
+        &self,
+        earlier: &Self,
+        instances: &mut BTreeMap<InstanceName, (u64, u64)>,
+    ) -> (u64, u64) {
+        let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, figures))| {
+            let (former, before) = earlier.servers.get(name).cloned().unwrap_or_default();
+            (
+                InstanceName::sole(former, instance.clone()),
+                figures.since(before),
+            )
+        }));
+        let all = self.figures.since(earlier.figures);
+        let sent_4xx = servers.iter().map(|(_, server)| server.status_4xx).sum();
+        let sent_5xx = servers.iter().map(|(_, server)| server.status_5xx).sum();
+        let given_up = all
+            .status_4xx
+            .saturating_sub(sent_4xx)
+            .min(all.client_aborts);
+        let errors = all.status_5xx + all.broken + given_up;
+        // The counters of a server may have one failure twice.
+        let mut unassigned = errors.saturating_sub(sent_5xx);
+        for (instance, server) in servers {
+            let failed = unassigned.min(server.broken + server.client_aborts.min(given_up));
+            unassigned -= failed;
+            let server_errors = server.status_5xx + failed;
+            if let Some(instance) = instance.filter(|_| server.total > 0 || server_errors > 0) {
+                let sums = instances.entry(instance).or_default();
+                *sums = (sums.0 + server.total, sums.1 + server_errors);
+            }
+        }
+        (all.total, errors)
+    }
 }
 
 impl Default for Ledger {
@@ -44,6 +141,7 @@ impl Default for Ledger {
             pools: HashMap::new(),
             proxies: HashMap::new(),
             untaken: BTreeMap::new(),
+            untaken_instances: BTreeMap::new(),
         }
     }
 }
@@ -79,7 +177,7 @@ impl Ledger {
         }
         for (name, counts) in proxies.iter().filter(|_| is_recent) {
             let earlier = self.proxies.get(name).cloned().unwrap_or_default();
-            let service = match (earlier.service, &counts.service) {
+            let service = match (earlier.service.clone(), &counts.service) {
                 // The counters do not show which calls were made before the proxy changed its service.
                 (Some(former), Some(service)) if former != *service => continue,
                 (Some(service), _) => service,
@@ -87,8 +185,12 @@ impl Ledger {
                 (None, None) => continue,
             };
             let calls = self.untaken.entry(service).or_default();
-            calls.total += increase(counts.total, earlier.total);
-            calls.errors += increase(counts.errors, earlier.errors);
+            let (total, errors) = counts.since(&earlier, &mut self.untaken_instances);
+            calls.total += total;
+            calls.errors += errors;
+            if total > 0 || counts.open > 0 {
+                calls.unseen.add(counts.unseen);
+            }
             calls.open += counts.open;
             calls.unit = calls.unit.max(counts.unit);
         }
@@ -100,35 +202,65 @@ impl Ledger {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    pub(super) fn take(&mut self) -> Vec<Calls> {
-        let untaken = std::mem::take(&mut self.untaken).into_iter();
-        untaken
-            .map(|(service, calls)| Calls { service, ..calls })
-            .collect()
+    pub(super) fn take(&mut self) -> Readout {
+        let calls = std::mem::take(&mut self.untaken).into_iter();
+        let instances = std::mem::take(&mut self.untaken_instances).into_iter();
+        let instances = instances.map(|(name, (total, errors))| InstanceCalls {
+            name,
+            total,
+            errors,
+            ..InstanceCalls::default()
+        });
+        Readout {
+            calls: calls
+                .map(|(service, calls)| Calls { service, ..calls })
+                .collect(),
+            instances: instances.collect(),
+        }
+    }
+}
+
+/// Returns the errors that this version cannot see in a backend.
+fn unseen(backend: &str, unit: Unit, version: (u32, u32)) -> Unseen {
+    let is_grpc_pool = backend
+        .strip_prefix('g')
+        .is_some_and(|number| number.parse::<u16>().is_ok());
+    match unit {
+        Unit::Connections => Unseen::HAPROXY_CONTENT,
+        _ if is_grpc_pool || backend.starts_with("grpc-") => Unseen::HAPROXY_GRPC,
+        _ if version < ABORTS_ON_CLOSE => Unseen::HAPROXY_ABORTS,
+        Unit::Requests => Unseen::NONE,
     }
 }
 
 /// Returns the counts of the backends in a table. A frontend counts if its port has no backend: it answers by itself.
-pub(super) fn parse(
+pub(super) fn parse<'a>(
     table: &str,
-    service_of: impl Fn(&str) -> Option<String>,
+    version: (u32, u32),
+    route_of: &dyn Fn(&str) -> Option<&'a Route>,
 ) -> HashMap<String, Counts> {
-    let mut proxies = HashMap::new();
+    let mut proxies = HashMap::<_, Counts>::new();
     for row in Table::new(table).rows() {
-        let (name, is_backend) = (row.text("pxname"), row.text("svname") == "BACKEND");
-        let (unit, total, errors) = match (row.text("mode"), is_backend) {
-            ("http", true) => (Unit::Requests, "stot", "hrsp_5xx"),
-            ("http", false) => (Unit::Requests, "req_tot", "hrsp_5xx"),
-            _ => (Unit::Connections, "stot", "econ"),
-        };
-        let counts = Counts {
-            service: service_of(name),
-            unit,
-            total: row.number(total),
-            errors: row.number(errors),
-            open: if is_backend { row.number("scur") } else { 0 },
-        };
-        proxies.insert((is_backend, name.to_owned()), counts);
+        let (name, part) = (row.text("pxname"), row.text("svname"));
+        let (route, figures) = (route_of(name), Figures::of(&row));
+        let counts = proxies
+            .entry((part != "FRONTEND", name.to_owned()))
+            .or_default();
+        if !matches!(part, "FRONTEND" | "BACKEND") {
+            let place = route.zip(row.text("addr").parse().ok());
+            let instance = place.and_then(|(route, address)| InstanceName::at(route, address));
+            counts.servers.insert(part.to_owned(), (instance, figures));
+            continue;
+        }
+        counts.service = route.map(|route| route.service.clone());
+        counts.figures = figures;
+        if row.text("mode") == "http" {
+            counts.unit = Unit::Requests;
+        }
+        if part == "BACKEND" {
+            counts.open = row.number("scur");
+            counts.unseen = unseen(name, counts.unit, version);
+        }
     }
     let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
     let with_backend: HashSet<u16> = with_backend
@@ -144,7 +276,10 @@ pub(super) fn parse(
 
 #[cfg(test)]
 mod tests {
+    use catalog::ProxyMode::Http;
+
     use super::*;
+    use crate::test_data::route;
 
     const HEAD: &str = "# pxname,svname,scur,stot,econ,mode,hrsp_5xx,req_tot,\n";
 
@@ -155,11 +290,13 @@ mod tests {
         rows: &str,
         service_of: impl Fn(&str) -> Option<&str>,
     ) -> Vec<String> {
-        let service_of = |proxy: &str| service_of(proxy).map(str::to_owned);
-        let proxies = parse(&format!("{HEAD}{rows}"), service_of);
+        let names = rows.lines().filter_map(|row| row.split(',').next());
+        let routes = names.filter_map(|name| Some((name, route(service_of(name)?, Http, &[]))));
+        let routes = HashMap::<_, _>::from_iter(routes);
+        let proxies = parse(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
         ledger.enter(process, Instant::now(), proxies, false);
-        let calls = ledger.take().into_iter();
+        let calls = ledger.take().calls.into_iter();
         let line = |calls: Calls| {
             format!(
                 "{} {} {} {}",
@@ -183,6 +320,41 @@ stats,BACKEND,0,9,0,http,0,9,";
             proxy.rsplit('-').nth(1)
         });
         assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
+    }
+
+    /// The rows are those of HAProxy 3.4 after one request.
+    #[test]
+    fn each_failed_request_is_one_error_of_service_and_instance() {
+        let head = "# pxname,svname,mode,addr,stot,wretr,econ,eresp,hrsp_2xx,hrsp_4xx,hrsp_5xx,cli_abrt,srv_abrt";
+        let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
+        for (case, server, backend, errors) in [
+            ("404", "1,0,0,0,0,1,0,0,0", "1,0,0,0,0,1,0,0,0", 0),
+            (
+                "cancelled download",
+                "1,0,0,0,1,0,0,1,0",
+                "1,0,0,0,1,0,0,1,0",
+                0,
+            ),
+            ("500", "1,0,0,0,0,0,1,0,0", "1,0,0,0,0,0,1,0,0", 1),
+            ("given up", "1,0,0,0,0,0,0,1,0", "1,0,0,0,0,1,0,1,0", 1),
+            ("no head", "1,0,0,2,0,0,0,0,0", "1,0,0,2,0,0,1,0,0", 1),
+            ("cut off", "1,0,0,1,1,0,0,0,1", "1,0,0,1,1,0,0,0,1", 1),
+            ("500, cut off", "1,0,0,1,0,0,1,0,1", "1,0,0,1,0,0,1,0,1", 1),
+            ("refused", "2,1,1,0,0,0,0,0,0", "1,1,1,0,0,0,1,0,0", 1),
+        ] {
+            let table =
+                format!("{head}\nh0,a,http,10.0.0.1:80,{server}\nh0,BACKEND,http,,{backend}");
+            let (mut ledger, proxies) = (Ledger::default(), parse(&table, (3, 4), &|_| Some(&web)));
+            ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
+            let Readout { calls, instances } = ledger.take();
+            assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
+            assert_eq!(
+                (instances[0].total, instances[0].errors),
+                (1, errors),
+                "{case}"
+            );
+            assert_eq!(calls[0].unseen, Unseen::NONE);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,7 +17,7 @@ use super::{
     traffic::{self, Sums},
 };
 use crate::{
-    calls::{Calls, Reading},
+    calls::{Reading, Readout},
     plane::Counters,
     traffic::Traffic,
 };
@@ -28,8 +28,8 @@ const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
 /// 1,536, used or not.
 const POOLS_READ_SINGLY_MAX: usize = 64;
-/// Selects the frontends and backends (types 1 and 2) of all proxies.
-const PROXIES: &str = "show stat -1 3 -1";
+/// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
+const PROXIES: &str = "show stat -1 7 -1";
 /// Selects all servers (type 4, ID -1) of all proxies (ID -1).
 const SERVERS: &str = "show stat -1 4 -1";
 
@@ -51,7 +51,7 @@ impl Counters for HaproxyCounters {
         })
     }
 
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         Box::pin(async move {
             let ledger = &mut *self.ledger.lock().await;
             match timeout(READ_TIMEOUT, self.read_calls(ledger, reading.routes)).await {
@@ -121,15 +121,15 @@ impl HaproxyCounters {
         let mut tables = Vec::new();
         if is_partial {
             for pool in routes.pools.keys() {
-                tables.push(session.send(&format!("show stat {pool} 2 -1")).await?);
+                tables.push(session.send(&format!("show stat {pool} 6 -1")).await?);
             }
         } else {
             tables.push(session.send(PROXIES).await?);
         }
-        let service_of = |proxy: &str| Some(routes.of(proxy)?.1.service.clone());
+        let route_of = |proxy: &str| Some(routes.of(proxy)?.1);
         let proxies = tables
             .iter()
-            .flat_map(|table| calls::parse(table, service_of));
+            .flat_map(|table| calls::parse(table, worker.version, &route_of));
         ledger.enter(process, began, proxies.collect(), is_partial);
         ledger.pools = routes.pools;
         Ok(())

@@ -16,9 +16,11 @@ use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 use tokio::task::spawn_blocking;
 
-use super::tables::{CALLS, OVERFLOW_CALLS, Table, decode_service_key, open};
+use super::tables::{
+    CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, Table, decode_endpoint, decode_service_key, open,
+};
 use crate::{
-    calls::{Calls, Reading, Source},
+    calls::{Calls, Increase, InstanceCalls, InstanceName, Reading, Readout, Source, Unseen},
     lock,
     plane::Counters,
 };
@@ -35,6 +37,9 @@ pub(super) struct CallCounters(Arc<Mutex<Reader>>);
 #[derive(Debug)]
 struct Reader {
     maps: [Box<dyn Table<CallKey, CallCounts>>; 2],
+    /// Calls by endpoint.
+    endpoints: Box<dyn Table<EndpointKey, u64>>,
+    endpoint_totals: Increase<EndpointKey>,
     /// Totals of the entries that the last reading has left.
     totals: BTreeMap<CallKey, u64>,
     /// Routes of the last reading. They name the last calls to a port that has lost its route.
@@ -49,6 +54,8 @@ impl CallCounters {
                 Box::new(open(directory.join(CALLS))?),
                 Box::new(open(directory.join(OVERFLOW_CALLS))?),
             ],
+            endpoints: Box::new(open(directory.join(ENDPOINTS))?),
+            endpoint_totals: Increase::default(),
             totals: BTreeMap::new(),
             routes: Routes::default(),
         };
@@ -59,7 +66,7 @@ impl CallCounters {
 
 impl Counters for CallCounters {
     /// Each entry takes two system calls.
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
             let read = spawn_blocking(move || lock(&reader).read(routes)).await;
@@ -70,7 +77,8 @@ impl Counters for CallCounters {
 }
 
 impl Reader {
-    fn read(&mut self, routes: Routes) -> Result<Vec<Calls>, MapError> {
+    fn read(&mut self, routes: Routes) -> Result<Readout, MapError> {
+        let instances = self.read_instances(&routes)?;
         let keys = [self.maps[0].keys()?, self.maps[1].keys()?];
         let earlier_totals = std::mem::take(&mut self.totals);
         let earlier_routes = std::mem::replace(&mut self.routes, routes);
@@ -102,12 +110,29 @@ impl Reader {
                             source,
                             total: increase,
                             open,
+                            unseen: Unseen::KERNEL,
                             ..Calls::default()
                         }),
                 );
             }
         }
-        Ok(calls)
+        Ok(Readout { calls, instances })
+    }
+
+    fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCalls>, MapError> {
+        let keys = self.endpoints.keys()?.into_iter();
+        let totals = keys.filter_map(|key| Some((key, self.endpoints.get(&key).ok()?)));
+        let increases = self.endpoint_totals.advance(totals.collect()).into_iter();
+        let instances = increases.filter_map(|(key, total)| {
+            let (port, address) = decode_endpoint(&key);
+            Some(InstanceCalls {
+                name: InstanceName::between([&self.routes, routes], port, address)?,
+                total,
+                is_unobserved: true,
+                ..InstanceCalls::default()
+            })
+        });
+        Ok(instances.collect())
     }
 }
 
@@ -133,6 +158,8 @@ mod tests {
         let map = || Box::new(Limited(BTreeMap::new(), 8));
         Reader {
             maps: [map(), map()],
+            endpoints: Box::new(Limited(BTreeMap::new(), 8)),
+            endpoint_totals: Increase::default(),
             totals: BTreeMap::new(),
             routes: Routes::default(),
         }
@@ -142,7 +169,7 @@ mod tests {
     fn read(reader: &mut Reader, has_route: bool) -> Vec<(Source, u64, u64)> {
         let db = [(80, "db", catalog::ProxyMode::Tcp)];
         let routes = crate::test_data::routes(if has_route { &db } else { &[] });
-        let calls = reader.read(routes).unwrap().into_iter();
+        let calls = reader.read(routes).unwrap().calls.into_iter();
         Vec::from_iter(calls.map(|calls| (calls.source, calls.total, calls.open)))
     }
 

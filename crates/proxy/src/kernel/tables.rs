@@ -23,7 +23,7 @@ use routes::PortKey;
 /// Names of the maps in `program.c`.
 const SERVICES: &str = "services";
 const TURNS: &str = "turns";
-const ENDPOINTS: &str = "endpoints";
+pub(super) const ENDPOINTS: &str = "endpoints";
 pub(super) const SOCKETS: &str = "sockets";
 pub(super) const CALLS: &str = "calls";
 pub(super) const OVERFLOW_CALLS: &str = "overflow_calls";

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use routes::Routes;
 
 use crate::{
-    calls::{Calls, Reading},
+    calls::{Reading, Readout},
     traffic::Traffic,
 };
 
@@ -18,5 +18,5 @@ pub trait Counters: Debug + Send + Sync {
     }
 
     /// Returns its calls since the last reading, or the reason why it cannot, within 2 s. It has one reader.
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>>;
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>>;
 }

@@ -18,7 +18,7 @@ use super::{
     },
 };
 use crate::{
-    calls::{Calls, Reading},
+    calls::{Reading, Readout},
     lock,
     traffic::Traffic,
 };
@@ -179,12 +179,12 @@ impl Reports {
     }
 
     /// Returns the calls of all data planes since the last reading, and the reason if one of them cannot be read.
-    pub async fn take_calls(&self, reading: Reading<'_>) -> (Vec<Calls>, Option<String>) {
-        let (counters, mut calls, mut trouble) = (self.counters(), Vec::new(), None);
+    pub async fn take_calls(&self, reading: Reading<'_>) -> (Readout, Option<String>) {
+        let (counters, mut calls, mut trouble) = (self.counters(), Readout::default(), None);
         let readings = counters.iter().map(|counters| counters.take_calls(reading));
         for outcome in join_all(readings).await {
             match outcome {
-                Ok(more) => calls.extend(more),
+                Ok(more) => calls.add(more),
                 Err(reason) => trouble = Some(reason),
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use proxy::{
-    calls::{Calls, Reading},
+    calls::{Histogram, Reading, Readout},
     plane::Counters,
 };
 use tokio::{sync::mpsc, time::timeout};
@@ -18,12 +18,12 @@ const LATE_MAX: usize = 8;
 pub(super) struct RemoteCounters {
     /// Takes [`Reading::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
-    replies_rx: tokio::sync::Mutex<mpsc::Receiver<Vec<Calls>>>,
+    replies_rx: tokio::sync::Mutex<mpsc::Receiver<Readout>>,
 }
 
 impl RemoteCounters {
     /// Returns the counters, with the ends of requests and replies for the connection to the worker.
-    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, mpsc::Sender<Vec<Calls>>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, mpsc::Sender<Readout>) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
         let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
         let counters = Self {
@@ -35,25 +35,43 @@ impl RemoteCounters {
 }
 
 impl Counters for RemoteCounters {
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Vec<Calls>, String>> {
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;
-            let late = std::iter::from_fn(|| replies_rx.try_recv().ok()).flatten();
-            let mut calls = Vec::from_iter(late.map(|calls| Calls { open: 0, ..calls }));
+            let mut late = Readout::default();
+            while let Ok(reply) = replies_rx.try_recv() {
+                late.add(reply);
+            }
+            let mut readout = without_gauges(late);
             // An earlier request may still wait; its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
             match timeout(REPLY_TIMEOUT, replies_rx.recv()).await {
-                Ok(Some(reply)) => calls.extend(reply),
-                _ if calls.is_empty() => return Err("the proxy process does not respond".into()),
+                Ok(Some(reply)) => readout.add(reply),
+                _ if readout.calls.is_empty() => {
+                    return Err("the proxy process does not respond".into());
+                }
                 _ => {}
             }
-            Ok(calls)
+            Ok(readout)
         })
     }
 }
 
+/// Removes the figures that were valid only at the time of a late reply.
+fn without_gauges(mut readout: Readout) -> Readout {
+    for calls in &mut readout.calls {
+        (calls.open, calls.waiting) = (0, Histogram::default());
+    }
+    for calls in &mut readout.instances {
+        calls.waiting = Histogram::default();
+    }
+    readout
+}
+
 #[cfg(test)]
 mod tests {
+    use proxy::calls::Calls;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -71,10 +89,14 @@ mod tests {
         counters.take_calls(reading).await.unwrap_err();
         let mut reply = async |calls| {
             assert_eq!(requests_rx.recv().await, Some(true));
-            replies_tx.send(vec![calls]).await.unwrap();
+            let readout = Readout {
+                calls: vec![calls],
+                ..Readout::default()
+            };
+            replies_tx.send(readout).await.unwrap();
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));
-        assert_eq!(taken.unwrap(), [calls(5, 0), calls(1, 2)]);
+        assert_eq!(taken.unwrap().calls, [calls(5, 0), calls(1, 2)]);
     }
 }

@@ -34,7 +34,7 @@ use crate::process::ends_with_parent;
 use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
-    calls::Calls,
+    calls::Readout,
     kernel,
     plane::{Counters, NextCheck, Plane, Report},
     succession::Predecessor,
@@ -453,7 +453,7 @@ async fn start_worker(
 async fn receive(
     mut from: OwnedReadHalf,
     status_tx: watch::Sender<Arc<PlaneStatus>>,
-    calls_tx: mpsc::Sender<Vec<Calls>>,
+    calls_tx: mpsc::Sender<Readout>,
 ) -> io::Error {
     loop {
         match read(&mut from).await {

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use proxy::{
     builtin::{PlaneStatus, PortStatus},
-    calls::Calls,
+    calls::Readout,
 };
 use routes::{Listen, Placement, PortKey, PortMap, Route, Routes, Tunnels};
 
@@ -55,7 +55,7 @@ pub(super) enum FromWorker {
     /// State for the new worker. The sockets follow, the control socket first: see [`super::handover`].
     HandOver(HandoverState),
     /// Reply to [`ToWorker::TakeCalls`].
-    Calls(Vec<Calls>),
+    Calls(Readout),
 }
 
 /// Identity of a worker.

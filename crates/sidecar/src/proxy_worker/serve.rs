@@ -34,7 +34,7 @@ use crate::logging;
 use net::repeated_failure::RepeatedFailure;
 use proxy::{
     builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
-    calls::Calls,
+    calls::Readout,
     kernel,
     plane::Planes,
 };
@@ -294,7 +294,7 @@ impl Session {
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,
-        calls_tx: mpsc::Sender<Vec<Calls>>,
+        calls_tx: mpsc::Sender<Readout>,
     ) -> bool {
         let mut keeps_programs = false;
         loop {
@@ -333,7 +333,7 @@ impl Session {
     async fn send_updates(
         &self,
         to: &mut OwnedWriteHalf,
-        mut calls_rx: mpsc::Receiver<Vec<Calls>>,
+        mut calls_rx: mpsc::Receiver<Readout>,
         end: &CancellationToken,
     ) {
         let mut last_sent = Arc::<PlaneStatus>::default();

@@ -32,10 +32,7 @@ impl RequestHandler {
         let window = query.get("window").unwrap_or("1m");
         let index = WINDOWS.iter().position(|(name, _)| *name == window);
         let index = index.ok_or_else(|| invalid("window", window, "10s, 1m, 10m or 1h"))?;
-        let question = Question {
-            window_seconds: WINDOWS[index].1,
-            service: query.get("service").map(str::to_owned),
-        };
+        let question = Question::new(WINDOWS[index].1, query.get("service").map(str::to_owned));
         // The summary of one service is not shared.
         let unshared = Mutex::default();
         let slot = question.service.as_ref().map(|_| &unshared);

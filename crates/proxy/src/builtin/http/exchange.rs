@@ -25,8 +25,8 @@ use super::{
     upload::Upload,
 };
 use crate::builtin::{
+    call::Call,
     connection::{Caller, HOST_WATCH_DELAY},
-    meters::Meter,
 };
 
 /// Maximum number of connections to one endpoint that may be stale before the request goes to another endpoint.
@@ -95,7 +95,7 @@ pub(super) trait Endpoint<C> {
 pub(super) struct Exchange<'a> {
     pub(super) attempts: Attempts<'a>,
     pub(super) caller: Caller,
-    pub(super) meter: &'a Meter,
+    pub(super) call: Call<'a>,
     /// Reason why the request goes to no endpoint.
     pub(super) refusal: Option<ProxyError>,
     /// Zero is no limit.
@@ -108,7 +108,6 @@ impl Exchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: Client>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
-        self.meter.count_call();
         let error = loop {
             let attempt = match self.refusal.map_or_else(|| self.attempts.next(), Err) {
                 Ok(attempt) => attempt,
@@ -116,8 +115,10 @@ impl Exchange<'_> {
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {
                 // Without a response the client gets a reset, as a new connection does.
-                return;
+                return self.call.finish();
             }
+            let instance = attempt.shared.meters.of_instance(attempt.upstream());
+            self.call.send_to(instance);
             let mut links_tried = 1;
             let failure = loop {
                 match client.attempt(request, self, &attempt).await {
@@ -130,13 +131,14 @@ impl Exchange<'_> {
                 break error;
             }
         };
-        if matches!(error, ProxyError::ClientGone | ProxyError::StreamReset(_)) {
-            return;
+        match error {
+            ProxyError::ClientGone => return self.call.fail(),
+            // The instance has answered with a gRPC status that is no error.
+            ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
+            _ => self.call.answer(error.status().as_u16(), Instant::now()),
         }
         let port = self.attempts.port;
         port.counts.count_generated_response(error.status());
-        let after = self.attempts.started.elapsed();
-        self.meter.record_response(error.status().as_u16(), after);
         if let Some(record) = &mut self.record {
             record.record_response(error.status().as_u16(), None, self.attempts.count);
         }
@@ -171,6 +173,10 @@ impl Exchange<'_> {
                     }
                     Poll::Pending
                 });
+                // The exchange goes on, since the client may have closed only its half.
+                if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
+                    self.call.fail();
+                }
                 // The endpoint is not late while its informational response waits for the client.
                 if head.is_ready() || !is_client_ready {
                     return head;
@@ -191,6 +197,12 @@ impl Exchange<'_> {
                     return Poll::Ready(Err(AttemptError::Vanished));
                 }
             }
+            if let Some(overdue) = self.call.overdue_at()
+                && deadline.is_none_or(|due| overdue < due)
+            {
+                ready!(self.timer.poll(cx, Some(overdue)));
+                self.call.set_overdue();
+            }
             ready!(self.timer.poll(cx, deadline));
             Poll::Ready(Err(ProxyError::ResponseTimeout.into()))
         })
@@ -202,8 +214,7 @@ impl Exchange<'_> {
         let now = Instant::now();
         let after = now.saturating_duration_since(attempt.begun);
         attempt.upstream().record_response(status, after, now);
-        let with_retries = now.saturating_duration_since(self.attempts.started);
-        self.meter.record_response(status, with_retries);
+        self.call.answer(status, now);
         if let Some(record) = &mut self.record {
             record.record_response(
                 status,
@@ -216,6 +227,9 @@ impl Exchange<'_> {
 
     /// Records the end of a response, after so many bytes of its body.
     pub(super) fn record_body(&mut self, bytes: u64, is_whole: bool) {
+        if is_whole {
+            self.call.finish();
+        }
         if let Some(record) = &mut self.record {
             record.bytes = bytes;
             record.is_whole = is_whole;

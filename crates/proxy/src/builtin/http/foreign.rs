@@ -13,6 +13,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
     Shared,
+    call::Call,
     connection::{self, Caller},
     copy::byte_counters,
     link::Socket,
@@ -85,7 +86,7 @@ pub(super) async fn serve_silent(
     shared: &Shared,
 ) -> Option<TcpStream> {
     let greeting = async {
-        let (endpoint, selected) = connection::connect(caller, port, shared).await?;
+        let (endpoint, selected) = connection::connect(caller, port, shared).await.ok()?;
         let mut beginning = [0; RESPONSE.len()];
         let count = endpoint.socket().read(&mut beginning).await.ok()?;
         (count > 0 && beginning != RESPONSE)
@@ -103,7 +104,7 @@ pub(super) async fn serve_silent(
     let Some((endpoint, selected, beginning)) = greeting else {
         return Some(client);
     };
-    meter.count_call();
+    let call = Call::connection(meter, shared.meters.of_instance(selected.upstream()));
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.news.notify_one();
     }
@@ -112,7 +113,7 @@ pub(super) async fn serve_silent(
         .add(beginning.len());
     // A failure appears in the relay.
     let _ = Socket::Tcp(&client).write(&beginning).await;
-    connection::relay(client, endpoint, &selected, port, shared).await;
+    connection::relay(client, endpoint, &selected, call, port, shared).await;
     None
 }
 

@@ -89,6 +89,8 @@ pub(super) struct Progress {
     is_whole: AtomicBool,
     /// Whether the end of the client's half of the connection was forwarded to the endpoint.
     pub(super) is_half_closed: AtomicBool,
+    /// Whether the client has waited for a while, and then closed its connection or its half.
+    pub(super) has_given_up: AtomicBool,
 }
 
 impl Progress {
@@ -98,6 +100,7 @@ impl Progress {
             has_ended: AtomicBool::new(!has_body),
             is_whole: AtomicBool::new(!has_body),
             is_half_closed: AtomicBool::new(false),
+            has_given_up: AtomicBool::new(false),
         }
     }
 
@@ -117,6 +120,11 @@ impl Progress {
     /// Returns whether the endpoint has all of the body, or accepts no more.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended.load(Relaxed)
+    }
+
+    /// Returns whether the client has closed its half. An endpoint that breaks its response off then is not at fault.
+    pub(super) fn has_client_left(&self) -> bool {
+        self.has_given_up.load(Relaxed) || self.is_half_closed.load(Relaxed)
     }
 
     /// Returns whether the endpoint has all of the body.

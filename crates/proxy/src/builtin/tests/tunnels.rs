@@ -7,6 +7,7 @@ use routes::{Endpoint, Target, Tunneled, Tunnels};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    calls::{self, Sums},
     http::{GET, assert_status, ok, post, read_head},
     *,
 };
@@ -470,4 +471,35 @@ async fn new_clients_pass_a_firewall_that_has_forgotten_the_connections() {
         assert_eq!(datagrams::query(client, "1").await, "A1");
         firewall.forget();
     }
+}
+
+#[tokio::test]
+async fn only_the_host_of_the_client_counts_a_failure_behind_a_tunnel() {
+    let pair = Pair::start(ProxyMode::Http).await;
+    let rig = &pair.near.rig;
+    let (mut client, mut server) = (rig.send(GET).await, pair.accept().await);
+    read_head(&mut server).await;
+    send(&mut server, &ok(9, "part")).await;
+    read_until(&mut client, "part").await;
+    drop(server);
+    Sums::default().expect(rig, 1, "cut off").await;
+
+    let (client, mut server) = (rig.send(GET).await, pair.accept().await);
+    let sums = Sums::default()
+        .until(rig, |sum| sum.waiting.count() == 1)
+        .await;
+    drop(client);
+    let sums = sums.until(rig, |sum| sum.errors == 1).await;
+    rest(&mut server).await;
+    drop(server);
+    sums.expect(rig, 1, "given up").await;
+
+    let pair = Pair::start(ProxyMode::Tcp).await;
+    let (_client, server) = pair.connect().await;
+    calls::reset(server);
+    Sums::default().expect(&pair.near.rig, 1, "reset").await;
+    assert_eq!(
+        pair.far.rig.acceptor.0.meters.take(false),
+        crate::calls::Readout::default()
+    );
 }

@@ -208,7 +208,9 @@ async fn relay(
     client.write(&[Verdict::Connected as u8]).await?;
     connection::set_socket_options(instance.tcp(), None);
     let counts = &shared.tunnels.counts;
-    let mut copying = pin!(copy::copy_bidirectional(client, instance, counts, upstream));
+    let mut copying = pin!(copy::copy_bidirectional(
+        client, instance, counts, upstream, None
+    ));
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
         if channel.take_acknowledgement_request() {

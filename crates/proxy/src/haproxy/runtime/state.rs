@@ -22,6 +22,8 @@ pub(in crate::haproxy) struct WorkerIdentity {
     pub(in crate::haproxy) pid: u32,
     /// Time since its start, in whole seconds.
     pub(in crate::haproxy) uptime: Duration,
+    /// Major and minor number of its version; zero if they are unknown.
+    pub(in crate::haproxy) version: (u32, u32),
     /// `description` of its configuration.
     pub(super) description: String,
     /// Whether the worker has no connection of a client.
@@ -55,7 +57,10 @@ pub(in crate::haproxy) async fn identity(
         pid.ok_or_else(|| unknown("show info", response.lines().next().unwrap_or_default()))?;
     let description = field("description").or_else(|| field("Description"));
     let uptime = field("Uptime_sec").and_then(|seconds| seconds.parse().ok());
+    let numbers = field("Version").unwrap_or_default().split(['.', '-']);
+    let mut numbers = numbers.map(|number| number.parse().unwrap_or(0));
     Ok(WorkerIdentity {
+        version: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
         pid,
         uptime: uptime.map_or(Duration::MAX, Duration::from_secs),
         is_idle: field("CurrConns") == Some("0"),

@@ -31,7 +31,14 @@ use super::{
     response::{self, Response, ResponseMessage},
     socket::{self, Reader, Writer},
 };
-use crate::builtin::{Shared, connection, copy, link::Socket, listener::Port};
+use crate::builtin::{
+    Shared,
+    call::{Call, HALF_CLOSE_WITHIN},
+    connection,
+    copy::{self, CopyError},
+    link::Socket,
+    listener::Port,
+};
 
 /// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
 /// finished sending still gets responses that arrive soon, even from endpoints that would abort their work.
@@ -48,7 +55,7 @@ impl ClientConnection<'_> {
         let mut exchange = Exchange {
             attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
             caller: self.caller,
-            meter: self.meter,
+            call: Call::request(self.meter, pending.started),
             refusal: pending.refusal,
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(self.timer.0.as_mut()),
@@ -220,11 +227,12 @@ impl H1Client<'_> {
         // Without `100 Continue` the client sends no more.
         let awaits_continue = self.head.expects_continue && request.rest.body.data_bytes == 0;
         let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
+        let started = exchange.attempts.started;
         let sending = pin!(async {
             if progress.has_body {
                 return boxed_cold(request.rest.send(&to, progress, attempt)).await;
             }
-            request.rest.forward_departure(&to, progress).await
+            request.rest.forward_departure(&to, progress, started).await
         });
         let mut upload = Upload::new(sending, progress);
         let waiting = exchange.await_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
@@ -245,6 +253,9 @@ impl H1Client<'_> {
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
                     endpoint = %attempt.selected.destination(), %error, "incomplete response body");
+                if matches!(error, CopyError::From(_)) && !progress.has_client_left() {
+                    exchange.call.fail();
+                }
                 exchange.record_body(body.data_bytes, false);
                 return Ok(None);
             }
@@ -287,6 +298,7 @@ impl H1Client<'_> {
             link.stream.socket(),
             &attempt.port.counts,
             attempt.upstream(),
+            None,
         )
         .await?;
         self.next = NextStep::End(End::Closed);
@@ -308,7 +320,7 @@ impl RequestRest<'_> {
             progress.end(self.body.relay(&mut self.from, to, &mut out).await)?;
             drop(out);
             if progress.is_whole() {
-                self.forward_departure(to, progress).await?;
+                self.forward_departure(to, progress, Instant::now()).await?;
             }
             Ok(())
         };
@@ -328,10 +340,13 @@ impl RequestRest<'_> {
         &mut self,
         to: &Writer<'_>,
         progress: &Progress,
+        waiting_since: Instant,
     ) -> Result<(), AttemptError> {
         while self.from.buffer.bytes().len() < BUFFER_BYTES {
             let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
             if reading.await.map_err(|_| ProxyError::ClientGone)? == 0 {
+                let has_waited = waiting_since.elapsed() > HALF_CLOSE_WITHIN;
+                progress.has_given_up.store(has_waited, Relaxed);
                 boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
                 progress.is_half_closed.store(true, Relaxed);
                 to.half

@@ -148,13 +148,14 @@ pub(in super::super) async fn relay<T>(
     .await
 }
 
-/// Sends a body to its end.
+/// Sends a body to its end, and shows its trailers to `inspect`.
 ///
 /// # Errors
 /// When either side breaks off.
 pub(super) async fn send(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,
+    mut inspect: impl FnMut(&HeaderMap),
 ) -> Result<(), CopyError> {
     let mut is_over = source.is_empty();
     while !is_over {
@@ -169,7 +170,10 @@ pub(super) async fn send(
             BodyPart::Data { bytes, is_last } => {
                 (relay(source, write(to, bytes, is_last)).await, is_last)
             }
-            BodyPart::Trailers(trailers) => (to.send_trailers(trailers), true),
+            BodyPart::Trailers(trailers) => {
+                inspect(&trailers);
+                (to.send_trailers(trailers), true)
+            }
         };
         sent.map_err(|error| CopyError::To(io::Error::other(error)))?;
     }

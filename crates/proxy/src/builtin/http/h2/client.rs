@@ -30,11 +30,12 @@ use super::{
         upload::Upload,
     },
     body::{self, BodySource, H2Body},
-    endpoint,
+    endpoint, grpc,
     pool::{H1Permit, LinkOwner},
 };
 use crate::builtin::{
     Shared,
+    call::Call,
     connection::Caller,
     copy::CopyError,
     listener::{Port, Tally},
@@ -99,7 +100,7 @@ impl ClientConnection {
         let mut exchange = Exchange {
             attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
-            meter: &self.meter,
+            call: Call::request(&self.meter, started),
             refusal: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(sleep),
@@ -116,6 +117,7 @@ impl ClientConnection {
         if client.is_grpc {
             // A subscription may take any time to begin its response.
             exchange.response_timeout = Duration::ZERO;
+            exchange.call.patience = grpc::patience(&head.headers, started);
         }
         exchange.run(&mut client, &mut request).await;
     }
@@ -193,16 +195,30 @@ impl H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> bool {
         exchange.record_head(attempt, head.status.as_u16());
+        // A response without a message may have its status in the head.
+        if self.is_grpc && grpc::has_failed(&head.headers) {
+            exchange.call.fail();
+        }
         let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
             return false;
         };
-        let outcome = upload.beside(pin!(body::send(body, &mut to))).await;
+        let sending = body::send(body, &mut to, |trailers| {
+            if self.is_grpc && grpc::has_failed(trailers) {
+                exchange.call.fail();
+            }
+        });
+        let outcome = upload.beside(pin!(sending)).await;
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
             // A transfer that broke on one side must not look complete on the other.
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let reason = cause.and_then(h2::Error::reason);
-            to.send_reset(reason.unwrap_or(Reason::INTERNAL_ERROR));
+            let reason = reason.unwrap_or(Reason::INTERNAL_ERROR);
+            let is_status = self.is_grpc && grpc::STATUS_RESETS.contains(&reason);
+            if !is_status {
+                exchange.call.fail();
+            }
+            to.send_reset(reason);
         }
         outcome.is_ok()
     }

@@ -20,16 +20,9 @@ use super::{
     },
     body::{self, BodySource as _, H2Body},
     client::{H2Client, H2Request},
+    grpc,
     pool::ReservedStream,
 };
-
-/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`, `RESOURCE_EXHAUSTED`,
-/// `PERMISSION_DENIED`). The other codes are errors of the instance.
-const GRPC_STATUSES: [Reason; 3] = [
-    Reason::CANCEL,
-    Reason::ENHANCE_YOUR_CALM,
-    Reason::INADEQUATE_SECURITY,
-];
 
 /// Sends a request on a new stream, and relays the response.
 ///
@@ -47,7 +40,8 @@ pub(super) async fn forward(
     let progress = Progress::new(!request.body.is_empty());
     let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
     let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
-    let sending = pin!(async { progress.end(body::send(&mut request.body, &mut to).await) });
+    let sending =
+        pin!(async { progress.end(body::send(&mut request.body, &mut to, |_| {}).await) });
     let mut upload = Upload::new(sending, &progress);
     // The test of the host ends with the wait, since other requests queue for it.
     let (head, body) = {
@@ -101,7 +95,7 @@ impl Endpoint<H2Client<'_>> for H2Endpoint<'_> {
                 // The endpoint has not processed the request: it closes the connection, or is overloaded.
                 Some(_) if error.is_go_away() => AttemptError::Stale,
                 Some(Reason::REFUSED_STREAM) => AttemptError::Stale,
-                Some(reason) if client.is_grpc && GRPC_STATUSES.contains(&reason) => {
+                Some(reason) if client.is_grpc && grpc::STATUS_RESETS.contains(&reason) => {
                     client.respond.send_reset(reason);
                     ProxyError::StreamReset(reason).into()
                 }

@@ -6,6 +6,7 @@
 pub(super) mod body;
 pub(super) mod client;
 mod endpoint;
+mod grpc;
 pub(in crate::builtin) mod pool;
 
 use std::sync::Arc;

@@ -1,0 +1,67 @@
+//! Outcome of gRPC calls, which have the HTTP status 200 whatever happens (gRPC's `PROTOCOL-HTTP2.md`).
+
+use std::time::{Duration, Instant};
+
+use h2::Reason;
+use hyper::HeaderMap;
+
+use crate::builtin::call::Patience;
+
+/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`, `RESOURCE_EXHAUSTED`,
+/// `PERMISSION_DENIED`). The other codes are errors of the instance.
+pub(super) const STATUS_RESETS: [Reason; 3] = [
+    Reason::CANCEL,
+    Reason::ENHANCE_YOUR_CALM,
+    Reason::INADEQUATE_SECURITY,
+];
+
+/// Returns whether these fields have the status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` or `UNAVAILABLE`.
+pub(super) fn has_failed(fields: &HeaderMap) -> bool {
+    let status = fields.get("grpc-status");
+    status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
+}
+
+/// Returns the patience of a request with these fields.
+pub(super) fn patience(fields: &HeaderMap, started: Instant) -> Patience {
+    let timeout = fields.get("grpc-timeout");
+    let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));
+    // The client's clock began earlier, and the request may have been delayed more than its cancellation.
+    let deadline = timeout.and_then(|timeout| started.checked_add(timeout - timeout / 10));
+    deadline.map_or(Patience::Unlimited, Patience::Until)
+}
+
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(digits.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_have_a_number_and_a_unit() {
+        let millis = [
+            "2M",
+            "1500m",
+            "999000u",
+            "",
+            "S",
+            "5",
+            "-1S",
+            "99999999999H",
+        ]
+        .map(|text| parse_timeout(text).map(|timeout| timeout.as_millis()));
+        assert_eq!(millis[..3], [Some(120_000), Some(1500), Some(999)]);
+        assert_eq!(millis[3..], [None; 5]);
+    }
+}

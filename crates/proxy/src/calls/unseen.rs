@@ -1,0 +1,54 @@
+//! Kinds of errors that a data plane cannot see. The bits travel between agents, and keep their meanings in all versions.
+
+use serde::{Deserialize, Serialize};
+
+/// Set of such kinds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unseen(u32);
+
+/// Phrase of each bit. It completes "Errors of this service do not include …".
+const PHRASES: [&str; 10] = [
+    "clients that give up, cut-off bodies, gRPC statuses and refused connections on hosts with an older agent",
+    "any failure of the connections that the kernel makes directly",
+    "connections refused at its closed port, which the agent cannot observe",
+    "failed requests inside connections and UDP sessions, which the built-in proxy does not read",
+    "failed or unanswered requests inside connections, which HAProxy does not read",
+    "gRPC statuses, which HAProxy does not count",
+    "clients that give up before the timeout, which HAProxy counts only from version 3.3",
+    "failures of established connections, which Envoy does not count",
+    "gRPC clients that give up, which Envoy does not count",
+    "clients that give up and gRPC statuses, since Envoy does not answer at /clusters",
+];
+
+impl Unseen {
+    /// No kind: all errors are seen.
+    pub const NONE: Self = Self(0);
+    /// Those that agents without this set do not count.
+    pub const OLDER_AGENT: Self = Self(1 << 0);
+    /// All errors.
+    pub const KERNEL: Self = Self(1 << 1);
+    pub(crate) const REFUSALS: Self = Self(1 << 2);
+    pub(crate) const BUILTIN_CONTENT: Self = Self(1 << 3);
+    pub(crate) const HAPROXY_CONTENT: Self = Self(1 << 4);
+    pub(crate) const HAPROXY_GRPC: Self = Self(1 << 5);
+    pub(crate) const HAPROXY_ABORTS: Self = Self(1 << 6);
+    pub(crate) const ENVOY_CONTENT: Self = Self(1 << 7);
+    pub(crate) const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);
+    pub(crate) const ENVOY_ENDPOINTS: Self = Self(1 << 9);
+
+    /// Adds the kinds of another set.
+    pub fn add(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+
+    /// Returns a phrase for each kind.
+    pub fn phrases(self) -> Vec<String> {
+        let known = (0..).zip(PHRASES);
+        let known = known.filter(|(bit, _)| self.0 & (1_u32 << bit) != 0);
+        let mut phrases = Vec::from_iter(known.map(|(_, phrase)| phrase.to_owned()));
+        if self.0 >> PHRASES.len() != 0 {
+            phrases.push("further kinds, which only a newer agent can name".to_owned());
+        }
+        phrases
+    }
+}

@@ -1,0 +1,63 @@
+//! Second question for the instances of services with errors.
+//!
+//! To keep answers short, a host sends instances only for the services of which it has seen errors itself. The sum would then
+//! lack the successful calls of the other hosts, and make the instances look worse than they are.
+
+use std::collections::BTreeSet;
+
+use memberlist::{JoinError, Member};
+use serde_json::value::RawValue;
+
+use crate::{ClusterTraffic, Question, hour::Hour, report::HostReport, table::ServiceRow};
+
+/// Members with their answers.
+pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
+
+impl ClusterTraffic {
+    /// Repeats the question to the peers whose answers lack such instances. Returns the new question, and all answers.
+    pub(crate) async fn follow_up(
+        &self,
+        from: &str,
+        hour: &Hour,
+        question: Question,
+        peers: Peers,
+    ) -> (Question, Peers) {
+        if question.service.is_some() {
+            return (question, peers);
+        }
+        let hour = hour.clone();
+        let planning = net::task::blocking(move || {
+            let (question, members) = plan(&hour, question, &peers);
+            (question, members, peers)
+        });
+        let (question, members, mut peers) = planning.await;
+        for (member, answer) in self.ask_members(from, &question, members).await {
+            let first = peers.iter_mut().find(|(peer, _)| peer.name == member.name);
+            if let (Some(first), Ok(answer)) = (first, answer) {
+                first.1 = Ok(answer);
+            }
+        }
+        (question, peers)
+    }
+}
+
+/// Returns the second question and its receivers.
+fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Member>) {
+    let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
+        let report: HostReport = serde_json::from_str(answer.as_ref().ok()?.get()).ok()?;
+        Some((member, report.services))
+    }));
+    let own = hour.report(&question).services;
+    let rows = reports.iter().flat_map(|(_, rows)| rows).chain(&own);
+    let with_errors = rows.filter(|row| row.has_errors());
+    question.instances_of = BTreeSet::from_iter(with_errors.map(|row| row.name.clone()));
+    let incomplete = reports
+        .iter()
+        .filter(|(_, rows)| rows.iter().any(|row| lacks_instances(row, &question)));
+    let members = incomplete.map(|(member, _)| (*member).clone()).collect();
+    (question, members)
+}
+
+fn lacks_instances(row: &ServiceRow, question: &Question) -> bool {
+    !row.callers.is_empty() && !row.has_errors() && question.instances_of.contains(&row.name)
+}

@@ -1,0 +1,97 @@
+//! Calls and errors of this host's clients since the start of the agent, for metrics. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proxy::calls::Calls;
+use routes::Routes;
+
+/// Maximum number of services.
+const SERVICES_MAX: usize = 10_000;
+
+/// Counts of one service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Total {
+    /// Number of calls.
+    pub calls: u64,
+    /// Those that failed.
+    pub errors: u64,
+}
+
+/// Counts by the names of the services that have a port, open or closed.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Totals(pub(crate) BTreeMap<String, Total>);
+
+impl Totals {
+    /// Adds a reading, and forgets the services that have neither an entry in it nor a route.
+    pub(crate) fn record(&mut self, reading: &[Calls], routes: &Routes) {
+        let mut current = BTreeSet::from_iter(routed(routes));
+        current.extend(reading.iter().map(|calls| calls.service.as_str()));
+        self.0.retain(|name, _| current.contains(name.as_str()));
+        for calls in reading {
+            if let Some(total) = self.entry(&calls.service) {
+                total.calls += calls.total;
+                total.errors += calls.errors;
+            }
+        }
+    }
+
+    /// Adds the services without calls. A series that began with its first error would not show that as an increase.
+    pub(crate) fn add_idle(&mut self, routes: &Routes) {
+        for name in routed(routes) {
+            self.entry(name);
+        }
+    }
+
+    fn entry(&mut self, name: &str) -> Option<&mut Total> {
+        if !self.0.contains_key(name) && self.0.len() < SERVICES_MAX {
+            self.0.insert(name.to_owned(), Total::default());
+        }
+        self.0.get_mut(name)
+    }
+}
+
+fn routed(routes: &Routes) -> impl Iterator<Item = &str> {
+    let all = routes.by_port.values().chain(routes.udp.values());
+    all.map(|route| route.service.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use routes::Route;
+
+    use super::*;
+
+    #[test]
+    fn service_has_a_total_from_its_route_until_it_is_forgotten() {
+        let (mut totals, mut routes) = (Totals::default(), Routes::default());
+        let service = "web".to_owned();
+        let failed = [Calls {
+            service: service.clone(),
+            total: 2,
+            errors: 1,
+            ..Calls::default()
+        }];
+        routes.by_port.insert(
+            80,
+            Route {
+                service,
+                ..Route::default()
+            }
+            .into(),
+        );
+        totals.add_idle(&routes);
+        assert_eq!(totals.0["web"], Total::default());
+        totals.record(&failed, &routes);
+        totals.record(&[], &routes);
+        totals.record(&failed, &Routes::default());
+        assert_eq!(
+            totals.0["web"],
+            Total {
+                calls: 4,
+                errors: 2
+            }
+        );
+        totals.record(&[], &Routes::default());
+        assert!(totals.0.is_empty());
+    }
+}
