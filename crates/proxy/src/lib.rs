@@ -5,6 +5,7 @@ mod acknowledgements;
 pub mod admission;
 pub mod builtin;
 pub mod calls;
+pub mod closed_ports;
 pub mod envoy;
 pub mod haproxy;
 pub mod kernel;

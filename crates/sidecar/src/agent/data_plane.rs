@@ -62,8 +62,9 @@ impl Agent {
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
         let bind_ip = (kind != Kind::None).then(|| self.start_planes(kind, &others));
-        if bind_ip.is_none() {
-            info!("no data plane: SIDECAR_PROXY is none");
+        match bind_ip {
+            Some(bind) => self.spawn(proxy::closed_ports::run(planes.clone(), bind)),
+            None => info!("no data plane: SIDECAR_PROXY is none"),
         }
         if self.has_builtin() {
             self.start_builtin(

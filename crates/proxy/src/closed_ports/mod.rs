@@ -1,0 +1,261 @@
+//! Calls to ports whose service has no instance left, beside all data planes.
+//!
+//! The kernel refuses such a connection, so no proxy learns of it. A listener would turn the refusal into a reset, after which
+//! fewer clients try again, and a rule of nf_tables would outlive a crashed agent. So the agent receives a copy of the connection
+//! requests, while there is such a port. A port belongs to its last service for as long as the catalog has a record of that.
+
+mod requests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime},
+};
+
+use catalog::{Protocol, ProxyMode, Service};
+use futures_util::future::{BoxFuture, OptionFuture};
+use routes::{PortKey, View};
+use tokio::time::{Instant, sleep_until};
+
+use self::requests::{PORTS_MAX, Requests};
+use crate::{
+    calls::{Calls, Reading, Readout, Source, Unit, Unseen},
+    lock,
+    plane::{Counters, Planes, status::builtin::ListenState},
+};
+
+/// Shortest pause between two searches of the catalog. They take a fiftieth of the time at most.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_FACTOR: u32 = 50;
+/// Maximum number of entries between two readings. Further clients count as programs of this host.
+const REFUSALS_MAX: usize = 4096;
+/// Time within which the requests of one address are those of one container.
+const SAME_CLIENT_WITHIN: Duration = Duration::from_millis(100);
+
+/// Counter of refused connections.
+#[derive(Debug, Default)]
+struct ClosedPorts(Mutex<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    ports: BTreeMap<PortKey, ClosedPort>,
+    /// Refused connections since the last reading, by service and client, the oldest first.
+    refusals: BTreeMap<(String, Option<IpAddr>), Vec<Calls>>,
+    entries: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ClosedPort {
+    service: String,
+    unit: Unit,
+    is_observed: bool,
+    /// Number of the first routes without it. A data plane with older ones may still serve it.
+    since_routes: u64,
+}
+
+/// Counts the connections that this host refuses at the address `bind`, until the views end.
+pub async fn run(mut planes: Planes, bind: IpAddr) {
+    let closed = Arc::new(ClosedPorts::default());
+    planes
+        .reports
+        .register("closed-ports", Some(closed.clone()));
+    let (mut requests, mut selected) = (None::<Requests>, Vec::new());
+    let mut pause_end = Instant::now();
+    planes.views_rx.mark_changed();
+    loop {
+        let change = async {
+            sleep_until(pause_end).await;
+            planes.views_rx.changed().await
+        };
+        let request = tokio::select! {
+            biased;
+            changed = change => match changed {
+                Ok(()) => None,
+                Err(_) => return,
+            },
+            Some(request) = OptionFuture::from(requests.as_ref().map(Requests::next)) => Some(request),
+        };
+        match request {
+            Some(Ok((client, port))) => {
+                if !is_served(&planes, port) {
+                    let client = Some(client).filter(|ip| *ip != bind && !ip.is_loopback());
+                    let served_routes = planes.reports.served().routes;
+                    lock(&closed.0).count(port, client, served_routes, SystemTime::now());
+                }
+                continue;
+            }
+            // The socket is opened again below.
+            Some(Err(_)) => requests = None,
+            None => {}
+        }
+        let (began, view) = (Instant::now(), planes.views_rx.borrow_and_update().clone());
+        let mut ports = closed_ports(&view, bind);
+        let observed = ports.iter().filter(|(_, port)| port.is_observed);
+        let numbers = Vec::from_iter(observed.map(|((_, number), _)| *number));
+        requests = match requests {
+            _ if numbers.is_empty() => None,
+            Some(requests) if numbers == selected => Some(requests),
+            Some(requests) => requests.select(bind, &numbers).ok().map(|()| requests),
+            None => Requests::open(bind, &numbers).ok(),
+        };
+        selected = numbers;
+        for port in ports.values_mut() {
+            port.is_observed &= requests.is_some();
+        }
+        lock(&closed.0).replace_ports(ports);
+        pause_end = Instant::now() + PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
+    }
+}
+
+/// Returns whether a data plane has the port by now, or still answers there with 503. It counts the call itself then.
+fn is_served(planes: &Planes, port: u16) -> bool {
+    let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
+    let builtin = planes.reports.builtin().unwrap_or_default();
+    let status = builtin.ports.get(&port);
+    has_route || status.is_some_and(|status| status.listen == ListenState::Listening)
+}
+
+/// Returns the ServicePorts that have records, but no route.
+fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
+    let mut owners = BTreeMap::<PortKey, &Service>::new();
+    for record in view.catalog.services().filter(|_| view.is_routing) {
+        for port in record.port_list() {
+            let (Some(protocol), number @ 1..) = (port.protocol(), port.service_port) else {
+                continue;
+            };
+            let has_route = view.routes.of_protocol(protocol).contains_key(&number);
+            if has_route || view.host.agent_ports.contains(&number) {
+                continue;
+            }
+            let owner = owners.entry((protocol, number)).or_insert(record);
+            if (!record.is_tombstone(), record.updated) > (!owner.is_tombstone(), owner.updated) {
+                *owner = record;
+            }
+        }
+    }
+    // At any other address, a program of this host may have taken the port.
+    let is_dedicated =
+        !bind.is_unspecified() && !bind.is_loopback() && view.routes.host != Some(bind);
+    let (mut ports, mut observed) = (BTreeMap::new(), 0);
+    for (key, owner) in owners {
+        let placement = view.routes.vacant.get(&key);
+        // A redirection changes the port before the socket receives the request.
+        let is_redirected = placement
+            .is_some_and(|placement| !placement.listen.is_direct() && !placement.is_steered);
+        let is_observed =
+            is_dedicated && key.0 == Protocol::Tcp && !is_redirected && observed < PORTS_MAX;
+        observed += usize::from(is_observed);
+        let unit = match (key.0, owner.mode()) {
+            (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => Unit::Requests,
+            _ => Unit::Connections,
+        };
+        let service = owner.name.clone();
+        ports.insert(
+            key,
+            ClosedPort {
+                service,
+                unit,
+                is_observed,
+                since_routes: view.routes.number,
+            },
+        );
+    }
+    ports
+}
+
+impl Counts {
+    fn replace_ports(&mut self, mut ports: BTreeMap<PortKey, ClosedPort>) {
+        for (key, port) in &mut ports {
+            if let Some(earlier) = self.ports.get(key) {
+                port.since_routes = earlier.since_routes;
+            }
+        }
+        self.ports = ports;
+    }
+
+    /// Counts a refused connection of a container or another machine at this address, or else of this host.
+    fn count(&mut self, port: u16, client: Option<IpAddr>, served_routes: u64, now: SystemTime) {
+        let port = self.ports.get(&(Protocol::Tcp, port));
+        let Some(port) = port.filter(|port| port.since_routes <= served_routes) else {
+            return;
+        };
+        let client = client.filter(|_| self.entries < REFUSALS_MAX);
+        let entries = self
+            .refusals
+            .entry((port.service.clone(), client))
+            .or_default();
+        let is_same_client = entries.last().is_some_and(|last| match last.source {
+            Source::Address { connected, .. } => now < connected + SAME_CLIENT_WITHIN,
+            _ => true,
+        });
+        if !is_same_client {
+            self.entries += 1;
+            entries.push(Calls {
+                service: port.service.clone(),
+                unit: port.unit,
+                ..Calls::default()
+            });
+        }
+        if let Some(calls) = entries.last_mut() {
+            calls.source = client.map_or(Source::Host, |ip| Source::Address { ip, connected: now });
+            calls.total += 1;
+            calls.errors += 1;
+        }
+    }
+}
+
+impl Counters for ClosedPorts {
+    /// Each service with a closed port has an entry, also without calls.
+    fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        let counts = &mut *lock(&self.0);
+        let mut readout = Readout::default();
+        counts.entries = 0;
+        readout
+            .calls
+            .extend(std::mem::take(&mut counts.refusals).into_values().flatten());
+        let ports = counts.ports.values();
+        let services =
+            BTreeSet::from_iter(ports.map(|port| (&port.service, port.unit, port.is_observed)));
+        readout.calls.extend(
+            services
+                .into_iter()
+                .map(|(service, unit, is_observed)| Calls {
+                    service: service.clone(),
+                    unit,
+                    unseen: if is_observed {
+                        Unseen::NONE
+                    } else {
+                        Unseen::REFUSALS
+                    },
+                    ..Calls::default()
+                }),
+        );
+        Box::pin(async { Ok(readout) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_counts_once_all_data_planes_have_closed_the_port() {
+        let mut counts = Counts::default();
+        for since_routes in [7, 9] {
+            let port = ClosedPort {
+                service: "db".to_owned(),
+                unit: Unit::Connections,
+                is_observed: true,
+                since_routes,
+            };
+            counts.replace_ports([((Protocol::Tcp, 5432), port)].into());
+        }
+        for (port, served_routes) in [(5432, 6), (5432, 7), (5432, 8), (80, 9)] {
+            counts.count(port, None, served_routes, SystemTime::UNIX_EPOCH);
+        }
+        let calls = counts.refusals.values().flatten();
+        let figures = calls.map(|calls| (&*calls.service, calls.source, calls.total, calls.errors));
+        assert_eq!(Vec::from_iter(figures), [("db", Source::Host, 2, 2)]);
+    }
+}
