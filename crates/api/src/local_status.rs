@@ -31,6 +31,8 @@ pub struct LocalStatus {
     pub cluster_rx: watch::Receiver<ClusterStatus>,
     /// The data planes.
     pub planes: Reports,
+    /// Calls of this host's clients.
+    pub calls: traffic::HostTraffic,
     /// The DNS server, if it runs.
     pub dns: Option<Arc<dns::Board>>,
 }
@@ -51,6 +53,7 @@ impl LocalStatus {
             listeners_rx: watch::channel(BTreeMap::new()).1,
             cluster_rx: watch::channel(ClusterStatus::default()).1,
             planes: Reports::default(),
+            calls: traffic::HostTraffic::default(),
             dns: None,
         }
     }

@@ -1,5 +1,6 @@
 //! Metrics in Prometheus text format. Read at each scrape; this module keeps no counters.
 
+mod calls;
 mod dns;
 mod envoy;
 mod gossip;
@@ -141,6 +142,7 @@ impl Metrics {
         self.steps(&mut text);
         self.gossip(&mut text);
         plane::render(&self.status.proxy(), &mut text);
+        self.calls(&mut text);
         self.haproxy(&mut text);
         self.kernel(&mut text);
         self.envoy(&mut text);

@@ -96,6 +96,7 @@ impl Agent {
             listeners_rx: self.statuses.listeners_tx.subscribe(),
             cluster_rx: self.statuses.cluster_tx.subscribe(),
             planes: inputs.reports.clone(),
+            calls: inputs.traffic.own.clone(),
             dns: inputs.dns.clone(),
         };
         let metrics = self.start_metrics(&inputs, &status);

@@ -134,7 +134,13 @@ fn table(text: &str) -> String {
 
 #[tokio::test]
 async fn every_metric_is_documented_with_its_type() {
-    let (metrics, _events_rx) = metrics(status()).await;
+    let (mut metrics, _events_rx) = metrics(status()).await;
+    // The families of calls have a sample for each route.
+    let mut view = View::clone(&metrics.views_rx.borrow());
+    Arc::make_mut(&mut view.routes)
+        .by_port
+        .insert(80, Arc::default());
+    metrics.views_rx = watch::channel(Arc::new(view)).1;
     // Send one malformed datagram, so that the family has a sample.
     let address = metrics.gossip.local_addr();
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();

@@ -1,0 +1,19 @@
+//! Metrics of the calls of this host's clients, in all data planes.
+
+use super::{Metrics, MetricsText, label};
+
+impl Metrics {
+    pub(super) fn calls(&self, text: &mut MetricsText) {
+        let routes = self.views_rx.borrow().routes.clone();
+        let totals = self.status.calls.totals(&routes).into_iter();
+        let totals = Vec::from_iter(
+            totals.map(|(name, total)| (format!("service=\"{}\"", label(&name)), total)),
+        );
+        text.help("Calls of this host's clients, as `sidecar top` counts them.")
+            .counter("sidecar_service_calls_total")
+            .each(&totals, |total| total.calls);
+        text.help("Those of them that failed, as far as the data plane sees it.")
+            .counter("sidecar_service_call_errors_total")
+            .each(&totals, |total| total.errors);
+    }
+}
