@@ -34,6 +34,7 @@ mod docker_tls;
 mod documentation;
 mod drain;
 mod envoy;
+mod failed_calls;
 mod faults;
 mod file_descriptors;
 mod first_run;

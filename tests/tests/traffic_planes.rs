@@ -209,8 +209,10 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
         .env("DOCKER_URL", &engine.url());
     let agent = start(lab, agent, &services);
     let mut expected = BTreeMap::new();
-    let mut expect_caller = |kind: &str, name: &str, total: u64| {
-        expected.insert(json!([kind, name]).to_string(), Some(total));
+    let mut expect_callers = |callers: &[(&str, &str, u64)]| {
+        for (kind, name, total) in callers {
+            expected.insert(json!([kind, name]).to_string(), Some(*total));
+        }
         wait("the callers have their names", || {
             let db = traffic(&agent, "db")?;
             let callers = db["callers"].as_array().into_iter().flatten();
@@ -235,18 +237,27 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     run("cron", "host");
     let address = run("job", "bridge");
     call_from("job", 1);
-    expect_caller("service", "job", 1);
+    expect_callers(&[("service", "job", 1)]);
     call_from("job", 1);
     // The successor makes no call yet: those of its address stay with the container that has ended.
     engine.docker(&["rm", "-f", "job"]);
     assert_eq!(run("worker", "bridge"), address);
-    expect_caller("service", "job", 2);
+    expect_callers(&[("service", "job", 2)]);
     call_from("worker", 3);
-    expect_caller("service", "worker", 3);
+    expect_callers(&[("service", "worker", 3)]);
     call_from("cron", 4);
-    expect_caller("service", "cron", 4);
+    expect_callers(&[("service", "cron", 4)]);
     call(host, DB, "/", 200, 5);
-    expect_caller("host", &host.name, 5);
+    expect_callers(&[("host", &host.name, 5)]);
+    // No reading lies between these jobs, which get one address in turn.
+    for name in ["dump", "upload", "dump", "upload"] {
+        let job = format!(
+            "run --rm -l ServiceName={name} -l SidecarDiscover=false {IMAGE} /bin/busybox wget -qO- http://{}/",
+            proxied(DB)
+        );
+        engine.docker(&Vec::from_iter(job.split(' ')));
+    }
+    expect_callers(&[("service", "dump", 2), ("service", "upload", 2)]);
     wait("the kernel counts its connections", || {
         equals(
             metric(&agent, "sidecar_kernel_connections_total")?,
@@ -270,5 +281,5 @@ fn kernel_names_callers_in_bridge_and_host_networks() {
     let agent = AgentBuilder::new(&lab, 0)
         .env("SIDECAR_PROXY", "kernel")
         .env("SIDECAR_CGROUP", &group.display().to_string());
-    containers_are_named(&lab, agent, 9.0);
+    containers_are_named(&lab, agent, 13.0);
 }
