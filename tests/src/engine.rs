@@ -55,6 +55,8 @@ pub struct Engine {
     socket: PathBuf,
     /// File that prevents a restart.
     down: PathBuf,
+    /// The program `docker`.
+    client: PathBuf,
     process: Process,
 }
 
@@ -72,11 +74,33 @@ impl Engine {
     /// # Panics
     /// As [`Engine::start`].
     pub fn start_with(lab: &Lab, host: &Host, page: &str, options: &[&str]) -> Self {
-        let engine = Self::launch(lab, host, options);
-        engine.wait();
+        Self::launch(lab, host, options).with_page(lab, page)
+    }
+
+    /// Starts the engine of `tests/newest-docker`, which is Docker 28 or later.
+    ///
+    /// # Panics
+    /// As [`Engine::start`], and when that engine cannot be fetched.
+    pub fn start_newest(lab: &Lab, host: &Host, page: &str) -> Self {
+        let programs = std::env::temp_dir().join("sidecar-tests/docker");
+        let script = crate::project().join("tests/newest-docker");
+        tools::run(&[
+            "env",
+            &script.display().to_string(),
+            &programs.display().to_string(),
+        ]);
+        let path = format!("PATH={}:{}", programs.display(), tools::search_path());
+        let mut engine = Self::launch_program(lab, host, &["env", &path, "dockerd"], &[]);
+        engine.client = programs.join("docker");
+        engine.with_page(lab, page)
+    }
+
+    /// Waits for the engine, and imports [`IMAGE`].
+    fn with_page(self, lab: &Lab, page: &str) -> Self {
+        self.wait();
         let command = r#"CMD ["/bin/busybox", "httpd", "-f", "-p", "80", "-h", "/www"]"#;
-        engine.import(&Image::of_page(lab, page), IMAGE, &["EXPOSE 80", command]);
-        engine
+        self.import(&Image::of_page(lab, page), IMAGE, &["EXPOSE 80", command]);
+        self
     }
 
     /// Starts an engine without any image, and does not wait for it.
@@ -84,6 +108,10 @@ impl Engine {
     /// # Panics
     /// When a program is missing.
     pub fn launch(lab: &Lab, host: &Host, options: &[&str]) -> Self {
+        Self::launch_program(lab, host, &["dockerd"], options)
+    }
+
+    fn launch_program(lab: &Lab, host: &Host, dockerd: &[&str], options: &[&str]) -> Self {
         for program in ["docker", "dockerd", "iptables", "busybox", "tar"] {
             tools::require(program);
         }
@@ -117,7 +145,7 @@ impl Engine {
             "--cgroup-parent",
             &group,
         ];
-        let command = [&supervisor[..], &["dockerd"], &files, &settings, options].concat();
+        let command = [&supervisor[..], dockerd, &files, &settings, options].concat();
         let process = Process::start(
             host,
             lab.dir(),
@@ -135,6 +163,7 @@ impl Engine {
         Self {
             socket,
             down,
+            client: tools::require("docker"),
             process,
         }
     }
@@ -197,6 +226,11 @@ impl Engine {
     pub fn agent<'lab>(&self, lab: &'lab Lab, host: usize) -> AgentBuilder<'lab> {
         let agent = AgentBuilder::new(lab, host).env("SIDECAR_DISCOVERY", "docker");
         agent.env("DOCKER_URL", &self.url())
+    }
+
+    /// Path of the program `docker` that suits the engine.
+    pub fn client(&self) -> &Path {
+        &self.client
     }
 
     /// Path of the engine's socket.
@@ -419,7 +453,7 @@ impl Engine {
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(tools::require("docker"));
+        let mut command = Command::new(&self.client);
         command.env("DOCKER_HOST", self.url()).args(arguments);
         command
     }
