@@ -331,18 +331,16 @@ fn doctor_prints_firewall_rule_for_containers() {
         .start();
     let interfaces = || host.output(&["ip", "-oneline", "link"]).lines().count();
     let interfaces_before = interfaces();
-    let open = "✓ firewall containers on this host reach services at 192.168.168.168";
+    let open = "✓ firewall the firewall lets containers reach services at 192.168.168.168";
     run_until(host, "doctor", 0, &[open]);
     let close = "iptables -A INPUT -i lo -j ACCEPT
                  iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
                  iptables -P INPUT DROP";
     host.output(&["sh", "-ec", close]);
-    let rule = "iptables -I INPUT -s 172.17.0.0/16 -d 192.168.168.168 -j ACCEPT";
-    let closed = format!(
-        "! firewall containers in 172.17.0.0/16 cannot connect to services at 192.168.168.168: the firewall of this \
-         host drops their packets → sudo {rule}"
-    );
-    run_until(host, "doctor", 0, &[&closed]);
+    let rule = "iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
+    let closed = "! firewall containers in 172.17.0.0/16 cannot connect to services at 192.168.168.168: the firewall of this \
+         host drops their packets → sudo ";
+    run_until(host, "doctor", 0, &[closed, rule]);
     let hint = "its firewall may drop their packets → sidecar doctor";
     run(host, "explain web").prints(0, &[hint]);
     host.output(&["sh", "-c", rule]);

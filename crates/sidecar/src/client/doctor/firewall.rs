@@ -5,6 +5,7 @@
 //! of a container, see `bridge_client`, to service ports that this host itself reaches.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
@@ -19,7 +20,7 @@ use net::{
     netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
     resolver::Resolver,
 };
-use problem::{Finding, Problem};
+use problem::{Finding, Problem, shell_word};
 
 /// Timeout for the engine.
 const ENGINE_WITHIN: Duration = Duration::from_secs(3);
@@ -32,6 +33,12 @@ const PORTS_MAX: usize = 16;
 
 /// Kind of the interfaces that lead to containers.
 const BRIDGE: &str = "bridge";
+/// Docker's default bridge, and the beginning of the names of its other bridges. Rules name interfaces, because each new
+/// network gets another subnet.
+const DEFAULT_BRIDGE: &str = "docker0";
+const BRIDGE_PREFIX: &str = "br-";
+/// Beginning of the names of Podman's bridges.
+const PODMAN_PREFIX: &str = "podman";
 /// `NFT_MSG_GETCHAIN` of the subsystem nf_tables.
 const GET_CHAINS: u16 = 10 << 8 | 4;
 /// `struct nfgenmsg`: family, version, resource.
@@ -70,20 +77,24 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
         return None;
     }
     let networks = bridge_networks(&config.docker, &Resolver::default(), ENGINE_WITHIN).await;
-    let clients = clients(&networks.ok()?, &interfaces());
+    let all = interfaces();
+    let clients = clients(&networks.ok()?, &all);
     let tests = clients.into_iter().map(|(subnet, client)| {
-        let open = open.clone();
+        let (open, bridge) = (open.clone(), client.bridge);
         let test = tokio::task::spawn_blocking(move || client.test(open, CONNECT_WITHIN));
-        (subnet, test)
+        (subnet, bridge, test)
     });
     let tests: Vec<_> = tests.collect();
     let (mut is_tested, mut dropped) = (false, Vec::new());
-    for (subnet, test) in tests {
+    let mut bridges = Vec::new();
+    for (subnet, bridge, test) in tests {
         match test.await {
             Ok(Ok(reached)) => {
                 is_tested = true;
                 if reached != open {
                     dropped.push(subnet);
+                    let bridge = all.iter().find(|interface| interface.index == bridge);
+                    bridges.extend(bridge.map(|bridge| bridge.name.as_str()));
                 }
             }
             Ok(Err(error)) => tracing::debug!(subnet, %error, "cannot test a network"),
@@ -91,14 +102,19 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
         }
     }
     if dropped.is_empty() {
-        let what = format!("containers on this host reach services at {bind_ip}");
+        let what = format!("the firewall lets containers reach services at {bind_ip}");
         return is_tested.then(|| Finding::ok("firewall", what));
     }
     let what = format!(
         "containers in {} cannot connect to services at {bind_ip}",
         dropped.join(", ")
     );
-    let rule = rule(&input_chains(), is_ufw_enabled(), &dropped, bind_ip);
+    let rule = rule(
+        &input_chains(),
+        is_ufw_enabled(),
+        &patterns(&bridges),
+        bind_ip,
+    );
     let problem = Problem::warning("firewall", what).run(rule);
     Some(
         problem
@@ -196,38 +212,57 @@ fn is_ufw_enabled() -> bool {
     settings.lines().any(|line| line.trim() == "ENABLED=yes")
 }
 
-/// Returns the commands that accept packets from these subnets to the address. A packet has to pass all chains.
-fn rule(chains: &[InputChain], is_ufw: bool, subnets: &[String], to: Ipv4Addr) -> String {
+/// Returns the names of these bridges and of those that their engine will create. A final `*` stands for any text.
+fn patterns(bridges: &[&str]) -> Vec<String> {
+    let mut patterns = BTreeSet::new();
+    for bridge in bridges {
+        if bridge.starts_with(PODMAN_PREFIX) {
+            patterns.insert(format!("{PODMAN_PREFIX}*"));
+            continue;
+        }
+        patterns.extend([DEFAULT_BRIDGE.to_owned(), format!("{BRIDGE_PREFIX}*")]);
+        if !bridge.starts_with(BRIDGE_PREFIX) {
+            patterns.insert((*bridge).to_owned());
+        }
+    }
+    patterns.into_iter().collect()
+}
+
+/// Returns the commands that accept packets from the interfaces of these [`patterns`] to the address. A packet has to pass
+/// all chains.
+fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) -> String {
     let mut commands = Vec::new();
     // Without any chain, iptables does not use nf_tables.
     let has_iptables = chains.is_empty() || chains.iter().any(InputChain::is_of_iptables);
-    if is_ufw {
-        let allow = |subnet| format!("sudo ufw allow from {subnet} to {to}");
-        commands.extend(subnets.iter().map(allow));
-    } else if has_iptables {
-        let from = subnets.join(",");
-        commands.push(format!(
-            "sudo iptables -I INPUT -s {from} -d {to} -j ACCEPT"
-        ));
+    for pattern in patterns {
+        let name = shell_word(&pattern.replace('*', "+"));
+        if is_ufw {
+            commands.push(format!("sudo ufw allow in on {name} to {to}"));
+        } else if has_iptables {
+            commands.push(format!(
+                "sudo iptables -I INPUT -i {name} -d {to} -j ACCEPT"
+            ));
+        }
     }
-    let from = subnets.join(", ");
     for chain in chains.iter().filter(|chain| !chain.is_of_iptables()) {
         let InputChain {
             family,
             table,
             name,
         } = chain;
-        commands.push(format!(
-            "sudo nft 'insert rule {family} {table} {name} ip saddr {{ {from} }} ip daddr {to} accept'"
-        ));
+        // In older versions of nft, a set cannot hold a pattern.
+        for pattern in patterns {
+            let rule = format!(
+                "insert rule {family} {table} {name} iifname {pattern:?} ip daddr {to} accept"
+            );
+            commands.push(format!("sudo nft {}", shell_word(&rule)));
+        }
     }
     commands.join(" && ")
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use net::netlink::attributes::AttributeWriter;
 
     use super::*;
@@ -244,13 +279,12 @@ mod tests {
     fn rule_matches_the_active_firewalls() {
         let iptables = || chain("ip", "filter", "INPUT");
         let native = || chain("inet", "filter", "input");
-        let subnets = ["172.17.0.0/16", "172.18.0.0/16"].map(str::to_owned);
-        let by_iptables =
-            "sudo iptables -I INPUT -s 172.17.0.0/16,172.18.0.0/16 -d 192.168.168.168 -j ACCEPT";
-        let by_ufw = "sudo ufw allow from 172.17.0.0/16 to 192.168.168.168 && sudo ufw allow from \
-                      172.18.0.0/16 to 192.168.168.168";
-        let by_nft = "sudo nft 'insert rule inet filter input ip saddr { 172.17.0.0/16, 172.18.0.0/16 } \
-                      ip daddr 192.168.168.168 accept'";
+        let patterns = patterns(&["docker0"]);
+        let by_iptables = "sudo iptables -I INPUT -i br-+ -d 192.168.168.168 -j ACCEPT && \
+                           sudo iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
+        let by_ufw = "sudo ufw allow in on br-+ to 192.168.168.168 && sudo ufw allow in on docker0 to 192.168.168.168";
+        let by_nft = "sudo nft 'insert rule inet filter input iifname \"br-*\" ip daddr 192.168.168.168 accept' && \
+                      sudo nft 'insert rule inet filter input iifname \"docker0\" ip daddr 192.168.168.168 accept'";
         let both = format!("{by_iptables} && {by_nft}");
         for (chains, is_ufw, expected) in [
             (vec![], false, by_iptables),
@@ -260,8 +294,14 @@ mod tests {
             (vec![iptables(), native()], false, &both),
         ] {
             let to = Ipv4Addr::new(192, 168, 168, 168);
-            assert_eq!(rule(&chains, is_ufw, &subnets, to), expected, "{chains:?}");
+            assert_eq!(rule(&chains, is_ufw, &patterns, to), expected, "{chains:?}");
         }
+    }
+
+    #[test]
+    fn patterns_cover_later_networks_and_bridges_with_other_names() {
+        assert_eq!(patterns(&["br-0a1b", "apps"]), ["apps", "br-*", "docker0"]);
+        assert_eq!(patterns(&["podman0", "podman1"]), ["podman*"]);
     }
 
     #[test]
