@@ -23,6 +23,7 @@ pub use supervise::{present, run};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    net::IpAddr,
 };
 
 use catalog::{LocalHost, Service, Timestamp};
@@ -69,6 +70,8 @@ pub struct Instance {
     pub bindings: Vec<Binding>,
     /// TCP ports inside a container, published or only exposed; empty for other instances.
     pub container_ports: BTreeSet<u16>,
+    /// The network of a container that does not share that of the agent.
+    pub own_network: Option<OwnNetwork>,
     /// Whether it is a container without a service name and without any of our labels. Its owner has not asked for
     /// discovery, so nothing about it is a problem.
     pub is_unlabelled: bool,
@@ -92,6 +95,7 @@ impl Instance {
             listener: None,
             bindings: Vec::new(),
             container_ports: BTreeSet::new(),
+            own_network: None,
             is_unlabelled: false,
             is_leaving: false,
             crash: None,
@@ -99,6 +103,17 @@ impl Instance {
             guidance: Guidance::default(),
         }
     }
+}
+
+/// The network of a container, in which `localhost` is not the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnNetwork {
+    /// Names by which other containers find it, in lower case.
+    pub names: Vec<String>,
+    /// Its addresses; empty if the engine lists none.
+    pub addresses: Vec<IpAddr>,
+    /// Ports of the host that lead to it, sorted.
+    pub published: Vec<u16>,
 }
 
 /// The end of a container that was not stopped on purpose.
@@ -254,7 +269,7 @@ pub struct Settings {
     /// Name of this host in records.
     pub hostname: String,
     /// Address of this host in records. When it changes, sources send a new complete listing.
-    pub advertise_rx: watch::Receiver<std::net::IpAddr>,
+    pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host has a gossip key, so that tunnels lead to its private ports.
     pub has_gossip_key: bool,
     /// Receives the status of the sources.

@@ -62,6 +62,8 @@ pub struct Guidance {
     pub remedy: String,
     /// The same as a command; empty if there is none.
     pub command: String,
+    /// Whether it is a container that was started less than a minute ago.
+    pub is_new: bool,
     /// Whether its source reports a restart loop, which explains any failure of its check.
     pub is_restarting: bool,
     /// Whether its source reports ports that this host cannot reach, which explains a check that cannot run.

@@ -7,6 +7,7 @@
 
 mod kinds;
 mod port;
+mod target;
 
 use std::{
     fmt,
@@ -14,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+pub(super) use self::port::inner_port;
+use self::target::Misdirection;
 use super::{
     arguments::{self, Evaluated},
     policy::{self, CheckPolicy},
@@ -46,6 +49,8 @@ pub(super) struct CheckPlan {
     pub(super) default: Option<Remark>,
     /// The notice that explains a failure of the check.
     pub(super) cause: Option<Remark>,
+    /// The notice that explains a failure without an answer.
+    pub(super) doubt: Option<Remark>,
     /// The trial of a default check that sends a request.
     pub(super) trial: Option<Trial>,
 }
@@ -74,6 +79,12 @@ impl CheckPlan {
         Remark::new(format!(
             "no health check given, using the default: {kind} {check}"
         ))
+    }
+
+    /// The known reason for a failure of the check, in which a program `has_answered` or not.
+    pub(super) fn cause(&self, has_answered: bool) -> Option<&Remark> {
+        let doubt = self.doubt.as_ref().filter(|_| !has_answered);
+        self.cause.as_ref().or(doubt)
     }
 
     /// The crash of the container, if that is the check's result.
@@ -240,6 +251,14 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
+    /// Whether it passes only if the agent can connect to the instance.
+    pub(super) fn connects(&self) -> bool {
+        matches!(
+            self,
+            Self::HttpGet { .. } | Self::Tcp { .. } | Self::Grpc { .. }
+        )
+    }
+
     /// Whether another run would always have the same result.
     pub(super) fn is_constant(&self) -> bool {
         matches!(
@@ -266,6 +285,8 @@ pub(super) fn unreached(reason: &str) -> Remark {
 pub(super) struct CheckDefaults {
     /// See [`HealthConfig::advertise`](super::HealthConfig::advertise).
     pub(super) advertise_ip: IpAddr,
+    /// See [`HealthConfig::bind_ip`](super::HealthConfig::bind_ip).
+    pub(super) bind_ip: IpAddr,
     /// See [`HealthConfig::default_endpoint`](super::HealthConfig::default_endpoint).
     pub(super) default_endpoint: String,
     /// Default pace, for instances without settings of their own.
@@ -275,6 +296,7 @@ pub(super) struct CheckDefaults {
 impl CheckDefaults {
     pub(super) fn new(
         advertise_ip: IpAddr,
+        bind_ip: IpAddr,
         default_endpoint: &str,
         interval: Duration,
         timeout: Duration,
@@ -290,18 +312,20 @@ impl CheckDefaults {
         };
         Self {
             advertise_ip,
+            bind_ip,
             default_endpoint,
             policy,
         }
     }
 }
 
-/// The remarks about the check of an instance, on a host with this address. Only their corrections are reliable: the
+/// The remarks about the check of an instance, on a host with these addresses. Only their corrections are reliable: the
 /// texts name other defaults than those of the agent.
-pub fn remarks(instance: &Instance, advertise_ip: IpAddr) -> Vec<Remark> {
-    let defaults = CheckDefaults::new(advertise_ip, "", Duration::ZERO, Duration::ZERO);
+pub fn remarks(instance: &Instance, advertise_ip: IpAddr, bind_ip: IpAddr) -> Vec<Remark> {
+    let defaults = CheckDefaults::new(advertise_ip, bind_ip, "", Duration::ZERO, Duration::ZERO);
     let plan = plan(instance, &defaults);
-    plan.default.into_iter().chain(plan.notices).collect()
+    let remarks = plan.default.into_iter().chain(plan.notices);
+    remarks.chain(plan.doubt).collect()
 }
 
 /// Makes the check plan of an instance.
@@ -313,6 +337,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         notices: Vec::new(),
         default: None,
         cause: None,
+        doubt: None,
         trial: None,
     };
     if let Some(crash) = &instance.crash {
@@ -474,6 +499,17 @@ impl CheckPlan {
         {
             self.notices
                 .push(unreached("the engine reports no address for it"));
+        }
+        if self.check.is_constant() {
+            return;
+        }
+        match target::examine(self.kind, instance, defaults) {
+            Some(Misdirection::Certain(remark)) => {
+                self.cause.get_or_insert_with(|| remark.clone());
+                self.notices.push(remark);
+            }
+            Some(Misdirection::Possible(remark)) => self.doubt = Some(remark),
+            None => {}
         }
     }
 

@@ -21,6 +21,7 @@ use super::{
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, RULE},
     inventory::{Inventory, InventoryChange},
+    listening::{self, Examined, Fault},
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
     trial::Verdict,
@@ -34,6 +35,8 @@ use problem::{Problem, Reporter};
 const OUTCOMES_MAX: usize = 256;
 /// Maximum length of an instance's output that is shown, in bytes.
 const SHOWN_BYTES_MAX: usize = 1024;
+/// Time in which a new container may fail its checks without a line in the log.
+const START_PERIOD: Duration = Duration::from_secs(30);
 
 /// Outcome of one run of a check.
 struct CheckOutcome {
@@ -56,6 +59,14 @@ struct MonitoredInstance {
     state: CheckState,
     guidance: Guidance,
     reporter: Reporter,
+    /// End of the [`START_PERIOD`] of a container that has not been alive yet.
+    starting_until: Option<Instant>,
+    /// Has its failure until then.
+    start_reporter: Reporter,
+    /// Reason why its container refuses connections.
+    fault: Option<Fault>,
+    /// The task that finds this reason, until a check has connected.
+    examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckEvidence>,
     findings: Findings,
@@ -91,6 +102,8 @@ struct HealthChecker<P> {
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
     outcomes_tx: mpsc::Sender<CheckOutcome>,
+    examined_tx: mpsc::Sender<Examined>,
+    examined_rx: mpsc::Receiver<Examined>,
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
 
@@ -124,6 +137,7 @@ impl<P: Probe> HealthChecker<P> {
         updates_tx: mpsc::Sender<LocalUpdate>,
     ) -> Self {
         let defaults = check_defaults(&config);
+        let (examined_tx, examined_rx) = mpsc::channel(OUTCOMES_MAX);
         Self {
             config,
             defaults,
@@ -136,6 +150,8 @@ impl<P: Probe> HealthChecker<P> {
             shortage: RepeatedFailure::default(),
             shortage_reporter: Reporter::default(),
             outcomes_tx,
+            examined_tx,
+            examined_rx,
             updates_tx,
         }
     }
@@ -162,6 +178,10 @@ impl<P: Probe> HealthChecker<P> {
                     }
                 },
                 Some(outcome) = outcomes_rx.recv() => Vec::from_iter(self.handle_outcome(outcome)),
+                Some(examined) = self.examined_rx.recv() => {
+                    self.handle_examined(examined);
+                    Vec::new()
+                }
                 Ok(()) = advertise_rx.changed() => {
                     self.defaults = check_defaults(&self.config);
                     let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
@@ -226,6 +246,7 @@ impl<P: Probe> HealthChecker<P> {
     /// that replaces its `predecessor`.
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
         let mut plan = check::plan(&instance, &self.defaults);
+        let container = listening::Container::of(&instance);
         let (service, is_leaving) = (instance.service, instance.is_leaving);
         let previous = self.monitored.remove(&service.id);
         // A port that has shown to need the fallback gets no second request.
@@ -270,15 +291,32 @@ impl<P: Probe> HealthChecker<P> {
             .filter(|previous| previous.plan.check == plan.check)
             .map_or_else(Findings::default, |previous| previous.findings.clone());
         self.generation += 1;
-        let (last, reporter) = previous
-            .map(|previous| (previous.last, previous.reporter))
+        let starting_until = match &previous {
+            Some(previous) => previous.starting_until,
+            None => instance
+                .guidance
+                .is_new
+                .then(|| Instant::now() + START_PERIOD),
+        };
+        let (last, reporter, fault) = previous
+            .map(|previous| (previous.last, previous.reporter, previous.fault))
             .unwrap_or_default();
+        let examination = container
+            .filter(|_| plan.crash().is_none())
+            .map(|container| {
+                let watch = container.watch(self.generation, self.examined_tx.clone());
+                AbortOnDropHandle::new(tokio::spawn(watch))
+            });
         let mut monitored = MonitoredInstance {
             task: self.start(&service.id, &plan),
             plan,
             state,
             guidance: instance.guidance,
             reporter,
+            starting_until,
+            start_reporter: Reporter::default(),
+            fault: fault.filter(|_| examination.is_some()),
+            examination,
             generation: self.generation,
             findings,
             last,
@@ -389,11 +427,19 @@ impl<P: Probe> HealthChecker<P> {
         let healthy = outcome.result.is_ok();
         let is_news = monitored.state.record(healthy, &monitored.plan.policy, now);
         let can_serve = monitored.state.damped_until().is_some();
-        let evidence = evidence(&outcome, monitored.plan.cause.as_ref(), now);
+        let evidence = evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
         let has_changed = is_news || can_serve != was_damped;
+        let is_alive = monitored.state.status == Status::Alive;
+        let start_end = monitored
+            .starting_until
+            .take_if(|until| is_alive || *until <= now);
+        if healthy && monitored.plan.check.connects() {
+            (monitored.examination, monitored.fault) = (None, None);
+        }
         if has_changed
+            || start_end.is_some()
             || has_findings
             || before.is_none_or(|before| before.summary != evidence.summary)
         {
@@ -418,6 +464,17 @@ impl<P: Probe> HealthChecker<P> {
             None => drop(self.damped_until.remove(&outcome.id)),
         }
         has_changed.then(|| monitored.update())
+    }
+
+    fn handle_examined(&mut self, examined: Examined) {
+        if let Some(monitored) = self.monitored.get_mut(&examined.id)
+            && monitored.generation == examined.generation
+            && monitored.examination.is_some()
+            && monitored.fault != examined.fault
+        {
+            monitored.fault = examined.fault;
+            monitored.report();
+        }
     }
 
     /// Ends the delay of damped instances that work.
@@ -454,6 +511,10 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         state: CheckState::new(),
         guidance: Guidance::default(),
         reporter: Reporter::default(),
+        starting_until: None,
+        start_reporter: Reporter::default(),
+        fault: None,
+        examination: None,
         generation: 0,
         last: None,
         findings: Findings::default(),
@@ -464,7 +525,13 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
 
 fn check_defaults(config: &HealthConfig) -> CheckDefaults {
     let (ip, endpoint) = (*config.advertise_rx.borrow(), &config.default_endpoint);
-    CheckDefaults::new(ip, endpoint, config.interval, config.timeout)
+    CheckDefaults::new(
+        ip,
+        config.bind_ip,
+        endpoint,
+        config.interval,
+        config.timeout,
+    )
 }
 
 impl MonitoredInstance {
@@ -549,9 +616,10 @@ impl MonitoredInstance {
     }
 }
 
-/// Evidence of one result. `cause` is a known reason for the check to fail.
-fn evidence(outcome: &CheckOutcome, cause: Option<&Remark>, now: Instant) -> CheckEvidence {
-    let (summary, output) = match (&outcome.result, cause) {
+/// Evidence of one result, with the known reason for a failure.
+fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
+    let has_answered = outcome.result.as_ref().is_err_and(ProbeFailure::is_answer);
+    let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {
         (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
         (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),

@@ -3,8 +3,9 @@
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
 //! `net::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
-//! speak HTTP. `flap_damping` derives the status from the results, and `engine` sends changes to the
-//! catalog's writer. Draining, and the cluster's use of a status, are not decided here.
+//! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
+//! status from the results, and `engine` sends changes to the catalog's writer.
+//! Draining, and the cluster's use of a status, are not decided here.
 
 mod arguments;
 mod check;
@@ -12,6 +13,7 @@ mod engine;
 mod flap_damping;
 mod grpc;
 mod inventory;
+mod listening;
 mod policy;
 mod probe;
 mod schedule;
@@ -75,6 +77,8 @@ pub enum LocalUpdate {
 pub struct HealthConfig {
     /// Value of `{{ host }}`, and address for checks of ports that are bound to all addresses.
     pub advertise_rx: watch::Receiver<IpAddr>,
+    /// The bind address of services, which a check of their instances must not ask.
+    pub bind_ip: IpAddr,
     /// Path of the default check, for instances without a check of their own; Go Sidecar's is `/version`.
     /// Empty means `/`.
     pub default_endpoint: String,

@@ -1,8 +1,8 @@
 //! Program that uses a port, as far as this user may see. Linux only; elsewhere the result is `None`.
 
-use std::net::SocketAddr;
 #[cfg(target_os = "linux")]
-use std::{fs, net::IpAddr};
+use std::net::IpAddr;
+use std::{fs, net::SocketAddr};
 
 use catalog::Protocol;
 
@@ -42,8 +42,23 @@ pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
     Some(Owner { name, pid })
 }
 
-/// IDs of the processes of this host.
+/// The listening TCP sockets in the network of a process; `None` if this user does not see that process.
 #[cfg(target_os = "linux")]
+pub fn listeners(process: u32) -> Option<Vec<SocketAddr>> {
+    let ipv4 = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
+    // A kernel without IPv6 has no such table.
+    let ipv6 = fs::read_to_string(format!("/proc/{process}/net/tcp6")).unwrap_or_default();
+    let lines = ipv4.lines().chain(ipv6.lines());
+    let sockets = lines.filter_map(|line| bound_socket(line, Protocol::Tcp));
+    Some(sockets.map(|(address, _)| address).collect())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn listeners(_process: u32) -> Option<Vec<SocketAddr>> {
+    None
+}
+
+/// IDs of the processes of this host.
 pub fn processes() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())

@@ -77,6 +77,11 @@ impl Reporter {
         register().insert(self.key, problems);
     }
 
+    /// Replaces the problem of a reporter that never logs, for a state that usually ends by itself.
+    pub fn set_unlogged(&mut self, problem: Option<Problem>) {
+        register().insert(self.key, Vec::from_iter(problem));
+    }
+
     /// Returns the problems of this reporter.
     pub fn problems(&self) -> Vec<Problem> {
         register().get(&self.key).cloned().unwrap_or_default()

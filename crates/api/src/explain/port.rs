@@ -57,6 +57,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         }
         None => {
             steps.extend(real_port(port, world));
+            steps.extend(world.remarks(&[&port.to_string()]));
             let claim = match world.has_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",

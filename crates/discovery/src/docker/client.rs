@@ -352,6 +352,17 @@ impl DockerClient {
         Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
     }
 
+    /// The variables of the container with this full ID, as `NAME=value`. They may be secrets.
+    pub(super) async fn environment(&self, id: &str) -> Result<Vec<String>, EngineError> {
+        let path = format!("/containers/{}/json", percent_encoded(id));
+        let container: Value = self.json(&path, INSPECTED_BYTES_MAX).await?;
+        let variables = container["Config"]["Env"].as_array().into_iter().flatten();
+        Ok(variables
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect())
+    }
+
     /// All networks.
     pub(super) async fn networks(&self) -> Result<Vec<Network>, EngineError> {
         self.json("/networks", LISTING_BYTES_MAX).await

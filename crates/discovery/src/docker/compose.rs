@@ -9,6 +9,8 @@ use super::types::Container;
 /// Our label that replaces the name of the project.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
 const PROJECT: &str = "com.docker.compose.project";
+/// Name of the service in the Compose file.
+pub(super) const SERVICE: &str = "com.docker.compose.service";
 /// Only containers have this label. They also inherit the project from an image that Compose has built.
 pub(super) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
 /// Maximum number of projects that a problem names, and the maximum length of a name in characters.

@@ -24,6 +24,15 @@ const SCHEDULERS: [(&str, &str); 4] = [
     ("PODMAN_SYSTEMD_UNIT", "systemd unit"),
 ];
 
+/// Whether another program has created the container, and would undo its replacement.
+pub(super) fn is_of_scheduler(container: &Container) -> bool {
+    let mut labels = SCHEDULERS
+        .iter()
+        .map(|(label, _)| *label)
+        .chain([SWARM_SERVICE]);
+    labels.any(|label| container.label(label).is_some())
+}
+
 /// The changes of one container.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Correction {
@@ -53,7 +62,8 @@ impl Correction {
             let mut mapped = labels::map_container(&copy, context);
             if let Some(mut instance) = mapped.instance {
                 instance.engine_health = health.cloned();
-                let remarks = (context.rules.check_remarks)(&instance, context.advertise_ip);
+                let rules = context.rules;
+                let remarks = (rules.check_remarks)(&instance, context.advertise_ip, rules.bind_ip);
                 mapped.warnings.extend(remarks);
             }
             let is_open = |remark: &Remark| remark.edits.iter().any(|edit| !correction.has(edit));

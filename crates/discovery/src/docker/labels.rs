@@ -3,11 +3,12 @@
 //! The rules are those of Go Sidecar's labels, with these differences: a published port is announced only
 //! with an address of its own binding, duplicate ports are merged, a container can be announced by its own
 //! address, a labelled port needs no publication, and labels without effect or with dangerous values are reported with a remedy (`remedy`,
-//! `typos`).
+//! `typos`, `variables`).
 
 mod ports;
 mod remedy;
 mod typos;
+pub(super) mod variables;
 
 #[cfg(test)]
 mod tests;
@@ -17,15 +18,15 @@ use std::net::IpAddr;
 use catalog::{LocalityPolicy, Port, ProxyMode, Service, Status, Timestamp};
 use net::http_client::without_credentials;
 
-pub(super) use self::ports::{has_unpublished_label, private_ports};
+pub(super) use self::ports::{has_unpublished_label, private_ports, unpublishable_ports};
 use super::{
     compose,
     names::Naming,
     types::{Container, PublishedPort, SERVICE_PORT, short_id},
 };
 use crate::{
-    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, Remark, find_forbidden_char,
-    listener_url, parse_discover,
+    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark,
+    find_forbidden_char, listener_url, parse_discover,
 };
 
 pub(super) const CHECK_KIND: &str = "HealthCheck";
@@ -80,8 +81,10 @@ const VALUE_CHARS_MAX: usize = 200;
 pub struct LabelRules {
     /// Ports of the agent itself, which cannot be ServicePorts.
     pub agent_ports: Vec<u16>,
-    /// Returns the remarks about the check of an instance, on a host with this address.
-    pub check_remarks: fn(&Instance, IpAddr) -> Vec<Remark>,
+    /// The bind address of services.
+    pub bind_ip: IpAddr,
+    /// Returns the remarks about the check of an instance, on a host with this address and this bind address.
+    pub check_remarks: fn(&Instance, IpAddr, IpAddr) -> Vec<Remark>,
 }
 
 #[cfg(test)]
@@ -89,7 +92,8 @@ impl Default for LabelRules {
     fn default() -> Self {
         Self {
             agent_ports: vec![7777],
-            check_remarks: |_, _| Vec::new(),
+            bind_ip: [192, 168, 168, 168].into(),
+            check_remarks: |_, _, _| Vec::new(),
         }
     }
 }
@@ -227,6 +231,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         listener,
         bindings: ports.bindings,
         container_ports: tcp_ports.map(PublishedPort::private).collect(),
+        own_network: own_network(container, context.advertise_ip),
         is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
@@ -237,6 +242,29 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     warnings.splice(0..0, refused);
     warnings.truncate(WARNINGS_MAX);
     MappedContainer { instance, warnings }
+}
+
+/// Returns `None` for a container in the network of the host, or in that of an agent in a container.
+fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<OwnNetwork> {
+    let addresses: Vec<IpAddr> = container.addresses().collect();
+    let ports = container.ports().iter();
+    let mut published: Vec<u16> = ports.filter_map(PublishedPort::public).collect();
+    published.sort_unstable();
+    // Rootless Podman lists no addresses, but only a container with a network of its own publishes ports.
+    if (addresses.is_empty() && published.is_empty()) || addresses.contains(&advertise_ip) {
+        return None;
+    }
+    let names = [
+        Some(container.display_name()),
+        container.label(compose::SERVICE),
+        container.label(SWARM_SERVICE),
+    ];
+    let names = names.into_iter().flatten();
+    Some(OwnNetwork {
+        names: names.map(str::to_ascii_lowercase).collect(),
+        addresses,
+        published,
+    })
 }
 
 /// Reason why the record must not be announced.

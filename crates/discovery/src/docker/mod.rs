@@ -16,6 +16,7 @@
 
 mod bridges;
 mod client;
+mod clients;
 mod compose;
 mod control_groups;
 mod correction;
@@ -53,6 +54,8 @@ use net::resolver::Resolver;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     client::{EngineError, ping_engine},
+    clients::{ClientContainer, Gateway, client_containers},
+    control_groups::find_process,
     diagnose::{ContainerDiagnosis, diagnose_containers},
     endpoint::{Encryption, Endpoint, InvalidEndpoint},
     labels::LabelRules,

@@ -91,8 +91,8 @@ async fn service_keeps_its_image_name_when_the_tag_moves() {
     let requests = session.engine.requests.lock().await;
     let inspection = format!("GET /v1.41/containers/{A}/json ");
     let inspections = requests.iter().filter(|line| line.starts_with(&inspection));
-    // The other one reads the ports that the container publishes.
-    assert_eq!(inspections.count(), 2, "{requests:?}");
+    // The others read the ports that the container publishes, and its variables.
+    assert_eq!(inspections.count(), 3, "{requests:?}");
 }
 
 #[tokio::test]

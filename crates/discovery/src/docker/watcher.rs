@@ -24,6 +24,7 @@ use self::{
 };
 use super::{
     DockerConfig,
+    bridges::Network,
     client::{DockerClient, EngineError},
     looks::Rechecks,
     stop, summary,
@@ -80,8 +81,8 @@ pub(super) struct DockerWatcher {
     /// Containers to refresh later.
     rechecks: Rechecks,
     way_tests: WayTests,
-    /// Drivers of networks, by name, since the latest listing; empty if unknown.
-    drivers: BTreeMap<String, String>,
+    /// Networks that were inspected since the latest listing, by name.
+    networks: BTreeMap<String, Network>,
     /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
     latest_event: Option<i64>,
     /// End of the time in which events of this session may be older than its listing.
@@ -115,7 +116,7 @@ impl DockerWatcher {
             tracked: TrackedContainers::default(),
             rechecks: Rechecks::default(),
             way_tests: WayTests::default(),
-            drivers: BTreeMap::new(),
+            networks: BTreeMap::new(),
             latest_event: None,
             replay_until: None,
             listed_at: None,
@@ -421,7 +422,7 @@ impl DockerWatcher {
         self.note_callers(&containers, true).await;
         self.track_listing(&containers, &stopped, &unreadable);
         self.describe_until = self.latest_listing + DESCRIBE_WITHIN;
-        self.drivers.clear();
+        self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
             instances.extend(self.map_container(container, &containers).await);

@@ -68,8 +68,7 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
 /// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All ports of an unlabelled
 /// container count: the image of a database exposes the usual one even if the server listens at another.
 pub(super) fn is_known_not_http(instance: &Instance) -> bool {
-    let inside = default_port(instance)
-        .map(|port| binding_of(instance, port).map_or(port.port, |binding| binding.container_port));
+    let inside = default_port(instance).map(|port| inner_port(instance, port));
     let others = instance
         .container_ports
         .iter()
@@ -78,6 +77,11 @@ pub(super) fn is_known_not_http(instance: &Instance) -> bool {
         .iter()
         .chain(others)
         .any(|port| NOT_HTTP.contains(port))
+}
+
+/// The number of a port inside its container.
+pub(crate) fn inner_port(instance: &Instance, port: &Port) -> u16 {
+    binding_of(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
 fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {

@@ -17,7 +17,13 @@ const POLICY: CheckPolicy = CheckPolicy {
 
 fn defaults(endpoint: &str) -> CheckDefaults {
     let ip = [10, 20, 0, 11].into();
-    CheckDefaults::new(ip, endpoint, POLICY.interval, POLICY.timeout)
+    CheckDefaults::new(
+        ip,
+        [192, 168, 168, 168].into(),
+        endpoint,
+        POLICY.interval,
+        POLICY.timeout,
+    )
 }
 
 fn instance(kind: &str, args: &str) -> Instance {

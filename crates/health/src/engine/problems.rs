@@ -15,6 +15,7 @@ impl MonitoredInstance {
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
         let is_explained = self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port;
         if is_explained || self.is_unlabelled {
+            self.start_reporter.set_unlogged(None);
             return self.reporter.set(None);
         }
         // The last failure stands until the instance has passed often enough.
@@ -25,8 +26,26 @@ impl MonitoredInstance {
         {
             return;
         }
-        let problems = self.mistakes().into_iter().chain(self.failure());
-        self.reporter.set(problems);
+        let failure = self.failure().or_else(|| self.refusal());
+        let (starting, lasting) = match self.is_starting() {
+            true => (failure, None),
+            false => (None, failure),
+        };
+        self.start_reporter.set_unlogged(starting);
+        self.reporter
+            .set(self.mistakes().into_iter().chain(lasting));
+    }
+
+    /// Whether its failure is expected to end by itself. The engine has a start period for its own check.
+    fn is_starting(&self) -> bool {
+        self.starting_until.is_some() && !self.plan.check.is_constant()
+    }
+
+    /// The problem of a container that refuses its clients although its check, such as a HEALTHCHECK, does not fail.
+    fn refusal(&self) -> Option<Problem> {
+        let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
+        let problem = self.warning(" cannot be reached").because(&fault.cause);
+        Some(problem.fix(&fault.remedy))
     }
 
     /// The notices that are warnings.
@@ -54,7 +73,11 @@ impl MonitoredInstance {
             .last
             .as_ref()
             .filter(|_| self.state.status == Status::Unhealthy)?;
-        let (plan, problem) = (&self.plan, self.warning(" is unhealthy"));
+        let state = match self.is_starting() {
+            true => " has just started and does not pass its check yet",
+            false => " is unhealthy",
+        };
+        let (plan, problem) = (&self.plan, self.warning(state));
         if self.state.damped_until().is_some() {
             let cause = format!(
                 "the instance works again, but is held back because it keeps failing: {RULE}"
@@ -73,7 +96,22 @@ impl MonitoredInstance {
         };
         let cause = format!("{}: {}{output}", plan.kind.as_str(), last.summary);
         let problem = problem.because(&cause);
-        if let Some(default) = plan.default.as_ref().filter(|_| self.findings.has_answered) {
+        let has_answered = self.findings.has_answered;
+        let is_explained = plan.cause(has_answered).is_some();
+        // Docker's port proxy accepts connections for a container that refuses them, which looks like an answer.
+        if let Some(fault) = &self.fault
+            && (fault.is_certain || (!has_answered && plan.check.connects()))
+            && !is_explained
+        {
+            let problem = problem.because(format!("{cause}; {}", fault.cause));
+            return Some(match fault.is_certain {
+                true => problem.fix(&fault.remedy),
+                false => problem
+                    .fix(format!("{}; its log may have the address", fault.remedy))
+                    .run(&self.guidance.inspection),
+            });
+        }
+        if let Some(default) = plan.default.as_ref().filter(|_| has_answered) {
             let problem = problem.because(format!("{cause}; it has no health check of its own"));
             return Some(match default.edits.is_empty() {
                 true => problem.fix("set the label HealthCheck, or Check in the static file"),
@@ -84,10 +122,8 @@ impl MonitoredInstance {
         Some(match &plan.check {
             // Its notice is the problem.
             Check::Unusable { .. } => return None,
-            _ if plan.cause.is_some() => self.corrected(problem),
-            Check::HttpGet { .. }
-                if self.findings.has_answered || self.guidance.inspection.is_empty() =>
-            {
+            _ if is_explained => self.corrected(problem),
+            Check::HttpGet { .. } if has_answered || self.guidance.inspection.is_empty() => {
                 problem.run(format!("curl -i {}", shell_word(&plan.check.to_string())))
             }
             Check::Tcp { address, .. } if self.guidance.inspection.is_empty() => problem.run(

@@ -88,6 +88,7 @@ struct Engine {
 fn config() -> HealthConfig {
     HealthConfig {
         advertise_rx: watch::channel(Ipv4Addr::LOCALHOST.into()).1,
+        bind_ip: [192, 168, 168, 168].into(),
         default_endpoint: "/version".to_owned(),
         interval: INTERVAL,
         timeout: Duration::from_millis(2999),

@@ -52,6 +52,7 @@ impl Agent {
             docker_naming: self.config.docker_naming.clone(),
             docker_rules: discovery::docker::LabelRules {
                 agent_ports: self.agent_ports(),
+                bind_ip: self.config.bind_ip,
                 check_remarks: health::remarks,
             },
             docker_hold: self.config.docker_hold,
@@ -141,6 +142,7 @@ pub(crate) fn health_config(
 ) -> HealthConfig {
     HealthConfig {
         advertise_rx,
+        bind_ip: config.bind_ip,
         default_endpoint: config.default_check_endpoint.clone(),
         interval: CHECK_INTERVAL,
         timeout: CHECK_TIMEOUT,

@@ -91,6 +91,36 @@ pub(in crate::docker) fn has_unpublished_label(container: &Container) -> bool {
     ports.any(|port| is_unpublished(container, port))
 }
 
+/// The labelled ports that are published only for the other address family, and for which no `-p` option is sure to help.
+///
+/// Docker ignores the option for a family in which the container has no address, except for IPv6 with its userland proxy.
+/// Since Docker 27, it also ignores it where the network's gateway mode is `routed`. Listings show that as a port with an
+/// address and without a number on the host.
+pub(in crate::docker) fn unpublishable_ports(
+    container: &Container,
+    advertise_ip: IpAddr,
+) -> Vec<u16> {
+    let is_of_family = |ip: IpAddr| ip.is_ipv4() == advertise_ip.to_canonical().is_ipv4();
+    let is_routed = |port: &PublishedPort| {
+        port.public().is_none() && without_brackets(port.ip()).parse().is_ok_and(is_of_family)
+    };
+    let lacks_family =
+        container.addresses().next().is_some() && !container.addresses().any(is_of_family);
+    if follows_networks(container) || !(lacks_family || container.ports().iter().any(is_routed)) {
+        return Vec::new();
+    }
+    let published = container
+        .ports()
+        .iter()
+        .filter(|port| port.public().is_some());
+    let labelled = published.filter(|port| service_port(container, port.private()) != 0);
+    let (open, closed): (Vec<_>, Vec<_>) =
+        labelled.partition(|port| announced_ip(port, advertise_ip).is_some());
+    let mut ports = BTreeSet::from_iter(closed.into_iter().map(PublishedPort::private));
+    ports.retain(|number| open.iter().all(|port| port.private() != *number));
+    ports.into_iter().collect()
+}
+
 /// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
 pub(super) fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {

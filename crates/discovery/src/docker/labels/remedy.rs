@@ -1,8 +1,4 @@
 //! Mistakes in `ServicePort_` labels, and their corrections. Pure.
-//!
-//! Docker ignores a `-p` option for a family in which the container has no address, except for IPv6 with its userland
-//! proxy. Since Docker 27, it also ignores the option where the network's gateway mode is `routed` or `isolated`. Listings
-//! show only `routed`, and only after the option was given: as a port with an address and without a number on the host.
 
 use std::net::IpAddr;
 
@@ -15,12 +11,9 @@ use super::{
 };
 use crate::{
     Edit, Remark,
-    binding::without_brackets,
     docker::types::{Container, PublishedPort},
 };
 
-/// Default networks of Docker and Podman. Their gateway mode is `nat`.
-const DEFAULT_NETWORKS: [&str; 2] = ["bridge", "podman"];
 /// Maximum number of container ports in a remedy.
 const PORTS_MAX: usize = 4;
 /// First of the 10,000 ServicePorts that corrections choose from; below those that engines publish at random.
@@ -76,7 +69,7 @@ fn number_in(text: &str) -> Option<u16> {
 }
 
 /// A ServicePort that is probably free, and the same for all instances of a service.
-fn spare_port(service: &str, port: u16) -> u16 {
+pub(super) fn spare_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
     SPARE_PORTS + service.bytes().fold(port, mix) % 10_000
 }
@@ -151,14 +144,8 @@ pub(super) fn other_family(
         ))
     };
     let option = format!("{right}::{port}{}", suffix(listed));
-    let publication = format!(
-        "-p {}{}",
-        shell_word(&option),
-        condition(container, advertise_ip)
-    );
-    if let Some(hint) = routed(container, advertise_ip) {
-        remark(hint)
-    } else if container.network_owner().is_some() {
+    let publication = format!("-p {}", shell_word(&option));
+    if container.network_owner().is_some() {
         remark(format!(
             "start the container that owns the network with {publication}, too"
         ))
@@ -171,43 +158,6 @@ pub(super) fn other_family(
 /// The end of the option `-p` for a port.
 fn suffix(listed: &PublishedPort) -> &'static str {
     if listed.kind() == "udp" { "/udp" } else { "" }
-}
-
-/// Remedy for a container whose network publishes no ports for the family of `advertise_ip`.
-fn routed(container: &Container, advertise_ip: IpAddr) -> Option<String> {
-    let is_ipv4 = advertise_ip.to_canonical().is_ipv4();
-    let is_routed = |port: &PublishedPort| {
-        let ip = without_brackets(port.ip()).parse::<IpAddr>();
-        port.public().is_none() && ip.is_ok_and(|ip| ip.is_ipv4() == is_ipv4)
-    };
-    let version = if is_ipv4 { 4 } else { 6 };
-    container.ports().iter().any(is_routed).then(|| {
-        format!(
-            "its network has gateway_mode_ipv{version}=routed, which ignores -p; leave out -p, or set \
-             the label SidecarNetwork"
-        )
-    })
-}
-
-/// Condition for the effect of `-p`, in brackets; empty if the container's network meets it.
-fn condition(container: &Container, advertise_ip: IpAddr) -> String {
-    let is_ipv4 = advertise_ip.to_canonical().is_ipv4();
-    let family = if is_ipv4 {
-        "IPv4 addresses"
-    } else {
-        "IPv6 addresses"
-    };
-    let has_family = container.addresses().any(|ip| ip.is_ipv4() == is_ipv4);
-    let lacks_family = !has_family && container.addresses().next().is_some();
-    let is_default = |(name, _): (&str, _)| DEFAULT_NETWORKS.contains(&name);
-    let may_differ = !container.networks().all(is_default);
-    let needed = [(lacks_family, family), (may_differ, "gateway mode nat")];
-    let needed = needed.into_iter().filter(|(is_needed, _)| *is_needed);
-    let needed: Vec<_> = needed.map(|(_, property)| property).collect();
-    if needed.is_empty() {
-        return String::new();
-    }
-    format!(" (in a network with {})", needed.join(" and "))
 }
 
 /// TCP ports of the container without a `ServicePort_` label, published ones before others, in order.

@@ -74,6 +74,10 @@ struct Attachment {
     ipv4_prefix: Option<u8>,
     #[serde(rename = "GlobalIPv6PrefixLen")]
     ipv6_prefix: Option<u8>,
+    #[serde(rename = "Gateway")]
+    ipv4_gateway: Option<String>,
+    #[serde(rename = "IPv6Gateway")]
+    ipv6_gateway: Option<String>,
 }
 
 /// One port of a container; published when it has a public port.
@@ -205,6 +209,12 @@ impl Container {
         codes.next()?.split_once(')')?.0.parse().ok()
     }
 
+    /// Whether it has run for less than a minute, from `Up 3 seconds` or `Up Less than a second`.
+    pub(crate) fn is_new(&self) -> bool {
+        let status = self.status.as_deref().unwrap_or_default();
+        status.starts_with("Up ") && status.contains("second")
+    }
+
     /// The same container as if it ran with these ports.
     pub(crate) fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
         Self {
@@ -293,6 +303,30 @@ impl Container {
         self.network_settings
             .iter()
             .flat_map(NetworkSettings::subnets)
+    }
+
+    /// Whether the address is in one of its networks, or one of them has a gateway for it.
+    pub(crate) fn has_route_to(&self, ip: IpAddr) -> bool {
+        let networks = self.network_settings.iter();
+        let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
+        let attachments = networks.filter_map(|(_, attachment)| attachment.as_ref());
+        let mut gateways = attachments.filter_map(|attachment| match ip {
+            IpAddr::V4(_) => attachment.ipv4_gateway.as_deref(),
+            IpAddr::V6(_) => attachment.ipv6_gateway.as_deref(),
+        });
+        gateways.any(|gateway| !gateway.is_empty())
+            || self.subnets().any(|(_, subnet)| subnet.contains(&ip))
+    }
+
+    /// The same container, in which these ports are only exposed.
+    pub(crate) fn unpublishing(&self, ports: &[u16]) -> Self {
+        let mut container = self.clone();
+        for port in container.ports.iter_mut().flatten() {
+            if ports.contains(&port.private()) {
+                (port.ip, port.public) = (None, None);
+            }
+        }
+        container
     }
 
     /// The same container with those of the `exposed` ports that its labels name and its listing lacks. Docker lists none

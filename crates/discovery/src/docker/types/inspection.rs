@@ -1,6 +1,6 @@
 //! Description of one container (`GET /containers/ID/json`).
 
-use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::PathBuf};
 
 use catalog::Protocol;
 use serde::Deserialize;
@@ -42,6 +42,8 @@ pub(crate) struct Inspected {
     pub(crate) network_mode: String,
     /// Its own addresses in all networks.
     pub(crate) addresses: Vec<IpAddr>,
+    /// The file of the engine's host that is its `/etc/resolv.conf`.
+    pub(crate) resolv_conf: PathBuf,
 }
 
 /// A port of the host that a container publishes by its settings.
@@ -77,6 +79,7 @@ impl PortBinding {
 #[serde(rename_all = "PascalCase")]
 struct RawInspected {
     restart_count: Option<u64>,
+    resolv_conf_path: Option<String>,
     state: Option<RawState>,
     config: Option<RawConfig>,
     host_config: Option<RawHostConfig>,
@@ -178,6 +181,7 @@ pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         .flat_map(NetworkSettings::subnets);
     Ok(Inspected {
         addresses: subnets.map(|(_, subnet)| subnet.addr()).collect(),
+        resolv_conf: raw.resolv_conf_path.unwrap_or_default().into(),
         is_restarted: raw.restart_count > Some(0),
         process: state.pid.filter(|process| *process != 0),
         network_mode: host_config.network_mode.clone().unwrap_or_default(),

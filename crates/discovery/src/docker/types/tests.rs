@@ -152,6 +152,7 @@ fn parses_full_and_empty_inspections() {
         kind: Some(kind.to_owned()),
     };
     let full = Inspected {
+        resolv_conf: std::path::PathBuf::new(),
         process: None,
         network_mode: String::new(),
         addresses: vec![[172, 17, 0, 2].into()],

@@ -48,6 +48,10 @@ impl DockerWatcher {
         let bound = self.client.binds_both_families();
         let bound = bound.then(|| container.bound_to_both_families());
         let container = bound.as_ref().unwrap_or(container);
+        // A port that no option publishes for this host's address is served like one that is not published.
+        let unpublishable = labels::unpublishable_ports(container, self.config.advertise_ip);
+        let exposed = (!unpublishable.is_empty()).then(|| container.unpublishing(&unpublishable));
+        let container = exposed.as_ref().unwrap_or(container);
         let is_stopping = event_override == Some(EventOverride::Stopping);
         let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
         let private = self.find_private(container, is_stopping || is_paused).await;
@@ -73,14 +77,17 @@ impl DockerWatcher {
         }
         let mut state = is_stopping.then(|| self.stopping_notice(id));
         let isolation = self.isolation_notice(container).await;
+        let misplaced = self.misplaced_variables(container).await;
         let publications = private
             .iter()
             .flat_map(|private| private.publications(container));
         let required = isolation
             .iter()
+            .chain(&misplaced)
             .flat_map(|remark| remark.edits.clone())
             .chain(publications)
             .collect();
+        mapped.warnings.extend(misplaced);
         match isolation {
             Some(Remark { text, edits }) if edits.is_empty() => state = state.or(Some(text)),
             isolation => mapped.warnings.extend(isolation),
@@ -98,6 +105,16 @@ impl DockerWatcher {
         let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
         let is_unreachable = unreachable.is_some();
         faults.extend(unreachable);
+        if let Some(port) = unpublishable
+            .first()
+            .filter(|_| !self.config.has_gossip_key)
+        {
+            faults.push(problems::needs_tunnel(
+                container,
+                *port,
+                self.config.advertise_ip,
+            ));
+        }
         if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_word(container.display_name()));
             faults.push(problems::warning(container, PAUSED).run(command));
@@ -109,6 +126,7 @@ impl DockerWatcher {
             inspection: problems::logs(container),
             remedy,
             command,
+            is_new: container.is_new(),
             is_restarting: self.is_restarting(id),
             is_unreachable,
         };

@@ -23,9 +23,10 @@ use self::way::{Target, bridge_addresses};
 pub(super) use self::way::{Way, is_process_of};
 use super::{
     super::{
+        bridges::Network,
         client::EngineError,
         labels,
-        types::{Container, Inspected, short_id},
+        types::{Container, Inspected, SERVICE_PORT, short_id},
     },
     DockerWatcher, problems,
 };
@@ -41,6 +42,8 @@ const DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const NO_CHECK: &str = "AlwaysSuccessful";
 
+/// Network of a swarm's routing mesh.
+const INGRESS: &str = "ingress";
 /// Network modes of Podman in which a program carries the packets of a container, which has no address of its own.
 const USER_MODES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
@@ -174,10 +177,17 @@ impl PrivatePorts {
                     .fix("run it in a bridge network"),
             );
         }
+        // No privilege helps with a task that has no other network.
+        let is_behind_mesh = container.networks().map(|(name, _)| name).eq([INGRESS]);
+        let obstacle = obstacle.filter(|_| self.engine != EnginePlace::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
             _ if self.way.is_bridged => (
                 format!("{ip} does not answer"),
                 format!("let the firewall pass packets from this host to {ip}"),
+            ),
+            _ if is_behind_mesh => (
+                format!("{ip} serves only the swarm's routing mesh"),
+                "publish the port with mode=host".to_owned(),
             ),
             EnginePlace::Rootless => (
                 "the engine is rootless".to_owned(),
@@ -196,7 +206,7 @@ impl PrivatePorts {
             true => (remedy, command),
             false => (direct.as_str(), ""),
         };
-        let problem = match obstacle.as_ref().filter(|_| self.engine != EnginePlace::Remote) {
+        let problem = match obstacle {
             Some(obstacle) => problem
                 .because(format!("{cause}, and the agent cannot enter the container's network namespace: {obstacle}"))
                 .fix(format!(
@@ -265,7 +275,8 @@ impl DockerWatcher {
         previous: Option<PrivatePorts>,
     ) -> PrivatePorts {
         let mut addresses: Vec<_> = container.subnets().collect();
-        addresses.sort_by_key(|(_, address)| address.addr().is_ipv6());
+        // A task's address in the routing mesh drops even the connections of the task itself.
+        addresses.sort_by_key(|(network, address)| (*network == INGRESS, address.addr().is_ipv6()));
         let ips: Vec<IpAddr> = addresses
             .iter()
             .map(|(_, address)| address.addr())
@@ -302,7 +313,7 @@ impl DockerWatcher {
             // A filter in front of the socket may hide the driver.
             if engine == EnginePlace::Host
                 && target.bridged.len() < ADDRESSES_MAX
-                && ["bridge", ""].contains(&self.driver(network).await)
+                && ["bridge", ""].contains(&&*self.network(network).await.driver)
             {
                 target.bridged.push(address);
             }
@@ -402,30 +413,31 @@ impl DockerWatcher {
         announced.filter_map(|(id, tracked)| Some((id, tracked.private.as_ref()?)))
     }
 
-    /// Driver of a network; empty if it is unknown.
-    async fn driver(&mut self, network: &str) -> &str {
-        if !self.drivers.contains_key(network) {
+    /// The network with this name. Its driver is empty if the engine does not describe it.
+    async fn network(&mut self, name: &str) -> &Network {
+        if !self.networks.contains_key(name) {
             // A filter in front of the socket may refuse the request.
-            let driver = match self.client.network(network).await {
-                Ok(inspected) => inspected.driver,
-                Err(error) => {
-                    tracing::debug!(network, %error, "cannot inspect a network");
-                    String::new()
-                }
-            };
-            self.drivers.insert(network.to_owned(), driver);
+            let network = self.client.network(name).await.unwrap_or_else(|error| {
+                tracing::debug!(network = name, %error, "cannot inspect a network");
+                Network::default()
+            });
+            self.networks.insert(name.to_owned(), network);
         }
-        &self.drivers[network]
+        &self.networks[name]
     }
 
     /// The notice for a container with public ports in a macvlan or ipvlan network, unless this host has an interface in it. It has a
-    /// correction if the check needs a connection.
+    /// correction if the check needs a connection. In a routed bridge, the notice is that of [`unrouted_ports`].
     pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Remark> {
         let network = container.label(labels::NETWORK)?;
         let mut networks = container.networks();
         let address = networks.find(|(name, _)| *name == network)?.1?;
         let address: IpAddr = address.parse().ok()?;
-        let driver = self.driver(network).await;
+        let described = self.network(network).await;
+        if described.is_routed(address) {
+            return unrouted_ports(container, network);
+        }
+        let driver = described.driver.as_str();
         let is_isolated = DRIVERS.contains(&driver) && !has_interface(driver, address);
         let remark = Remark::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
@@ -440,6 +452,31 @@ impl DockerWatcher {
             None => remark.set(labels::CHECK_KIND, NO_CHECK),
         })
     }
+}
+
+/// The remark for labelled ports in a routed bridge that Docker's firewall closes to other hosts.
+fn unrouted_ports(container: &Container, network: &str) -> Option<Remark> {
+    let suffixes = container
+        .labels()
+        .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT));
+    let mut edits = Vec::new();
+    for port in suffixes.filter_map(|suffix| suffix.parse::<u16>().ok()) {
+        let mut listed = container
+            .ports()
+            .iter()
+            .filter(|listed| listed.private() == port);
+        // With `-p`, the port is listed with an address, although it has no number on the host.
+        if listed.clone().all(|listed| listed.ip().is_empty()) {
+            let is_udp = listed.next().is_some_and(|listed| listed.kind() == "udp");
+            let suffix = if is_udp { "/udp" } else { "" };
+            edits.push(Edit::Publish(port, format!("{port}{suffix}")));
+        }
+    }
+    let text = format!(
+        "its network {network:?} has the gateway mode routed, in which Docker lets other hosts reach only the ports \
+         that -p names"
+    );
+    (!edits.is_empty()).then_some(Remark { text, edits })
 }
 
 /// Whether packets to the address leave through an interface of this kind.

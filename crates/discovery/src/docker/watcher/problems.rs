@@ -1,7 +1,7 @@
 //! Problems of containers: mistakes in their labels with the command that corrects them, crashes, restart loops, and
 //! projects that share a service.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use problem::{Problem, shell_word};
 use tokio::time::{Instant, timeout_at};
@@ -10,6 +10,7 @@ use super::{
     super::{
         compose,
         correction::Correction,
+        labels::{self, variables},
         run_line,
         types::{Container, Listing, short_id},
     },
@@ -70,6 +71,23 @@ impl DockerWatcher {
             };
         self.tracked.entry(&container.id).advice = Some((key, advice.clone()));
         advice
+    }
+
+    /// The remark for variables that were meant as labels. Only a container that lacks a name or a service port is
+    /// inspected, and only once.
+    pub(super) async fn misplaced_variables(&mut self, container: &Container) -> Option<Remark> {
+        let is_named = self.config.naming.name(container) != container.image();
+        if (is_named && container.has_port_labels()) || labels::is_hidden(container) {
+            return None;
+        }
+        let known = &mut self.tracked.entry(&container.id).variables;
+        if known.is_none() && Instant::now() < self.describe_until {
+            let request = self.client.environment(&container.id);
+            // After a failure, the next listing asks again.
+            let environment = timeout_at(self.describe_until, request).await.ok()?.ok()?;
+            *known = Some(variables::select(&environment));
+        }
+        variables::mistake(container, known.as_ref()?, &self.config.naming)
     }
 
     /// Notes a restart by the engine. The end of a container does not tell that: the engine decides on it later.
@@ -164,6 +182,17 @@ pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Prob
     let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
     let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
     (!texts.is_empty()).then(|| warning(container, &texts.join("; ")))
+}
+
+/// The problem of a container with [`labels::unpublishable_ports`] on a host without tunnels.
+pub(super) fn needs_tunnel(container: &Container, port: u16, advertise_ip: IpAddr) -> Problem {
+    warning(container, &format!("other hosts cannot reach its port {port}"))
+        .because(format!(
+            "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
+             is no tunnel"
+        ))
+        .fix("start all agents with the line of this command")
+        .run("sidecar join-token")
 }
 
 /// The command that shows the log of a container.

@@ -16,7 +16,11 @@ use std::{
 use problem::Problem;
 use tokio::time::Instant;
 
-use super::{super::types::short_id, isolation::PrivatePorts, problems::KnownAdvice};
+use super::{
+    super::{labels::variables::Variables, types::short_id},
+    isolation::PrivatePorts,
+    problems::KnownAdvice,
+};
 use crate::EngineHealth;
 
 /// Time after which a listing reflects an event.
@@ -44,6 +48,8 @@ pub(super) struct Tracked {
     pub(super) restart: Option<(Instant, Problem)>,
     /// Correction that needed an inspection.
     pub(super) advice: Option<KnownAdvice>,
+    /// Its variables that resemble labels; `None` until they were read.
+    pub(super) variables: Option<Variables>,
     /// Containers whose network it uses.
     pub(super) network_owners: Vec<ContainerId>,
     /// Time of its first network event since the last listing or its end.

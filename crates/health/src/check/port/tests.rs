@@ -37,7 +37,10 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
 
 fn planned(instance: &Instance) -> CheckPlan {
     let (ip, interval) = ([10, 20, 0, 11].into(), Duration::from_secs(3));
-    plan(instance, &CheckDefaults::new(ip, "/", interval, interval))
+    plan(
+        instance,
+        &CheckDefaults::new(ip, [192, 168, 168, 168].into(), "/", interval, interval),
+    )
 }
 
 fn notices(plan: &CheckPlan) -> String {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::docker::{
     fixtures::{context, parse},
-    labels::{MappingContext, map_container},
+    labels::map_container,
 };
 
 const IPV4: &str = "10.20.0.11";
@@ -118,59 +118,36 @@ fn port_of_the_other_family_is_omitted_with_a_remedy() {
 
 /// As Docker 28.5 lists containers in networks with the gateway mode `routed`, and with IPv6 alone.
 #[test]
-fn remedy_names_a_working_option_or_the_gateway_mode() {
-    let port = |ip: &str, public: u16| json!({"IP": ip, "PrivatePort": 80, "PublicPort": public, "Type": "tcp"});
+fn port_is_unpublishable_where_no_option_helps() {
+    let port = |ip: &str| json!({"IP": ip, "PrivatePort": 80, "PublicPort": 32770, "Type": "tcp"});
     let routed = |ip: &str| json!({"IP": ip, "PrivatePort": 80, "Type": "tcp"});
     let (ipv4, ipv6) = (
         json!({"IPAddress": "172.31.0.2", "GlobalIPv6Address": ""}),
         json!({"IPAddress": "", "GlobalIPv6Address": "fd03::2"}),
     );
-    for (ports, network, addresses, advertise_ip, remedy) in [
+    for (ports, addresses, advertise_ip, expected) in [
         (
-            json!([routed("0.0.0.0"), port("::", 32770)]),
-            "app",
+            json!([routed("0.0.0.0"), port("::")]),
             &ipv4,
             IPV4,
-            "gateway_mode_ipv4=routed",
+            &[80][..],
         ),
-        (
-            json!([port("0.0.0.0", 32770), routed("::")]),
-            "app",
-            &ipv4,
-            IPV6,
-            "gateway_mode_ipv6=routed",
-        ),
-        (
-            json!([port("::", 32770)]),
-            "app",
-            &ipv6,
-            IPV4,
-            "with -p 0.0.0.0::80 (in a network with IPv4 addresses and gateway mode nat)",
-        ),
-        // Without the userland proxy, Docker publishes this port for IPv4 alone.
-        (
-            json!([port("0.0.0.0", 32770)]),
-            "bridge",
-            &ipv4,
-            IPV6,
-            "with -p '[::]::80' (in a network with IPv6 addresses)",
-        ),
+        (json!([port("0.0.0.0"), routed("::")]), &ipv6, IPV6, &[80]),
+        (json!([port("::")]), &ipv6, IPV4, &[80]),
+        // Without the userland proxy, and with it.
+        (json!([port("0.0.0.0")]), &ipv4, IPV6, &[80]),
+        (json!([port("0.0.0.0"), port("::")]), &ipv4, IPV6, &[]),
+        // The option `-p 0.0.0.0::80` helps.
+        (json!([port("::")]), &ipv4, IPV4, &[]),
     ] {
         let container = parse(json!({
             "Id": "a1b2c3d4e5f6",
             "Labels": {"ServicePort_80": "10080"},
             "Ports": ports,
-            "NetworkSettings": {"Networks": {network: addresses}},
+            "NetworkSettings": {"Networks": {"app": addresses}},
         }));
-        let context = MappingContext {
-            advertise_ip: advertise_ip.parse().unwrap(),
-            ..context()
-        };
-        let warnings = map_container(&container, context).warnings;
-        let warning = warnings[0].to_string();
-        assert!(warning.contains(remedy), "{warning}");
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warning.len() < 300, "{warning}");
+        let found = unpublishable_ports(&container, advertise_ip.parse().unwrap());
+        assert_eq!(found, expected, "{ports}");
     }
 }
 

@@ -121,7 +121,12 @@ impl Target {
             return way;
         }
         match (self.entrance(ip), answers) {
-            (Ok(entrance), None) => way.entrance = Some(entrance),
+            (Ok(entrance), None) => {
+                way.entrance = Some(entrance);
+                // The container's own firewall may drop the packets, as for the routing mesh of a swarm.
+                let inside = self.test(ip, Some(entrance), limit).await;
+                way.unreachable = self.silent_ports(&inside);
+            }
             (Ok(entrance), Some(mut answers)) => {
                 let inside = self.test(ip, Some(entrance), limit).await;
                 let is_better = |direct: &[Answer]| {
@@ -137,22 +142,25 @@ impl Target {
                 way.entrance = is_better(&answers).then_some(entrance);
             }
             (Err(obstacle), answers) => {
-                let is_silent = |index: usize| {
-                    let answers = answers.as_deref();
-                    answers.is_none_or(|answers| {
-                        answers.get(index).or_else(|| answers.last()) == Some(&Answer::Silent)
-                    })
+                way.unreachable = match answers {
+                    Some(answers) => self.silent_ports(&answers),
+                    None => self.ports.clone(),
                 };
-                let silent = self
-                    .ports
-                    .iter()
-                    .enumerate()
-                    .filter(|(index, _)| is_silent(*index));
-                way.unreachable = silent.map(|(_, port)| *port).collect();
                 way.obstacle = (!way.unreachable.is_empty()).then_some(obstacle);
             }
         }
         way
+    }
+
+    /// The ports without an answer. Those that were not tested count like the last one.
+    fn silent_ports(&self, answers: &[Answer]) -> Vec<u16> {
+        let is_silent =
+            |index: usize| answers.get(index).or_else(|| answers.last()) == Some(&Answer::Silent);
+        let ports = self.ports.iter().enumerate();
+        ports
+            .filter(|(index, _)| is_silent(*index))
+            .map(|(_, port)| *port)
+            .collect()
     }
 
     /// The address on a bridge of this host with the best answers, and these; `None` if there is no such address.

@@ -1,0 +1,117 @@
+//! Containers as clients of services, for an operator's query.
+
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
+
+use serde_json::json;
+
+use super::{
+    bridges::BRIDGE,
+    client::{DockerClient, EngineError, within},
+    control_groups::find_process,
+    correction::{Correction, is_of_scheduler},
+    endpoint::Endpoint,
+    run_line,
+    types::Container,
+};
+use net::resolver::Resolver;
+
+/// Maximum number of containers in a listing. Each needs an inspection.
+const CLIENTS_MAX: usize = 32;
+
+/// Whether a container has a route to the bind address of services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gateway {
+    Present,
+    /// Its networks are internal ones of a newer Docker, or have addresses of the other family only.
+    Absent,
+}
+
+/// A running container whose networks are bridges.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientContainer {
+    /// The full ID.
+    pub id: String,
+    /// The display name.
+    pub name: String,
+    /// Names of its networks.
+    pub networks: Vec<String>,
+    /// One of its processes; `None` if the caller sees none.
+    pub process: Option<u32>,
+    /// The file of the host that is its `/etc/resolv.conf`.
+    pub resolv_conf: PathBuf,
+    /// Whether another program, such as Compose, has created it and would undo changes.
+    pub is_of_scheduler: bool,
+}
+
+/// The newest containers with or without a gateway to `bind_ip`; none for the engine of another host.
+///
+/// # Errors
+/// When the engine cannot be reached, or does not answer within `timeout`.
+pub async fn client_containers(
+    endpoint: &Endpoint,
+    bind_ip: IpAddr,
+    gateway: Gateway,
+    timeout: Duration,
+) -> Result<Vec<ClientContainer>, EngineError> {
+    within(timeout, list(endpoint, bind_ip, gateway)).await
+}
+
+async fn list(
+    endpoint: &Endpoint,
+    bind_ip: IpAddr,
+    gateway: Gateway,
+) -> Result<Vec<ClientContainer>, EngineError> {
+    let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
+    client.negotiate().await?;
+    if !client.is_local() {
+        return Ok(Vec::new());
+    }
+    let networks = client.networks().await?.into_iter();
+    let bridges = networks.filter(|network| network.driver == BRIDGE);
+    let bridges: BTreeSet<String> = bridges.map(|network| network.name).collect();
+    let is_wanted = |container: &&Container| {
+        container.is_running()
+            && container.addresses().next().is_some()
+            && container.networks().all(|(name, _)| bridges.contains(name))
+            && container.has_route_to(bind_ip) == (gateway == Gateway::Present)
+    };
+    let listed = client.list().await?.containers;
+    let mut clients = Vec::new();
+    for container in listed.iter().filter(is_wanted).take(CLIENTS_MAX) {
+        let inspected = client.try_inspect(&container.id).await.unwrap_or_default();
+        clients.push(ClientContainer {
+            id: container.id.clone(),
+            name: container.display_name().to_owned(),
+            networks: container
+                .networks()
+                .map(|(name, _)| name.to_owned())
+                .collect(),
+            process: find_process(&container.id, inspected.process),
+            resolv_conf: inspected.resolv_conf,
+            is_of_scheduler: is_of_scheduler(container),
+        });
+    }
+    Ok(clients)
+}
+
+impl ClientContainer {
+    /// The command that replaces it by one with these name servers, in another `network` if one is given. `None` if there
+    /// is no such command, or the engine does not answer within `timeout`.
+    pub async fn with_name_servers(
+        &self,
+        endpoint: &Endpoint,
+        servers: &[String],
+        network: Option<&str>,
+        timeout: Duration,
+    ) -> Option<String> {
+        if self.is_of_scheduler {
+            return None;
+        }
+        let client = DockerClient::new(endpoint.clone(), Resolver::default());
+        let (mut old, image) = within(timeout, client.describe(&self.id)).await.ok()?;
+        let settings = old.get_mut("HostConfig")?.as_object_mut()?;
+        settings.insert("Dns".to_owned(), json!(servers));
+        settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));
+        run_line::replacement(&old, &image, &Correction::default(), None).ok()
+    }
+}

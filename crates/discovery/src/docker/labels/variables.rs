@@ -1,0 +1,184 @@
+//! Variables of a container that were meant as labels: `-e` in place of `-l`, or those of Registrator. Pure.
+//!
+//! Many images have a `SERVICE_NAME` or `ServiceName` for their own use, so a name alone is no mistake. Other variables may be
+//! secrets: [`select`] picks the few that are kept.
+
+use super::{
+    CHECK_ARGS, CHECK_KIND, DISCOVER, LISTENER, NETWORK, PROXY_MODE, SERVICE_PORT, container_port,
+    excerpt, is_public, is_unlabelled, remedy,
+};
+use crate::{
+    Remark,
+    docker::{Naming, types::Container},
+};
+
+const NAME: &str = "ServiceName";
+/// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`, `SERVICE_CHECK_HTTP` and so on.
+const REGISTRATOR: &str = "SERVICE_";
+const REGISTRATOR_NAME: &str = "SERVICE_NAME";
+const REGISTRATOR_TAGS: &str = "SERVICE_TAGS";
+const REGISTRATOR_CHECK: &str = "SERVICE_CHECK_";
+/// Maximum number of variables that are kept of one container.
+const VARIABLES_MAX: usize = 32;
+
+/// Names and values.
+pub(in crate::docker) type Variables = Vec<(String, String)>;
+
+/// Selects the variables that resemble labels from the `NAME=value` of a container. Of Registrator's, only names keep
+/// their value.
+pub(in crate::docker) fn select(environment: &[String]) -> Variables {
+    let variables = environment.iter().filter_map(|variable| {
+        let (name, value) = variable.split_once('=')?;
+        let value = if is_hint(name) { "" } else { value };
+        (is_hint(name) || is_like_label(name)).then(|| (name.to_owned(), value.to_owned()))
+    });
+    variables.take(VARIABLES_MAX).collect()
+}
+
+fn is_like_label(name: &str) -> bool {
+    is_public(name) || [NAME, REGISTRATOR_NAME].contains(&name) || registrator_port(name).is_some()
+}
+
+/// Whether a variable shows that `SERVICE_NAME` is meant for Registrator.
+fn is_hint(name: &str) -> bool {
+    name == REGISTRATOR_TAGS || name.starts_with(REGISTRATOR_CHECK)
+}
+
+/// The port in `SERVICE_80_NAME`.
+fn registrator_port(name: &str) -> Option<u16> {
+    container_port(name.strip_prefix(REGISTRATOR)?.strip_suffix("_NAME")?)
+}
+
+/// The remark for a container with these variables, with the labels that they stand for.
+pub(in crate::docker) fn mistake(
+    container: &Container,
+    variables: &Variables,
+    naming: &Naming,
+) -> Option<Remark> {
+    of_our_names(container, variables, naming)
+        .or_else(|| of_registrator(container, variables, naming))
+}
+
+fn of_our_names(container: &Container, variables: &Variables, naming: &Naming) -> Option<Remark> {
+    let unlabelled = variables.iter().filter_map(|(name, value)| {
+        let label = match name.as_str() {
+            NAME => naming.label()?,
+            name => Some(name).filter(|name| is_public(name))?,
+        };
+        container
+            .label(label)
+            .is_none()
+            .then_some((name.as_str(), label, value))
+    });
+    let unlabelled: Vec<_> = unlabelled.collect();
+    let has = |wanted: &[&str]| unlabelled.iter().any(|(name, ..)| wanted.contains(name));
+    let has_port = unlabelled
+        .iter()
+        .any(|(name, ..)| name.starts_with(SERVICE_PORT));
+    let is_meant = has_port
+        || has(&[DISCOVER, LISTENER, NETWORK])
+        || (has(&[NAME]) && has(&[CHECK_KIND, CHECK_ARGS, PROXY_MODE]));
+    if !is_meant {
+        return None;
+    }
+    let texts = unlabelled
+        .iter()
+        .map(|(name, _, value)| format!("{name}={}", excerpt(value)));
+    let remark = Remark::new(format!(
+        "variables (-e) have no effect, the agent reads labels (-l): {}",
+        Vec::from_iter(texts).join(" ")
+    ));
+    let labels = unlabelled.iter();
+    Some(labels.fold(remark, |remark, (_, label, value)| remark.set(label, value)))
+}
+
+fn of_registrator(container: &Container, variables: &Variables, naming: &Naming) -> Option<Remark> {
+    let of_port = variables
+        .iter()
+        .find_map(|(name, value)| Some((name, value, Some(registrator_port(name)?))));
+    let has_hint = variables.iter().any(|(name, _)| is_hint(name));
+    let of_container = variables
+        .iter()
+        .find(|(name, _)| has_hint && name == REGISTRATOR_NAME);
+    let first_port = remedy::unlabelled_ports(container).first().copied();
+    let (name, service, port) =
+        of_port.or_else(|| of_container.map(|(name, value)| (name, value, first_port)))?;
+    if !is_unlabelled(container, naming) {
+        return None;
+    }
+    let mut remark = Remark::new(format!(
+        "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER}=false hides a container",
+        excerpt(service)
+    ));
+    if let Some(label) = naming.label() {
+        remark = remark.set(label, service);
+    }
+    if let Some(port) = port {
+        remark = remark.set(
+            &format!("{SERVICE_PORT}{port}"),
+            remedy::spare_port(service, port),
+        );
+    }
+    Some(remark)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Edit, docker::fixtures::parse};
+
+    /// The names of the labels that replace these variables.
+    fn labels_for(environment: &str, labels: serde_json::Value) -> String {
+        let ports = json!([{"PrivatePort": 80, "Type": "tcp"}]);
+        let container = parse(json!({"Id": "a", "Labels": labels, "Ports": ports}));
+        let variables = select(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
+        assert!(!format!("{variables:?}").contains("s3cret"));
+        let remark = mistake(&container, &variables, &Naming::default());
+        let edits = remark.into_iter().flat_map(|remark| remark.edits);
+        let names = edits.map(|edit| match edit {
+            Edit::Label(name, _) => name,
+            other @ Edit::Publish(..) => panic!("{other:?}"),
+        });
+        Vec::from_iter(names).join(" ")
+    }
+
+    #[test]
+    fn only_variables_that_are_surely_meant_as_labels_are_mistakes() {
+        for (environment, expected) in [
+            (
+                "ServiceName=shop ServicePort_80=9500 PASSWORD=s3cret",
+                "ServiceName ServicePort_80",
+            ),
+            (
+                "ServiceName=shop HealthCheck=Tcp HealthCheckHeader_Key=s3cret",
+                "ServiceName HealthCheck",
+            ),
+            ("SidecarDiscover=false", "SidecarDiscover"),
+            (
+                "SERVICE_8080_NAME=shop SERVICE_TOKEN=s3cret",
+                "ServiceName ServicePort_8080",
+            ),
+            (
+                "SERVICE_NAME=shop SERVICE_CHECK_HTTP=/?s3cret",
+                "ServiceName ServicePort_80",
+            ),
+            (
+                "SERVICE_NAME=shop SERVICE_PORT=80 SERVICE_ACCOUNT_NAME=s3cret",
+                "",
+            ),
+            ("ServiceName=shop Weight=3", ""),
+            ("HealthCheck=true", ""),
+        ] {
+            assert_eq!(
+                labels_for(environment, json!({})),
+                expected,
+                "{environment}"
+            );
+        }
+        let labels = json!({"ServiceName": "shop", "HealthCheck": "Tcp"});
+        let both = "ServiceName=shop HealthCheck=Tcp SERVICE_80_NAME=shop";
+        assert_eq!(labels_for(both, labels), "");
+    }
+}

@@ -1,0 +1,329 @@
+//! Checks that do not ask their instance. Pure.
+//!
+//! A check runs on the host. Its address is often copied from a place where it means the container: `localhost` from a
+//! HEALTHCHECK, the container's name from a Compose file. Or it is the address that clients use.
+
+use std::{net::IpAddr, ops::Range};
+
+use catalog::{Port, Protocol};
+
+use super::{ARGS, CheckDefaults, CheckKind, KIND, port::inner_port};
+use crate::arguments;
+use discovery::{Instance, OwnNetwork, Remark};
+use net::connector::Address;
+
+/// Programs whose URL is requested from the host. Others, such as `docker exec`, may request it from the container.
+const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
+/// Zones in which the names of services lead to the data plane.
+const ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
+
+/// A check whose address is not that of its instance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Misdirection {
+    /// Its result says nothing about the instance, even if it passes.
+    Certain(Remark),
+    /// The owner may have arranged for it, with a name in `/etc/hosts` or a program on the host. It only explains a check
+    /// that gets no answer.
+    Possible(Remark),
+}
+
+/// Examines the address in the arguments of a check.
+pub(super) fn examine(
+    kind: CheckKind,
+    instance: &Instance,
+    defaults: &CheckDefaults,
+) -> Option<Misdirection> {
+    let args = instance.check.args.as_deref()?;
+    let (span, default_port) = authority(kind, args)?;
+    let written = &args[span.clone()];
+    let evaluated = arguments::evaluate(written, &instance.service, defaults.advertise_ip).ok()?;
+    let address = Address::parse(&evaluated.text)
+        .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
+        .ok()?;
+    let mistake = find_mistake(&address, kind, instance, defaults)?;
+    let text = format!("the health check asks {written}, {}", mistake.reason);
+    let remark = match right_authority(&mistake, address.port, instance, defaults) {
+        Some(right) => {
+            let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
+            Remark::new(format!("{text}; write {right}")).set(ARGS, corrected)
+        }
+        None => {
+            let kind = match kind {
+                CheckKind::Grpc => kind,
+                _ => CheckKind::Tcp,
+            };
+            let text = format!("{text}; use {} without arguments", kind.as_str());
+            Remark::new(text).set(KIND, kind.as_str()).remove(ARGS)
+        }
+    };
+    Some(match mistake.is_certain {
+        true => Misdirection::Certain(remark),
+        false => Misdirection::Possible(remark),
+    })
+}
+
+struct Mistake<'a> {
+    /// What the address is, as the end of a sentence.
+    reason: &'static str,
+    /// The port that the owner has meant.
+    meant: Option<&'a Port>,
+    is_certain: bool,
+}
+
+fn find_mistake<'a>(
+    address: &Address,
+    kind: CheckKind,
+    instance: &'a Instance,
+    defaults: &CheckDefaults,
+) -> Option<Mistake<'a>> {
+    let (name, number) = (address.host.to_ascii_lowercase(), address.port);
+    let ip = name.parse::<IpAddr>().ok();
+    let is_loopback = ["", "localhost"].contains(&&*name)
+        || ip.is_some_and(|ip| ip.is_loopback() || ip.is_unspecified());
+    let is_host = is_loopback || ip == Some(defaults.advertise_ip);
+    let is_in_zone = ZONES.iter().any(|zone| name.ends_with(zone));
+    let is_data_plane = is_in_zone || (!is_host && ip == Some(defaults.bind_ip));
+
+    let ports = instance.service.port_list().iter();
+    let ports = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
+    let by_service_port = ports.clone().find(|port| port.service_port == number);
+    let by_real_port = ports.clone().find(|port| port.port == number);
+    if is_data_plane {
+        // A program of the host that listens at this number on all addresses may answer by itself.
+        let may_answer = instance.own_network.is_none() && by_real_port.is_some();
+        return (by_service_port.is_some() && !may_answer).then_some(Mistake {
+            reason: "the port of its own service, which leads to any instance that is healthy already",
+            meant: by_service_port,
+            is_certain: true,
+        });
+    }
+
+    let network = instance.own_network.as_ref()?;
+    let by_inner_port = ports
+        .clone()
+        .find(|port| inner_port(instance, port) == number);
+    let meant = by_inner_port.or(by_service_port).or(by_real_port);
+    let is_own_port = meant.is_some() || instance.container_ports.contains(&number);
+    // The options of a command, or the field `Host`, may lead through a reverse proxy on the host.
+    let mut fields = instance.check.headers.0.keys();
+    let is_plain =
+        kind != CheckKind::External && !fields.any(|field| field.eq_ignore_ascii_case("host"));
+    if network.names.contains(&name) {
+        // Wherever the name leads, the container has no such port.
+        let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
+        return Some(Mistake {
+            reason: "but the check runs on the host, and only containers know that name",
+            meant,
+            is_certain: is_plain && is_service_port,
+        });
+    }
+    let is_suspect = is_own_port || (is_loopback && kind != CheckKind::External);
+    (is_host && is_suspect && !network.published.contains(&number)).then_some(Mistake {
+        reason: "which is a port of this host and not of the container",
+        meant,
+        is_certain: is_plain && is_own_port,
+    })
+}
+
+/// The template for host and port of the instance; `None` if there is none. `number` is the port that the check asks.
+fn right_authority(
+    mistake: &Mistake<'_>,
+    number: u16,
+    instance: &Instance,
+    defaults: &CheckDefaults,
+) -> Option<String> {
+    let ports = instance.service.port_list();
+    let (port, number) = match mistake.meant.filter(|port| port.service_port != 0) {
+        Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
+        // `host` is then the container's address, at which all its ports are open.
+        None if ports.iter().all(Port::is_private) => (ports.first()?, number.to_string()),
+        None => return None,
+    };
+    let ip = port.ip.parse::<IpAddr>().unwrap_or(defaults.advertise_ip);
+    let has_ip = |network: &OwnNetwork| network.addresses.contains(&ip);
+    let host = if port.is_private() || ip == defaults.advertise_ip {
+        "{{ host }}"
+    } else if instance.own_network.as_ref().is_some_and(has_ip) {
+        // The next container has another address.
+        return None;
+    } else {
+        &port.ip
+    };
+    Some(match ip {
+        IpAddr::V4(_) => format!("{host}:{number}"),
+        IpAddr::V6(_) => format!("[{host}]:{number}"),
+    })
+}
+
+/// The place of host and port in the arguments, and the port if they name none.
+fn authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
+    let (before, rest) = args
+        .split_once("://")
+        .unwrap_or_else(|| ("", args.trim_start()));
+    if kind == CheckKind::External {
+        let words = before.split([' ', '\'', '"']);
+        let mut programs = words.filter_map(|word| word.rsplit('/').next());
+        let program = programs.find(|word| !["", "sh", "bash", "-c"].contains(word))?;
+        if !HTTP_CLIENTS.contains(&program) {
+            return None;
+        }
+    }
+    let mut span = args.len() - rest.len()..args.len();
+    let (offset, mut depth) = (span.start, 0);
+    for (at, char) in rest.char_indices() {
+        match char {
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            _ if depth > 0 => {}
+            // Credentials stay as they are, and out of all texts.
+            '@' => span.start = offset + at + 1,
+            '/' | '?' | '#' | ' ' | '\'' | '"' => {
+                span.end = offset + at;
+                break;
+            }
+            _ => {}
+        }
+    }
+    Some((span, if before.ends_with("https") { 443 } else { 80 }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use catalog::Access;
+    use discovery::{
+        Edit,
+        binding::{Binding, HostAddress},
+    };
+
+    use super::*;
+    use crate::tests;
+
+    /// Place of the instance, whose service port is 8080.
+    #[derive(Debug, Clone, Copy)]
+    enum Place {
+        /// The container `shop` publishes its port 80 at 32768.
+        Published,
+        /// It does not publish that port.
+        Private,
+        /// A program, or a container in the host's network, listens at 32768.
+        Host,
+    }
+
+    fn instance(place: Place, kind: &str, args: &str) -> Instance {
+        let mut instance = tests::instance("a", Some(kind), Some(args));
+        let mut network = OwnNetwork {
+            names: vec!["shop".to_owned()],
+            addresses: vec![[172, 17, 0, 2].into()],
+            published: Vec::new(),
+        };
+        match place {
+            Place::Host => return instance,
+            Place::Published => {
+                network.published.push(32768);
+                instance.bindings.push(Binding {
+                    container_port: 80,
+                    host: HostAddress::All,
+                    port: 32768,
+                    container_ips: network.addresses.clone(),
+                });
+            }
+            Place::Private => {
+                let port = &mut instance.service.ports.as_mut().unwrap()[0];
+                (port.ip, port.port, port.access) = ("172.17.0.2".into(), 80, Access::Tunnel);
+            }
+        }
+        instance.own_network = Some(network);
+        instance
+    }
+
+    /// `certain` or `possible`, and the new value of the first label that is changed; empty for a check that is right.
+    fn verdict(instance: &Instance) -> String {
+        let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
+        let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
+        let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
+        let (word, remark) = match examine(kind, instance, &defaults) {
+            None => return String::new(),
+            Some(Misdirection::Certain(remark)) => ("certain", remark),
+            Some(Misdirection::Possible(remark)) => ("possible", remark),
+        };
+        assert!(!remark.text.contains("s3cret"), "{remark}");
+        let Edit::Label(_, Some(value)) = &remark.edits[0] else {
+            panic!("{remark:?}");
+        };
+        let value = value.replace("{{ host }}:{{ tcp 8080 }}", "RIGHT");
+        format!("{word} {value}")
+    }
+
+    #[test]
+    fn wrong_address_is_replaced_and_the_rest_kept() {
+        for (kind, args, expected) in [
+            (
+                "HttpGet",
+                "http://localhost/up?a",
+                "certain http://RIGHT/up?a",
+            ),
+            (
+                "HttpGet",
+                "http://me:s3cret@[::1]:80",
+                "certain http://me:s3cret@RIGHT",
+            ),
+            (
+                "HttpGet",
+                "http://192.168.168.168:8080/",
+                "certain http://RIGHT/",
+            ),
+            (
+                "HttpGet",
+                "http://web.service.sidecar:8080/",
+                "certain http://RIGHT/",
+            ),
+            ("HttpGet", "http://localhost:8080/", "certain http://RIGHT/"),
+            ("HttpGet", "http://shop:80/", "possible http://RIGHT/"),
+            ("Tcp", ":80", "certain RIGHT"),
+            ("Grpc", "127.0.0.1:80/orders", "certain RIGHT/orders"),
+            (
+                "External",
+                "sh -c 'curl http://localhost'",
+                "possible sh -c 'curl http://RIGHT'",
+            ),
+        ] {
+            for place in [Place::Published, Place::Private] {
+                let found = verdict(&instance(place, kind, args));
+                assert_eq!(found, expected, "{place:?} {args}");
+            }
+        }
+    }
+
+    #[test]
+    fn verdict_depends_on_the_place_of_the_instance() {
+        for (args, expected) in [
+            ("localhost:{{ tcp 8080 }}", ["", "certain RIGHT", ""]),
+            ("{{ host }}:80", ["certain RIGHT", "", ""]),
+            (
+                "localhost:9100",
+                ["possible Tcp", "possible {{ host }}:9100", ""],
+            ),
+            ("192.168.168.168:8080", ["certain RIGHT"; 3]),
+            ("{{ host }}:{{ tcp 8080 }}", [""; 3]),
+            ("192.168.168.168:5432", [""; 3]),
+            ("10.0.0.9:8080", [""; 3]),
+            ("db.example:80", [""; 3]),
+        ] {
+            let places = [Place::Published, Place::Private, Place::Host];
+            let found = places.map(|place| verdict(&instance(place, "Tcp", args)));
+            assert_eq!(found, expected, "{args}");
+        }
+    }
+
+    #[test]
+    fn check_that_may_reach_the_container_otherwise_is_no_mistake() {
+        let inside = "docker exec shop curl http://localhost:80/";
+        assert_eq!(verdict(&instance(Place::Private, "External", inside)), "");
+        let mut proxied = instance(Place::Private, "HttpGet", "http://localhost/");
+        let fields = &mut proxied.check.headers.0;
+        fields.insert("Host".to_owned(), "shop.example".to_owned());
+        assert_eq!(verdict(&proxied), "possible http://RIGHT/");
+    }
+}

@@ -1,0 +1,239 @@
+//! The addresses at which the program in a container listens, to explain why nothing reaches it.
+//!
+//! Many servers listen on 127.0.0.1 by default. They look well from inside: their log says so, and a HEALTHCHECK passes. The
+//! sockets of a container are in `/proc` of any of its processes, which needs no privilege. An agent that does not see
+//! these processes only knows that connections are refused.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use catalog::Protocol;
+use tokio::{
+    sync::mpsc,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use crate::check::inner_port;
+use discovery::{Instance, docker::find_process};
+use net::{backoff::Backoff, half_open, port_owner};
+
+/// First and longest pause between two examinations. The kernel searches all its connections for each.
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// Timeout for a connection; the bridge of a local engine takes microseconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of ports that are examined, and of other ports in a message.
+const PORTS_MAX: usize = 8;
+
+/// A container with service ports for TCP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Container {
+    id: String,
+    /// Its address; one of IPv4 if it has any.
+    ip: IpAddr,
+    /// The ports behind its service ports.
+    ports: Vec<u16>,
+}
+
+/// Reason why a port of a container refuses connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub(super) cause: String,
+    pub(super) remedy: String,
+    /// Whether the program has opened the port, so that waiting does not help.
+    pub(super) is_certain: bool,
+}
+
+/// Result of an examination, for an instance and a generation of its check.
+#[derive(Debug)]
+pub(super) struct Examined {
+    pub(super) id: String,
+    pub(super) generation: u64,
+    pub(super) fault: Option<Fault>,
+}
+
+/// State of a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum PortState {
+    /// It is open, or nothing can be known about it.
+    Settled,
+    /// The program has no socket yet.
+    Awaited,
+    Faulty(Fault),
+}
+
+impl Container {
+    /// Returns `None` for other instances, and for a container without an address.
+    pub(super) fn of(instance: &Instance) -> Option<Self> {
+        let addresses = instance.own_network.as_ref()?.addresses.iter();
+        let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
+        let ports = instance.service.port_list().iter();
+        let ports = ports
+            .filter(|port| port.service_port != 0 && port.protocol() == Some(Protocol::Tcp))
+            .map(|port| inner_port(instance, port));
+        let ports: Vec<u16> = ports.take(PORTS_MAX).collect();
+        let id = instance.service.id.clone();
+        (!ports.is_empty()).then_some(Self { id, ip, ports })
+    }
+
+    /// Examines the container until all its ports are open.
+    pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<Examined>) {
+        let mut pauses = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut process = None;
+        loop {
+            sleep(pauses.next_pause()).await;
+            let state = self.examine(&mut process).await;
+            let is_settled = state == PortState::Settled;
+            let fault = match state {
+                PortState::Faulty(fault) => Some(fault),
+                PortState::Settled | PortState::Awaited => None,
+            };
+            let examined = Examined {
+                id: self.id.clone(),
+                generation,
+                fault,
+            };
+            if examined_tx.send(examined).await.is_err() || is_settled {
+                return;
+            }
+        }
+    }
+
+    /// The state of the first port that is not open. `process` is one of the container, kept from one call to the next.
+    async fn examine(&self, process: &mut Option<u32>) -> PortState {
+        for port in &self.ports {
+            let endpoint = SocketAddr::new(self.ip, *port);
+            let is_refused = match timeout(CONNECT_TIMEOUT, half_open::test(endpoint)).await {
+                Ok(Ok(())) => continue,
+                Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+                Err(_) => false,
+            };
+            let (id, known) = (self.id.clone(), *process);
+            let found = spawn_blocking(move || find_listeners(&id, known)).await;
+            let state = match found.ok().flatten() {
+                Some((found, listeners)) => {
+                    *process = Some(found);
+                    judge(endpoint, &listeners)
+                }
+                None if is_refused => PortState::Faulty(unseen(endpoint)),
+                None => PortState::Settled,
+            };
+            if state != PortState::Settled {
+                return state;
+            }
+        }
+        PortState::Settled
+    }
+}
+
+/// A process of the container, and the listening sockets of its network.
+fn find_listeners(id: &str, known: Option<u32>) -> Option<(u32, Vec<SocketAddr>)> {
+    let process = find_process(id, known)?;
+    Some((process, port_owner::listeners(process)?))
+}
+
+/// The state of a container's endpoint, by the listening sockets of its network.
+fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
+    let port = endpoint.port();
+    let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
+    let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
+    let (own, others): (Vec<SocketAddr>, Vec<SocketAddr>) =
+        listeners.iter().partition(|other| other.port() == port);
+    if own
+        .iter()
+        .any(|own| !is_local(own) && !is_wrong_family(own))
+    {
+        return PortState::Settled;
+    }
+    if let Some(listener) = own.first() {
+        let effect = match is_local(listener) {
+            true => "which only the container itself reaches",
+            false => "but the container has no IPv4 address",
+        };
+        return PortState::Faulty(Fault {
+            cause: format!("its program listens on {listener}, {effect}"),
+            remedy: listen_on_all(endpoint),
+            is_certain: true,
+        });
+    }
+    let others = others.iter().filter(|other| !is_local(other));
+    let mut others: Vec<String> = others.map(|other| other.port().to_string()).collect();
+    others.sort_unstable();
+    others.dedup();
+    others.truncate(PORTS_MAX);
+    if others.is_empty() {
+        return PortState::Awaited;
+    }
+    PortState::Faulty(Fault {
+        cause: format!(
+            "its program listens on port {}, not on {port}",
+            others.join(", ")
+        ),
+        remedy: format!(
+            "make it listen on {port}, or name its port in the label ServicePort_{port}"
+        ),
+        is_certain: false,
+    })
+}
+
+/// The likely fault of a container that refuses connections, and whose processes the agent does not see.
+fn unseen(endpoint: SocketAddr) -> Fault {
+    Fault {
+        cause: "if its program has started, it probably listens on 127.0.0.1, which only the container itself reaches"
+            .to_owned(),
+        remedy: listen_on_all(endpoint),
+        is_certain: false,
+    }
+}
+
+fn listen_on_all(endpoint: SocketAddr) -> String {
+    let all = if endpoint.is_ipv4() {
+        "0.0.0.0"
+    } else {
+        "[::]"
+    };
+    let port = endpoint.port();
+    format!("make the program listen on {all}:{port}, by its option such as --host or --bind")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_is_judged_by_the_sockets_of_its_container() {
+        let (ipv4, ipv6) = ("172.17.0.2:80", "[fd00::2]:80");
+        for (endpoint, listeners, expected) in [
+            (ipv4, "127.0.0.1:80 0.0.0.0:80", "settled"),
+            (ipv4, "[::]:80", "settled"),
+            (ipv4, "172.18.0.2:80", "settled"),
+            // Docker's name server.
+            (ipv4, "127.0.0.11:40347", "awaited"),
+            (
+                ipv4,
+                "127.0.0.1:80",
+                "reaches: make the program listen on 0.0.0.0:80",
+            ),
+            (ipv4, "[::1]:80", "listens on [::1]:80, which only"),
+            (ipv4, "[::ffff:127.0.0.1]:80", "only the container itself"),
+            (
+                ipv6,
+                "0.0.0.0:80",
+                "no IPv4 address: make the program listen on [::]:80",
+            ),
+            (ipv4, "0.0.0.0:8080 [::]:8080", "on port 8080, not on 80"),
+        ] {
+            let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
+            let state = match judge(endpoint.parse().unwrap(), &sockets) {
+                PortState::Settled => "settled".to_owned(),
+                PortState::Awaited => "awaited".to_owned(),
+                PortState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),
+            };
+            assert!(state.contains(expected), "{listeners}: {state}");
+        }
+    }
+}
