@@ -1,7 +1,7 @@
 //! Log lines for changes. Each change has its own line; of many at once, as when a host dies, most are only counted.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -13,6 +13,8 @@ use tracing::info;
 const TOLD_MAX: usize = 20;
 /// Length of a window. It starts with the first change after the previous window.
 const WINDOW: Duration = Duration::from_secs(1);
+/// Maximum number of instances that are remembered as not ready.
+const UNREADY_MAX: usize = 4096;
 
 /// State of the current window.
 #[derive(Debug, Default)]
@@ -21,6 +23,8 @@ pub(super) struct ChangeLog {
     logged: usize,
     /// Number of changes without their own line, by their new status.
     suppressed: BTreeMap<Status, usize>,
+    /// IDs of the instances whose last line says that they are not ready.
+    unready: BTreeSet<String>,
 }
 
 impl ChangeLog {
@@ -29,9 +33,28 @@ impl ChangeLog {
     pub(super) fn log_changes(&mut self, changes: &[Change], now: Instant) {
         for line in self.lines(changes, now) {
             match line {
+                // Most programs fail their first checks while they start. Their host warns if that lasts.
+                Line::Change(change)
+                    if change.previous == Status::Unknown
+                        && change.service.status == Status::Unhealthy =>
+                {
+                    let service = &change.service;
+                    if self.unready.len() == UNREADY_MAX {
+                        self.unready.clear();
+                    }
+                    self.unready.insert(service.id.clone());
+                    info!(
+                        service = service.name,
+                        instance = service.id,
+                        host = service.hostname,
+                        "service is not ready yet"
+                    );
+                }
                 Line::Change(change) => {
                     let service = &change.service;
-                    let is_known = ![Status::Unknown, service.status].contains(&change.previous);
+                    let was_unready = self.unready.remove(&service.id);
+                    let is_known = !was_unready
+                        && ![Status::Unknown, service.status].contains(&change.previous);
                     info!(
                         service = service.name,
                         instance = service.id,

@@ -101,6 +101,7 @@ fn summary(incident: &Incident) -> String {
             previous, status, ..
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",
+            (Status::Unknown, Status::Unhealthy) => "not ready yet",
             (_, Status::Tombstone) => "removed",
             _ if previous == status => "changed",
             _ => return format!("{previous} → {status}"),
