@@ -73,6 +73,10 @@ pub(super) async fn run(
         if explanation.routed && agent.place.is_this_host() && may_drop_containers() {
             lines.push(FIREWALL.to_owned());
         }
+        if explanation.routed && agent.place.is_this_host() {
+            let warnings = super::doctor::gateways::warnings(&agent).await;
+            lines.extend(warnings.iter().map(|step| finding::line(step, output)));
+        }
         output.lines(&lines)?;
         // Last, since a host that is down delays them.
         if let Some(service) = service {

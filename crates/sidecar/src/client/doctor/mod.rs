@@ -9,8 +9,11 @@ mod container;
 mod files;
 #[cfg(target_os = "linux")]
 pub(super) mod firewall;
+pub(super) mod gateways;
 mod host;
 mod join_line;
+#[cfg(target_os = "linux")]
+mod names;
 mod seeds;
 mod sources;
 mod taken_ports;
@@ -150,6 +153,8 @@ async fn look(
         #[cfg(target_os = "linux")]
         if let Some((agent, running)) = agent.zip(running) {
             findings.extend(firewall::look(&config, &agent, &running).await);
+            findings.extend(gateways::look(&config).await);
+            findings.extend(names::look(&config, &running).await);
         }
     }
     Ok(findings)
