@@ -1,11 +1,14 @@
 //! Mistakes of operators and their printed remedies. Each test makes a mistake, types the command that `doctor` or
 //! `explain` prints, and expects that the problem is gone.
 
+mod checks;
 mod cluster;
 mod explain;
 mod host;
 mod host_drain;
 mod keys;
+mod names;
+mod networks;
 mod rotation;
 mod settings_file;
 mod sources;
@@ -91,12 +94,21 @@ impl Shell {
 
     /// Waits until the command reports a problem with this fragment and a command as its remedy, and returns that.
     fn remedy(&self, command: &str, fragment: &str) -> String {
+        self.field_of_problem(command, fragment, "command")
+    }
+
+    /// The same for a remedy in words.
+    fn advice(&self, command: &str, fragment: &str) -> String {
+        self.field_of_problem(command, fragment, "fix")
+    }
+
+    fn field_of_problem(&self, command: &str, fragment: &str, field: &str) -> String {
         eventually_by_command(&format!("{command} reports {fragment:?}"), || {
             let problems = self.problems(command)?;
             let mut matching = problems
                 .iter()
                 .filter(|problem| mentions(problem, fragment));
-            let remedy = matching.find_map(|problem| problem["command"].as_str());
+            let remedy = matching.find_map(|problem| problem[field].as_str());
             remedy
                 .map(str::to_owned)
                 .ok_or_else(|| format!("{problems:#?}"))

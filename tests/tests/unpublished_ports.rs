@@ -23,7 +23,7 @@ fn run(engine: &Engine, name: &str, port: u16, options: &str) {
 
 /// Starts an engine, prepares it, and starts an agent in its PID namespace by the command `wrapper`. Other agents do
 /// not see the processes of containers.
-fn with_visible_processes(wrapper: &str, prepare: fn(&Lab, &Engine)) -> Dock {
+pub(crate) fn with_visible_processes(wrapper: &str, prepare: fn(&Lab, &Engine)) -> Dock {
     let lab = Lab::new(&["dock"]);
     let engine = Engine::start(&lab, lab.host(0), PAGE);
     prepare(&lab, &engine);

@@ -69,7 +69,7 @@ const MISTAKES: [(&str, &str); 23] = [
 ];
 
 /// Waits until the service responds at its ServicePort.
-fn await_service(dock: &Dock, service: &str) {
+pub(super) fn await_service(dock: &Dock, service: &str) {
     eventually(&format!("{service} responds"), SETTLED, || {
         let routes = document(dock.agent(), "/api/v2/routes");
         let mut routes = routes["routes"].as_array().into_iter().flatten();
@@ -86,7 +86,7 @@ fn problems(shell: &Shell) -> Result<Vec<Value>, String> {
     Ok(problems)
 }
 
-fn expect_no_problems(shell: &Shell) {
+pub(super) fn expect_no_problems(shell: &Shell) {
     eventually_by_command("no problem is left", || {
         let problems = problems(shell)?;
         ensure(problems.is_empty(), json!(problems))
