@@ -1,6 +1,6 @@
 // The calls to one service by version and by instance.
 
-import { Keyed, lasting, make, whole, write } from "./dom.js";
+import { Keyed, lasting, make, plural, whole, write } from "./dom.js";
 import { exactly } from "./filter.js";
 import { rate, writeErrors } from "./figures.js";
 
@@ -58,6 +58,7 @@ function noteOn(figures, calls) {
   const instances = figures?.instances || [];
   const notes = [];
   if (instances.length > INSTANCES_MAX) notes.push(`${whole(instances.length - INSTANCES_MAX)} more instances are not listed.`);
+  if (figures?.waiting) notes.push(`${plural(figures.waiting, "request")} without a response for over 1 s.`);
   // Requests in flight have no instance yet.
   const others = (figures?.total || 0) - (figures?.open || 0) - instances.reduce((sum, instance) => sum + instance.total, 0);
   if (others > 0) notes.push(`${whole(others)} of the calls reached no instance, or their data plane does not name it.`);

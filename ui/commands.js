@@ -53,8 +53,9 @@ function hostNames(list, total) {
   return list.length > 4 ? `${list.length} hosts` : list.join(", ");
 }
 
-function outcome(app, instance, { status, until, applied }) {
+function outcome(app, instance, { status, until, applied, host_drained }) {
   const words = [`${instance.name} ${instance.id} is ${status || "Draining"}${until ? ` until ${new Date(until).toLocaleTimeString()}` : ""}`];
+  if (host_drained) words.push("the whole host is drained until “sidecar undrain --host”");
   if (applied) {
     const total = [...app.store.hosts.values()].filter(host => host.state === "alive").length;
     const names = list => hostNames(list, total);

@@ -172,11 +172,15 @@ fn notes(Sample { summary, down }: &Sample) -> Vec<String> {
     if !down.is_empty() {
         notes.push(format!("down: {}", some_of(down)));
     }
-    let (mut failing, mut names_by_gap) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let (mut failing, mut waiting) = (Vec::new(), Vec::new());
+    let mut names_by_gap = BTreeMap::<_, Vec<_>>::new();
     for service in &summary.services {
         let name = &service.name;
         if service.failing {
             failing.push(format!("{name} ({})", percent(service.error_share)));
+        }
+        if service.waiting > 0 {
+            waiting.push(format!("{name} ({})", service.waiting));
         }
         for gap in &service.unseen_errors {
             names_by_gap.entry(gap).or_default().push(name.clone());
@@ -184,6 +188,12 @@ fn notes(Sample { summary, down }: &Sample) -> Vec<String> {
     }
     if !failing.is_empty() {
         notes.push(format!("failing calls: {}", some_of(&failing)));
+    }
+    if !waiting.is_empty() {
+        notes.push(format!(
+            "requests that wait for over 1 s: {}",
+            some_of(&waiting)
+        ));
     }
     notes.extend(coverage::gaps(summary, Figures::Latency));
     for (gap, names) in names_by_gap {
@@ -253,7 +263,7 @@ mod tests {
             "services":[{"name":"db","per_second":0.004,"error_share":0,"open":8,"unseen_errors":["resets"],"curve":[0,0,0,0]},
                 {"name":"shop","unit":"requests","per_second":1234.5,"error_share":0.125,"failing":true,"p50_ms":0.42,"p99_ms":9.1,
                     "curve":[0,0,1,0,50,50,100,100]},
-                {"name":"web\u001b","unit":"requests","per_second":2,"p50_ms":12,"p99_ms":1004}]}"#;
+                {"name":"web\u001b","unit":"requests","per_second":2,"p50_ms":12,"p99_ms":1004,"waiting":3}]}"#;
         let summary: TrafficSummary = serde_json::from_str(summary).unwrap();
         let down = vec!["mail".to_owned()];
         let sample = Sample { summary, down };
@@ -262,6 +272,7 @@ mod tests {
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit
             down: mail
             failing calls: shop (12 %)
+            requests that wait for over 1 s: web\u{1b} (3)
             b: no figures: no answer in time
             a: latency is unknown
             * db: errors do not include resets
