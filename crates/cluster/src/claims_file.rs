@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use catalog::PortClaim;
-use net::{
+use host::{
     state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };

@@ -9,8 +9,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
+use host::{state_file::StateDirectory, task::blocking};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
-use net::{state_file::StateDirectory, task::blocking};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
 use routes::View;

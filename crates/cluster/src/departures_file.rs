@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, Departure, Timestamp, json};
+use host::state_file::{Kind, StateDirectory, StateFile};
 use memberlist::Lost;
-use net::state_file::{Kind, StateDirectory, StateFile};
 
 use crate::known_members::KnownMembers;
 

@@ -18,7 +18,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 //! The cluster knows the drains, too, but a host without peers cannot ask it, and no record
 //! contains the end of a drain.
 
-use net::{
+use host::{
     state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };

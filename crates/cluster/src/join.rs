@@ -20,7 +20,8 @@ use crate::{
     seeds::{Seed, Seeds, UNRESOLVED},
     status::{ClusterStatus, SeedStatus},
 };
-use net::{backoff::Backoff, bind_address, resolver::Resolver};
+use host::backoff::Backoff;
+use net::{bind_address, resolver::Resolver};
 
 /// First pause after an attempt that left seeds missing.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);

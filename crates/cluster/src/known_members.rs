@@ -15,8 +15,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use host::state_file::{Kind, StateDirectory, StateFile};
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
-use net::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

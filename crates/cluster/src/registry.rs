@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::{Change, DepartedHost, LocalHost, Now};
-use net::journal::SharedJournal;
+use host::journal::SharedJournal;
 use routes::{RouteDeriver, View};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -446,7 +446,7 @@ impl Inputs {
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),
-            () = net::task::until(deadline.map(Into::into)) => Some(Input::Tick),
+            () = host::task::until(deadline.map(Into::into)) => Some(Input::Tick),
         }
     }
 

@@ -23,7 +23,7 @@ use std::{
 };
 
 use catalog::{Service, Snapshot, Timestamp, Upkeep};
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use routes::PortKey;
 
 use super::drains::InstanceKey;

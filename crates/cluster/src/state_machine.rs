@@ -47,7 +47,7 @@ use super::{
     timings::Timings,
 };
 use health::LocalUpdate;
-use net::log_limiter::LogLimiter;
+use host::log_limiter::LogLimiter;
 
 /// Minimum time between two log lines about the same trouble with the same peer.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);

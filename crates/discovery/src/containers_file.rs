@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fs};
 
 use catalog::{LocalHost, PrivateContainer};
-use net::{
+use host::{
     state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };

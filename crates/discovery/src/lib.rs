@@ -10,10 +10,6 @@ mod remark;
 pub mod static_file;
 mod status;
 mod supervise;
-#[cfg(test)]
-#[path = "../../net/src/test_tls.rs"]
-#[expect(dead_code, reason = "the tests here use the server side alone")]
-mod test_tls;
 
 pub use containers::{Containers, Origin};
 pub use remark::{Edit, Guidance, Remark};
@@ -30,7 +26,8 @@ use catalog::{LocalHost, Service, Timestamp};
 use tokio::sync::watch;
 
 use self::binding::Binding;
-use net::{http_client::without_credentials, invisible::is_invisible};
+use host::invisible::is_invisible;
+use net::http_client::without_credentials;
 
 /// Source of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

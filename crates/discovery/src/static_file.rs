@@ -28,7 +28,7 @@ use super::{
     CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
     status::{Sources, StatusReporter},
 };
-use net::{file_watcher::FileWatcher, invisible::is_invisible, user_file};
+use host::{file_watcher::FileWatcher, invisible::is_invisible, user_file};
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -259,7 +259,7 @@ fn stable_id(service: &Service) -> String {
         add(&[0xff]);
     }
     add(&[0; 8]);
-    let hash = net::fnv1a(bytes);
+    let hash = host::fnv1a(bytes);
     format!("{:012x}", (hash >> 48) ^ (hash & 0xffff_ffff_ffff))
 }
 

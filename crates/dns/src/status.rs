@@ -66,7 +66,7 @@ pub struct Board {
 impl Board {
     fn lock(&self) -> MutexGuard<'_, DnsStatus> {
         // Each change is complete in itself, so that a panic leaves nothing half done.
-        net::lock(&self.state)
+        host::lock(&self.state)
     }
 
     /// The present state.
@@ -90,7 +90,7 @@ impl Board {
         let mut state = self.lock();
         state.listening = at.as_ref().ok().copied();
         state.trouble = at.as_ref().err().map(Problem::to_string);
-        net::lock(&self.reporter).set(at.err());
+        host::lock(&self.reporter).set(at.err());
     }
 
     pub(super) fn set_zone(&self, zone: &Zone) {

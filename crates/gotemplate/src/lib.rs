@@ -43,12 +43,12 @@ mod time;
 mod time_format;
 mod time_methods;
 mod value;
-pub mod values;
 
 use std::collections::BTreeMap;
 
 pub use error::{ExecError, Limit, ParseError};
 pub use function::{Functions, Parameter};
+pub use literal::split_radix;
 pub use time::{Duration, Time};
 pub use value::{Map, Named, Object, Record, Value};
 

@@ -60,7 +60,7 @@ pub(crate) fn number(text: &str) -> Result<Number, String> {
 }
 
 /// Returns the digits of an integer in lower case, and the radix that its prefix selects.
-pub(crate) fn split_radix(lower: &str) -> (&str, u32) {
+pub fn split_radix(lower: &str) -> (&str, u32) {
     match lower.as_bytes() {
         [b'0', b'x', ..] => (&lower[2..], 16),
         [b'0', b'o', ..] => (&lower[2..], 8),

@@ -84,7 +84,8 @@ impl Duration {
         self.0
     }
 
-    pub(crate) fn saturating(nanoseconds: i128) -> Self {
+    /// Returns the nearest duration that Go can hold.
+    pub fn saturating(nanoseconds: i128) -> Self {
         Self(nanoseconds.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 

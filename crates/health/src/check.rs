@@ -22,11 +22,10 @@ use super::{
     policy::{self, CheckPolicy},
 };
 use discovery::{Crash, EngineHealth, Instance, Remark};
+use host::{shell_words, suggest::Vocabulary};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
-    shell_words,
-    suggest::Vocabulary,
 };
 
 /// Labels of a check's kind and arguments, and the prefix of those with header fields.

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
-use net::{repeated_failure::RepeatedFailure, task::until};
+use host::{repeated_failure::RepeatedFailure, task::until};
 use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.

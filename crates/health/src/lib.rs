@@ -2,7 +2,7 @@
 //!
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `net::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
+//! `host::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
 //! Draining, and the cluster's use of a status, are not decided here.
@@ -19,12 +19,6 @@ mod probe;
 mod schedule;
 mod status;
 mod tcp;
-#[cfg(test)]
-#[path = "../../net/src/test_tls.rs"]
-mod test_tls;
-#[cfg(test)]
-#[path = "../../net/src/test_witness.rs"]
-mod test_witness;
 mod trial;
 
 use std::{net::IpAddr, time::Duration};
@@ -37,7 +31,8 @@ use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
 pub use self::{check::remarks, engine::preview};
 use discovery::{Listeners, SourceEvent, SourceName};
-use net::{connector::Dialer, reaper::ProcessReaper};
+use host::reaper::ProcessReaper;
+use net::connector::Dialer;
 
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -19,7 +19,8 @@ use tokio::{
 
 use crate::check::inner_port;
 use discovery::{Instance, docker::find_process};
-use net::{backoff::Backoff, half_open, port_owner};
+use host::backoff::Backoff;
+use net::{half_open, port_owner};
 
 /// First and longest pause between two examinations. The kernel searches all its connections for each.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);

@@ -8,12 +8,14 @@ use super::{
     tcp::{self, ListenerState},
 };
 use discovery::{Crash, Remark};
-use net::{
+use host::{
     command::{self, CommandError},
+    reaper::ProcessReaper,
+};
+use net::{
     connector::{Address, Deadline, DialError, Dialer},
     descriptors::is_caused_by_shortage,
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
-    reaper::ProcessReaper,
 };
 
 /// The result of a check that passed.

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use net::state_file::{Kind, StateDirectory, StateFile};
+use host::state_file::{Kind, StateDirectory, StateFile};
 use serde::Deserialize;
 
 use crate::{Event, History, store::EVENTS_MAX};

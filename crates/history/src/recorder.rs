@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration, time::SystemTime};
 use catalog::{Change, Status, Timestamp};
 use cluster::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
-use memberlist::NodeState;
-use net::{
+use host::{
     journal::{Cursor, Missed},
     state_file::StateDirectory,
     task::{blocking, until},
 };
+use memberlist::NodeState;
 use routes::{View, routing_begins};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -136,7 +136,7 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
-    use net::journal::{Journal, SharedJournal};
+    use host::journal::{Journal, SharedJournal};
 
     use super::*;
     use crate::event::tests::{apply, record};

@@ -18,8 +18,8 @@ use cluster::{
     metadata::{self, Kind},
     query::UNSUPPORTED,
 };
+use host::{suggest, task::blocking};
 use memberlist::{JoinError, Key, Member};
-use net::{suggest, task::blocking};
 use rand::{TryRng as _, rngs::SysRng};
 use zeroize::Zeroizing;
 

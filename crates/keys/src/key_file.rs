@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
-use net::secret_file;
+use host::secret_file;
 
 use super::token::JoinToken;
 

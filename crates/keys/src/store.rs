@@ -22,12 +22,12 @@ use cluster::{
 };
 use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
-use memberlist::{Handle, JoinError, Key, KeysInUse, Member};
-use net::{
+use host::{
     lock,
     state_file::{Kind, StateDirectory, StateFile},
     task::blocking,
 };
+use memberlist::{Handle, JoinError, Key, KeysInUse, Member};
 use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::timeout};

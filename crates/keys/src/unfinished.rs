@@ -85,7 +85,7 @@ fn several_keys() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use net::state_file::StateDirectory;
+    use host::state_file::StateDirectory;
 
     use super::*;
     use crate::document::tests::token;

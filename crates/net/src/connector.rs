@@ -407,7 +407,7 @@ impl Dialer {
 
     async fn tls(&self) -> io::Result<ClientConfig> {
         let load = || async {
-            let certificates = crate::task::blocking(trusted_certs::system).await?;
+            let certificates = host::task::blocking(trusted_certs::system).await?;
             let config =
                 trusted_certs::client_config(certificates, ValidNames::AlternativeOrCommon);
             Ok(config.map_err(io::Error::other)?.with_no_client_auth())

@@ -29,7 +29,8 @@ use self::{
     query::{QueryAnswer, QueryError, query},
     settings::ResolvConf,
 };
-use crate::{descriptors, file_stamp::FileStamp, interfaces::source_towards};
+use crate::{descriptors, interfaces::source_towards};
+use host::file_stamp::FileStamp;
 
 /// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
@@ -176,7 +177,7 @@ impl Inner {
     /// The system's settings, read again after a change.
     fn system(&self) -> Arc<SystemConfig> {
         let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileStamp::of(path));
-        let mut system = crate::lock(&self.system);
+        let mut system = host::lock(&self.system);
         if let Some(system) = &*system
             && system.stamps == stamps
         {
@@ -215,14 +216,14 @@ impl SystemConfig {
         if absolute == "localhost" || absolute.ends_with(".localhost") {
             return Some(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
-        let cache = crate::lock(&self.cache);
+        let cache = host::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
     }
 
     fn cache_addresses(&self, name: &str, addresses: Vec<IpAddr>, ttl: Duration) {
         let now = Instant::now();
-        let mut cache = crate::lock(&self.cache);
+        let mut cache = host::lock(&self.cache);
         if cache.len() >= CACHED_NAMES_MAX {
             cache.retain(|_, (expiry, _)| now < *expiry);
         }

@@ -1,8 +1,10 @@
 //! Both ends of a TLS connection in tests, with the certificates in `tests/vectors/tls` of this crate.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::sync::Arc;
 
-use net::{connector::Dialer, resolver::Resolver};
+use crate::{connector::Dialer, resolver::Resolver};
 use rustls::{
     ServerConfig,
     crypto::ring,
@@ -11,14 +13,14 @@ use rustls::{
 use tokio_rustls::TlsAcceptor;
 
 /// A dialer that trusts only the tests' root.
-pub(crate) fn trusting() -> Dialer {
+pub fn trusting() -> Dialer {
     let root = include_bytes!("../tests/vectors/tls/root.der");
     let root = CertificateDer::from(&root[..]);
     Dialer::trusting(Resolver::default(), vec![root]).unwrap()
 }
 
 /// The server's side, with a certificate of that root for 127.0.0.1.
-pub(crate) fn acceptor(protocol: &[u8]) -> TlsAcceptor {
+pub fn acceptor(protocol: &[u8]) -> TlsAcceptor {
     let certificate = include_bytes!("../tests/vectors/tls/localhost.der");
     let key = include_bytes!("../tests/vectors/tls/localhost.key.der");
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))

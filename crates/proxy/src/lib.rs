@@ -25,7 +25,7 @@ pub mod traffic;
 
 use std::net::{IpAddr, SocketAddr};
 
-use net::lock;
+use host::lock;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.

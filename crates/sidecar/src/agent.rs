@@ -39,9 +39,9 @@ use catalog::LocalHost;
 use cluster::{registry::Command, status::ClusterStatus};
 use discovery::Sources;
 use health::Checks;
+use host::journal::{Cursor, Journal, SharedJournal};
 use net::{
     advertise::{Advertised, Rule},
-    journal::{Cursor, Journal, SharedJournal},
     resolver::Resolver,
 };
 use problem::{Problem, Reporter};

@@ -12,8 +12,8 @@ use crate::{
     config::{AgentFlags, row::Variable, variables},
     haproxy_api::settings::HaproxyApiFlags,
 };
+use host::suggest::Vocabulary;
 use keys::token::{self, JoinToken};
-use net::suggest::Vocabulary;
 
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";

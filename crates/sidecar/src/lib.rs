@@ -18,7 +18,3 @@ pub mod proxy_worker;
 pub mod sample_service;
 pub mod signals;
 pub mod static_check;
-#[cfg(test)]
-#[path = "../../net/src/test_tls.rs"]
-#[expect(dead_code, reason = "the tests here use the server side alone")]
-mod test_tls;

@@ -26,9 +26,10 @@ use discovery::{
     static_file::{self, StaticConfig},
 };
 use futures_util::future::join_all;
+use host::{command::SECRETS, lock};
 use keys::{key_file, store, token::JoinToken};
 use memberlist::Key;
-use net::{command::SECRETS, connector::Address, lock, resolver::Resolver};
+use net::{connector::Address, resolver::Resolver};
 use proptest::{
     prelude::any,
     strategy::{Strategy, ValueTree as _},

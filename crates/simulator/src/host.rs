@@ -20,7 +20,7 @@ use cluster::{
     state_machine::{Action, Core, Counters},
 };
 use health::LocalUpdate;
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 
 /// Update for an instance whose check has a result.
 fn present(service: Service) -> LocalUpdate {

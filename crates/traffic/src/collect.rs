@@ -8,8 +8,8 @@ use cluster::{
     metadata::{self, Kind},
     query::{self, Topic, UNSUPPORTED},
 };
+use host::task::blocking;
 use memberlist::{Handle, JoinError, Member};
-use net::task::blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 

@@ -26,7 +26,7 @@ impl ClusterTraffic {
             return (question, peers);
         }
         let hour = hour.clone();
-        let planning = net::task::blocking(move || {
+        let planning = host::task::blocking(move || {
             let (question, members) = plan(&hour, question, &peers);
             (question, members, peers)
         });

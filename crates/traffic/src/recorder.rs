@@ -8,7 +8,7 @@ use std::{
 
 use catalog::Snapshot;
 use discovery::{Containers, Origin, Sources};
-use net::lock;
+use host::lock;
 use proxy::{
     calls::{Calls, Histogram, InstanceCalls, Reading, Source, Unit, Unseen},
     plane::Reports,

@@ -25,7 +25,8 @@ use tracing::warn;
 
 use super::response::error;
 use crate::{api_tokens::Tokens, schema::CommandAccess};
-use net::{api_entrance::is_entrance, log_limiter::LogLimiter};
+use host::log_limiter::LogLimiter;
+use net::api_entrance::is_entrance;
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
@@ -126,7 +127,7 @@ impl Access {
         let refused = self.authorize(client, head).err()?;
         if let (AccessError::WrongToken, Some(client)) = (&refused, client) {
             let peer = client.peer.ip().to_canonical();
-            let mut warnings = net::lock(&self.warnings);
+            let mut warnings = host::lock(&self.warnings);
             if warnings.allows(&peer.to_string(), Instant::now()) {
                 warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "refused a request with a wrong API token");
             }

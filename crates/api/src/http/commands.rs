@@ -26,7 +26,7 @@ use cluster::{
     replica::Commanded,
     route_ack::Applied,
 };
-use gotemplate::values::parse_duration;
+use host::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

@@ -58,7 +58,7 @@ pub(super) async fn serve<S>(
                 handler.handle(&head).await
             };
             if response.extensions().get::<StreamingResponse>().is_some() {
-                net::lock(permit).take();
+                host::lock(permit).take();
             }
             Ok::<_, Infallible>(response)
         }

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Service, Snapshot, json};
-use net::task::blocking;
+use host::task::blocking;
 use tokio::sync::watch;
 
 use super::v2::documents::{Totals, instances, summaries};
@@ -126,7 +126,7 @@ impl CachedDocuments {
     pub(super) fn of_service(&self, form: ServiceDocument, name: &str) -> Option<Bytes> {
         let services = self.service(name)?;
         // The cache holds at most one entry per service and form: names without instances have returned above.
-        let of_services = || net::lock(&self.of_services);
+        let of_services = || host::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {
             return Some(document.clone());
@@ -168,7 +168,7 @@ impl DocumentCache {
     /// Returns the documents of the newest snapshot, never of an older one than returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().catalog.clone();
-        let mut latest = net::lock(&self.latest);
+        let mut latest = host::lock(&self.latest);
         if newest.version > latest.snapshot.version {
             *latest = Arc::new(CachedDocuments::of(newest));
         }

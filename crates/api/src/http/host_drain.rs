@@ -11,10 +11,8 @@ use cluster::{
     drains_file::Kept,
     registry::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use net::{
-    connections::{Connection, InstancePort, Observer},
-    task::blocking,
-};
+use host::task::blocking;
+use net::connections::{Connection, InstancePort, Observer};
 use routes::View;
 use tokio::{
     sync::oneshot,

@@ -26,7 +26,7 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
     let without = without.split(',').filter(|name| !name.is_empty());
     let without: BTreeSet<String> = without.map(str::to_owned).collect();
     let store = keys.clone();
-    if !net::task::blocking(move || store.accepts(&proof)).await {
+    if !host::task::blocking(move || store.accepts(&proof)).await {
         let message = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
     }

@@ -37,7 +37,7 @@ use cluster::{
     registry::{DrainOrder, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
 };
 use health::{CheckEvidence, CheckStatus, Checks};
-use net::journal::{Cursor, Journal, SharedJournal};
+use host::journal::{Cursor, Journal, SharedJournal};
 use proxy::{
     builtin::PlaneStatus,
     plane::{Detail, Report, Reports},

@@ -19,11 +19,8 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::{debug, info};
 
-use net::{
-    file_watcher::FileWatcher,
-    pem::{self, PemError},
-    user_file,
-};
+use host::{file_watcher::FileWatcher, user_file};
+use net::pem::{self, PemError};
 
 /// A certificate and its key, as PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +96,7 @@ impl Follower {
         loop {
             watcher.changed().await;
             let wanted = files.clone();
-            match net::task::blocking(move || load(&wanted)).await {
+            match host::task::blocking(move || load(&wanted)).await {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));

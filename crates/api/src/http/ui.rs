@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tracing::{info, warn};
 
-use net::fnv1a;
+use host::fnv1a;
 
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";

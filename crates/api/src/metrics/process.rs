@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use super::{Metrics, MetricsText};
-use net::process_stats;
+use host::process_stats;
 
 impl Metrics {
     pub(super) fn process(&self, text: &mut MetricsText) {

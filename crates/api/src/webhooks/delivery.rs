@@ -18,7 +18,7 @@ use problem::{Problem, Reporter};
 use tracing::{info, warn};
 
 use super::{ListenerStatus, Settings, cookies::Cookies};
-use net::{
+use host::{
     backoff::Backoff,
     journal::{Cursor, Missed},
     repeated_failure::RepeatedFailure,

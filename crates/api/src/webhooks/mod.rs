@@ -20,10 +20,8 @@ use tracing::{info, warn};
 
 use self::delivery::Delivery;
 use discovery::Listeners;
-use net::{
-    http_client::{HttpClient, without_credentials},
-    journal::SharedJournal,
-};
+use host::journal::SharedJournal;
+use net::http_client::{HttpClient, without_credentials};
 use routes::View;
 
 /// Maximum number of listeners, of instances and others; further ones are ignored and logged.

@@ -5,7 +5,7 @@
 use regex::Regex;
 
 use super::types::Container;
-use net::invisible;
+use host::invisible;
 
 /// Rule for the names of services.
 #[derive(Debug, Clone)]

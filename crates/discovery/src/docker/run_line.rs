@@ -3,7 +3,7 @@
 //! Others may read the line, so it copies values that may be secret from the old container. It never loses an option:
 //! a container with a setting that is not known here gets no line.
 
-use net::invisible;
+use host::invisible;
 use problem::shell_word;
 use serde_json::Value;
 

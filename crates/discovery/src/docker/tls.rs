@@ -10,10 +10,10 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+use host::user_file;
 use net::{
     pem::{self, PemError},
     trusted_certs::{self, ValidNames},
-    user_file,
 };
 
 /// Maximum size of a file, in bytes.
@@ -86,7 +86,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::test_tls::acceptor;
+    use net::test_tls::acceptor;
 
     fn pem(label: &str, der: &[u8]) -> String {
         let text = data_encoding::BASE64.encode(der);

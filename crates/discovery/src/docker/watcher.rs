@@ -31,8 +31,9 @@ use super::{
     types::{Container, EngineEvent, EventAction, Listing, Unreadable, short_id},
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
-use net::backoff::{Backoff, jittered};
-use net::{resolver::Resolver, task::until};
+use host::backoff::{Backoff, jittered};
+use host::task::until;
+use net::resolver::Resolver;
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);

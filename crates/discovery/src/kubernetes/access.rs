@@ -24,11 +24,11 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use zeroize::Zeroizing;
 
 use super::{exec_auth::PluginRunner, kubeconfig};
+use host::{secret_file, user_file};
 use net::{
     connector::Address,
-    pem, secret_file,
+    pem,
     trusted_certs::{self, ValidNames},
-    user_file,
 };
 
 /// Maximum size of a kubeconfig or a certificate file, in bytes.

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::kubeconfig::parse;
-use net::{command::Group, reaper::ProcessReaper};
+use host::{command::Group, reaper::ProcessReaper};
 
 /// Timeout of a program: some query a distant server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);

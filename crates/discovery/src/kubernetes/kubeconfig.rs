@@ -20,7 +20,8 @@ use super::{
     access::{ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
     exec_auth::{Plugin, PluginRunner},
 };
-use net::{connector::Address, invisible, pem, trusted_certs, user_file};
+use host::{invisible, user_file};
+use net::{connector::Address, pem, trusted_certs};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]

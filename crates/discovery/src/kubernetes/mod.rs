@@ -44,7 +44,7 @@ use self::{
     watch::{Event, Selection},
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
-use net::task::until;
+use host::task::until;
 use net::{connector::Dialer, resolver::Resolver};
 
 pub use self::access::Access;

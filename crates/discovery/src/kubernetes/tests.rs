@@ -10,8 +10,8 @@ use tokio::{
 };
 
 use super::*;
-use crate::test_tls::acceptor;
 use net::connector::Address;
+use net::test_tls::acceptor;
 
 /// A server that answers each request with the right `Authorization` with an empty list; watches stay open.
 pub(super) struct Server {

@@ -11,8 +11,8 @@ use serde::de::{
     Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-use gotemplate::values::parse_duration;
-use net::invisible::{self, is_invisible};
+use host::invisible::{self, is_invisible};
+use host::values::parse_duration;
 
 /// Maximum number of targets in a file.
 const TARGETS_MAX: usize = 10_000;

@@ -1,12 +1,12 @@
 //! Checks built from the evaluated text of their arguments. Pure.
 
 use discovery::{Instance, Remark};
+use host::shell_words;
 use net::{
     connector::Address,
     http_client::{
         HeaderMap, HeaderName, HeaderValue, check_url, shown_reason, without_credentials,
     },
-    shell_words,
 };
 
 use super::{Check, GrpcTarget, HEADER, port};

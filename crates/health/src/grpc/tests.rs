@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::test_tls;
+use net::test_tls;
 use net::{connector::Address, resolver::Resolver};
 
 /// Far more than any answer here takes; only a failing test reaches it.

@@ -53,7 +53,7 @@ async fn member(name: &str, keyring: Keyring, others: &[&Agent]) -> (Handle, Arc
 impl Agent {
     async fn start(name: &'static str, others: &[&Self]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let path = net::state_file::StateDirectory::open(directory.path(), true);
+        let path = host::state_file::StateDirectory::open(directory.path(), true);
         let store = Arc::new(KeyStore::open(path, &token(1), name));
         if let Some(other) = others.first() {
             store.adopt(other.store.document());

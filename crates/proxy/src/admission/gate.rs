@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use net::lock;
+use host::lock;
 
 /// State of admission at one port.
 #[derive(Debug, Default)]

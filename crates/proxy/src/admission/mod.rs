@@ -16,7 +16,7 @@ mod topology;
 
 use std::{net::IpAddr, sync::Mutex, time::Instant};
 
-use net::{lock, repeated_failure::RepeatedFailure};
+use host::{lock, repeated_failure::RepeatedFailure};
 
 use self::topology::{System, Topology};
 pub use self::{

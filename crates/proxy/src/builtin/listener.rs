@@ -30,7 +30,7 @@ use super::{
     datagrams::ServiceSocket, http::foreign::Protocol, is_listener, lock, meters::Holder,
 };
 use crate::{admission::Gate, calls::InstanceName};
-use net::repeated_failure::RepeatedFailure;
+use host::repeated_failure::RepeatedFailure;
 use routes::{Destination, Route};
 
 /// Maximum number of connections that the kernel completes before they are accepted; it caps this at its own limit.

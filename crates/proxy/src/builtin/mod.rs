@@ -87,7 +87,8 @@ use crate::{
     is_listener, lock,
     plane::{Counters, NextCheck, Plane, Report, Schedule},
 };
-use net::{backoff::Backoff, descriptors, repeated_failure::RepeatedFailure};
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use net::descriptors;
 use routes::{PortKey, Routes, View};
 
 /// Share of the file descriptors for a data plane in the agent's own process.
@@ -501,7 +502,7 @@ impl BuiltinPlane {
                 .access_log
                 .as_ref()
                 .map_or(0, AccessLog::dropped),
-            panics: net::process_stats::PANICS.load(Relaxed),
+            panics: host::process_stats::PANICS.load(Relaxed),
         };
         if new != *published {
             self.status_tx.send_replace(Arc::new(new));

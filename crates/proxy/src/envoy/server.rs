@@ -222,7 +222,7 @@ impl XdsStream {
                         return;
                     }
                 },
-                () = net::task::until(deadline) => {}
+                () = host::task::until(deadline) => {}
             }
         }
     }

@@ -10,8 +10,8 @@ use serde::{
 };
 use tracing::info;
 
-use gotemplate::values::parse_duration;
-use net::{file_stamp::FileStamp, invisible, user_file};
+use host::values::parse_duration;
+use host::{file_stamp::FileStamp, invisible, user_file};
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -7,7 +7,7 @@
 use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
-use net::{file_stamp::FileStamp, user_file};
+use host::{file_stamp::FileStamp, user_file};
 use problem::{Problem, Reporter};
 use routes::{Routes, View};
 use rustix::process::{Pid, WaitOptions, waitpid};

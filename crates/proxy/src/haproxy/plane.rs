@@ -15,7 +15,7 @@ use super::{
     syslog,
 };
 use crate::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);

@@ -15,7 +15,7 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use problem::Reporter;
 use routes::View;
 use tokio::{sync::watch, time::Instant};

@@ -13,7 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{port_owner, user_file};
+use host::user_file;
+use net::port_owner;
 use rustix::process::Pid;
 
 use crate::haproxy::{

@@ -23,8 +23,9 @@ use ::api::{
 use catalog::Change;
 use cluster::readiness;
 use history::collect::ClusterHistory;
+use host::journal::Cursor;
 use keys::store::KeyStore;
-use net::{journal::Cursor, port_trouble::AgentPort};
+use net::port_trouble::AgentPort;
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;

@@ -54,7 +54,7 @@ impl Agent {
         self.tasks.spawn(async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                net::task::blocking(net::resolved_link::unregister).await;
+                host::task::blocking(net::resolved_link::unregister).await;
             }
         });
     }

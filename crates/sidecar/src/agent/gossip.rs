@@ -14,10 +14,9 @@ use cluster::{
     registry::Command,
     suspend::SuspendDetector,
 };
+use host::{state_file::StateDirectory, task::blocking};
 use memberlist::StartError;
-use net::{
-    advertise::Advertised, port_trouble::AgentPort, state_file::StateDirectory, task::blocking,
-};
+use net::{advertise::Advertised, port_trouble::AgentPort};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 

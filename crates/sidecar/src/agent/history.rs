@@ -8,7 +8,7 @@ use history::{
     Recorder,
     collect::{self, ClusterHistory},
 };
-use net::{
+use host::{
     journal::{Cursor, SharedJournal},
     state_file::StateDirectory,
 };

@@ -19,8 +19,8 @@ use cluster::{
 };
 use discovery::{SourceName, containers_file};
 use health::LocalUpdate;
+use host::{journal::SharedJournal, state_file::StateDirectory, task::blocking};
 use keys::key_file::GossipKeys;
-use net::{journal::SharedJournal, state_file::StateDirectory, task::blocking};
 use routes::{RouteDeriver, View};
 use tokio::sync::{mpsc, watch};
 

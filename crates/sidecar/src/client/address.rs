@@ -12,10 +12,10 @@ use clap::Args;
 use hyper::header::HeaderValue;
 
 use super::Failure;
+use host::{invisible, secret_file, user_file};
 use net::{
     connector::Address,
     http_client::{check_url, without_credentials},
-    invisible, secret_file, user_file,
 };
 
 /// Default port of the API.

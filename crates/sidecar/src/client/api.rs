@@ -15,12 +15,12 @@ use super::{
 };
 use crate::{api_beacon, config::environment};
 use api::schema::{Failures, Instance, InstanceDetail};
+use host::user_file;
 use net::{
     connector::{Deadline, DialError, Dialer},
     http_client::{Answer, HttpClient, HttpError},
     pem, percent_encoded,
     resolver::Resolver,
-    user_file,
 };
 use problem::{Code, Problem};
 
@@ -360,7 +360,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
-            let acceptor = crate::test_tls::acceptor(b"http/1.1");
+            let acceptor = net::test_tls::acceptor(b"http/1.1");
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 let Ok(mut stream) = acceptor.accept(stream).await else {

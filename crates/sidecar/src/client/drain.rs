@@ -15,9 +15,9 @@ use super::{
     subject::{ONLY_LOCAL_NAMES, Subject},
     text::printable,
 };
+use ::host::values::{parse_duration, print_duration};
 use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
 use api::selection::{PREFIX_CHARS_MIN, by_id, by_name};
-use gotemplate::values::{parse_duration, print_duration};
 
 use net::percent_encoded;
 use problem::shell_word;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use api::schema::History;
 use catalog::Status;
 use clap::Args;
-use gotemplate::values::print_duration;
 use history::{
     HostState, Incident,
     merge::{ClusterEvent, Reached},
 };
+use host::values::print_duration;
 
 use super::{
     Exit, Failure,

@@ -504,7 +504,7 @@ mod tests {
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
-            let directory = net::state_file::StateDirectory::open(self.0.path(), true);
+            let directory = host::state_file::StateDirectory::open(self.0.path(), true);
             KeyStore::open(directory, token, "h1").document()
         }
 

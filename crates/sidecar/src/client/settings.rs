@@ -16,8 +16,8 @@ use crate::{
         Config, ConfigError, Flags, HIDDEN, Purpose, environment, print, variables::is_setting,
     },
 };
+use host::command::SECRETS;
 use keys::key_file::GossipKeys;
-use net::command::SECRETS;
 
 /// Document with the agent's settings.
 #[derive(Debug, Clone, Deserialize)]

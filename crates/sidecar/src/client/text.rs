@@ -1,8 +1,8 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
 
 pub(super) use api::durations::{age, millis};
+use host::invisible::is_format;
 use jiff::Timestamp;
-use net::invisible::is_format;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;

@@ -14,7 +14,7 @@ use super::{
     text::{millis, printable},
 };
 use api::schema::{Instance, Waited, WaitedInstance};
-use gotemplate::values::print_duration;
+use host::values::print_duration;
 use net::percent_encoded;
 use tokio::time::{Instant, sleep};
 

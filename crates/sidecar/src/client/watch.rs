@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::{

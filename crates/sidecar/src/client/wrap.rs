@@ -131,7 +131,7 @@ fn shell_words(command: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use net::shell_words;
+    use host::shell_words;
     use proptest::prelude::*;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
-use net::invisible::is_invisible;
+use host::invisible::is_invisible;
 
 use super::{
     Config, ConfigError, Flags, PREFIX, Purpose,

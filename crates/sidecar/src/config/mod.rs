@@ -32,8 +32,9 @@ use discovery::{
     docker::{Endpoint, Naming},
     kubernetes::KubernetesConfig,
 };
+use host::{invisible, suggest::Vocabulary};
 use keys::{key_file::GossipKeys, token::SEED_PORT};
-use net::{http_client::without_credentials, invisible, suggest::Vocabulary};
+use net::http_client::without_credentials;
 use serde::{Deserialize, Serialize};
 
 use self::variables::*;

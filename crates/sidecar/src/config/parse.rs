@@ -16,7 +16,7 @@ use discovery::{
     SourceName,
     docker::{Endpoint, Naming},
 };
-use gotemplate::values::{parse_bool, parse_duration, parse_int, parse_list};
+use host::values::{parse_bool, parse_duration, parse_int, parse_list};
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
 use net::{connector::Address, http_client::check_url};

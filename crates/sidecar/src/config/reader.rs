@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use host::command::SECRETS;
 use keys::token;
-use net::{command::SECRETS, http_client::without_credentials};
+use net::http_client::without_credentials;
 
 use super::{
     ConfigError, Flags, HIDDEN, Origin, Setting,

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use host::{invisible, suggest::Vocabulary};
 use keys::token::{self, JoinToken};
-use net::{invisible, suggest::Vocabulary};
 use problem::{Problem, shell_word};
 
 use super::{

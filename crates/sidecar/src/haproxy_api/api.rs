@@ -37,7 +37,7 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
         // A panic cannot leave a partial state, as documents are replaced as a whole.
-        net::lock(&self.mirror)
+        host::lock(&self.mirror)
     }
 
     /// Returns the router.

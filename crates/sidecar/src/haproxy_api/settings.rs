@@ -19,7 +19,7 @@ use crate::config::{
     row::{Row, row},
     variables as agent,
 };
-use net::{invisible, user_file};
+use host::{invisible, user_file};
 use proxy::haproxy::HaproxyConfig;
 
 /// Default configuration file; it may be missing.

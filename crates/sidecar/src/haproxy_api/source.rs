@@ -8,7 +8,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
 use super::mirror::StateDocument;
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
 
 /// Fetch timeout, as in the original.

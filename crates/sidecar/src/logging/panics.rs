@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{lock, process_stats::PANICS};
+use host::{lock, process_stats::PANICS};
 use tracing::error;
 
 /// Minimum time between two lines, since every request may cause the same panic.

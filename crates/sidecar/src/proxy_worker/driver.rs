@@ -31,7 +31,7 @@ use super::{
     socket::{self, SocketError},
 };
 use crate::process::ends_with_parent;
-use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     calls::Readout,

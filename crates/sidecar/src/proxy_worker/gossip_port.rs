@@ -22,7 +22,7 @@ use std::{
 };
 
 use catalog::TunnelKey;
-use net::{backoff::Backoff, repeated_failure::RepeatedFailure};
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use proxy::builtin::Acceptor;
 use routes::View;
 use serde::Deserialize as _;
@@ -136,7 +136,7 @@ impl GossipPort {
                 }
                 // The worker sends nothing but the end of the connection.
                 Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
-                () = net::task::until(retry) => {}
+                () = host::task::until(retry) => {}
             }
         }
     }

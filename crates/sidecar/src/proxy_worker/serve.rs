@@ -31,7 +31,7 @@ use super::{
     socket,
 };
 use crate::logging;
-use net::repeated_failure::RepeatedFailure;
+use host::repeated_failure::RepeatedFailure;
 use proxy::{
     builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::repeated_failure::RepeatedFailure;
+use host::repeated_failure::RepeatedFailure;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,

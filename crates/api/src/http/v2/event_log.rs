@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Change, Timestamp};
-use net::journal::{Cursor, Journal, Missed};
+use host::journal::{Cursor, Journal, Missed};
 use serde_json::value::RawValue;
 use tokio::{
     sync::watch,

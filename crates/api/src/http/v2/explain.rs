@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{StatusCode, request::Parts};
-use net::task::blocking;
+use host::task::blocking;
 
 use super::{overview, uncached_json};
 use crate::{

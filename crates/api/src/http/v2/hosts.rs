@@ -81,7 +81,7 @@ impl Hosts {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
         // Held during the iteration: concurrent callers wait for its result instead of repeating it.
-        let mut latest = net::lock(&self.latest);
+        let mut latest = host::lock(&self.latest);
         if let Some(document) = &*latest
             && Arc::ptr_eq(&document.members, &members)
             && document.publication >= snapshot.version

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::Edit;
-use net::invisible::is_invisible;
+use host::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
 pub(crate) const SERVICE_PORT: &str = "ServicePort_";

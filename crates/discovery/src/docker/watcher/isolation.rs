@@ -31,10 +31,10 @@ use super::{
     DockerWatcher, problems,
 };
 use crate::{Edit, Remark};
+use host::task::until;
 use net::{
     interfaces::{bridge_port, interfaces, source_towards},
     residence::has_ended,
-    task::until,
 };
 
 /// Drivers of networks that are isolated from their host, which are also the kinds of their interfaces.

@@ -35,7 +35,7 @@ use std::{
 };
 
 use catalog::Namespace;
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 use routes::Target;
 use tokio::{sync::watch, time::timeout};
 

@@ -38,7 +38,7 @@ use crate::{
     },
     lock,
 };
-use net::backoff::Backoff;
+use host::backoff::Backoff;
 
 /// Time for which the socket of a running HAProxy may have no listener.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(1);

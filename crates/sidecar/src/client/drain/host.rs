@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, Overview};
-use gotemplate::values::print_duration;
+use host::values::print_duration;
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::client::{

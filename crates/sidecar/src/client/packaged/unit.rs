@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use net::shell_words;
+use host::shell_words;
 use tokio::{process::Command, time::timeout};
 
 use super::SETTINGS_FILE;

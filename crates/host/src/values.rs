@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::literal::split_radix;
+use gotemplate::split_radix;
 
 /// Parses Go's duration syntax: `20s`, `1m30s`, `1.5h`, `200ms`, or a bare `0`. Negative durations
 /// are rejected.
@@ -86,7 +86,7 @@ pub fn parse_list(text: &str) -> Vec<String> {
 
 /// Formats a duration as Go does: `20s`, `1m30s`, `200ms`.
 pub fn print_duration(duration: Duration) -> String {
-    crate::Duration::saturating(duration.as_nanos().cast_signed()).to_string()
+    gotemplate::Duration::saturating(duration.as_nanos().cast_signed()).to_string()
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Processes that tests start through a command, and the proof of their end.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::{
     io::{self, BufRead as _},
     path::Path,
@@ -12,12 +14,14 @@ use rustix::process::{Pid, test_kill_process};
 /// The process holds a FIFO open and writes its id to it. The id proves that the process was
 /// started; end of file proves that it and all processes that share the FIFO are dead. Neither
 /// needs a delay.
-pub(crate) struct Witness {
-    pub(crate) directory: tempfile::TempDir,
+#[derive(Debug)]
+pub struct Witness {
+    pub directory: tempfile::TempDir,
 }
 
 impl Witness {
-    pub(crate) fn new() -> Self {
+    #[expect(clippy::new_without_default, reason = "it creates files")]
+    pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let fifo = directory.path().join("fifo");
         let made = std::process::Command::new("mkfifo")
@@ -29,7 +33,7 @@ impl Witness {
     }
 
     /// A command line with a grandchild that holds the FIFO and runs for an hour.
-    pub(crate) fn command_line(&self) -> String {
+    pub fn command_line(&self) -> String {
         let fifo = Path::new(self.directory.path()).join("fifo");
         format!(
             "/bin/sh -c 'echo before; sh -c \"echo \\$\\$; exec sleep 3600\" > {} & wait'",
@@ -38,7 +42,7 @@ impl Witness {
     }
 
     /// Waits until the grandchild runs.
-    pub(crate) async fn born(self) -> (Pid, io::BufReader<std::fs::File>, Self) {
+    pub async fn born(self) -> (Pid, io::BufReader<std::fs::File>, Self) {
         tokio::task::spawn_blocking(move || {
             let fifo = std::fs::File::open(self.directory.path().join("fifo")).unwrap();
             let mut fifo = io::BufReader::new(fifo);
@@ -54,7 +58,7 @@ impl Witness {
 }
 
 /// Waits until no process holds the FIFO any more.
-pub(crate) async fn dead(mut fifo: io::BufReader<std::fs::File>) {
+pub async fn dead(mut fifo: io::BufReader<std::fs::File>) {
     let rest = tokio::task::spawn_blocking(move || {
         let mut rest = String::new();
         io::Read::read_to_string(&mut fifo, &mut rest).map(|_| rest)

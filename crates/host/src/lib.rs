@@ -1,0 +1,45 @@
+//! Files, child processes, tasks and the values that users write: what all parts need from their host, apart from the network.
+
+pub mod backoff;
+pub mod command;
+pub mod file_stamp;
+pub mod file_watcher;
+pub mod invisible;
+pub mod journal;
+pub mod log_limiter;
+pub mod process_stats;
+pub mod reaper;
+pub mod repeated_failure;
+pub mod secret_file;
+pub mod shell_words;
+pub mod state_file;
+pub mod suggest;
+pub mod task;
+#[cfg(any(test, feature = "testing"))]
+pub mod test_witness;
+pub mod user_file;
+pub mod values;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// FNV-1a with 64 bits: a hash that is the same in every build of this program.
+pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {
+    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hash_equals_the_published_vector() {
+        assert_eq!(fnv1a(*b"foobar"), 0x8594_4171_f739_67e8);
+    }
+}
