@@ -15,7 +15,7 @@ use super::{
     status::Board,
     zone::Zone,
 };
-use net::descriptors;
+use host::descriptors;
 
 /// Maximum number of concurrent connections, or a sixteenth of the file descriptors; more wait.
 const CONNECTIONS_MAX: usize = 128;

@@ -8,13 +8,13 @@ use super::{
     tcp::{self, ListenerState},
 };
 use discovery::{Crash, Remark};
+use host::descriptors::is_caused_by_shortage;
 use host::{
     command::{self, CommandError},
     reaper::ProcessReaper,
 };
 use net::{
     connector::{Address, Deadline, DialError, Dialer},
-    descriptors::is_caused_by_shortage,
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
 };
 

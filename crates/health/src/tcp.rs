@@ -13,7 +13,8 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use net::{connector::Deadline, descriptors::is_shortage, half_open};
+use host::descriptors::is_shortage;
+use net::{connector::Deadline, half_open};
 
 /// Timeout for a connection to the container; the bridge of a local engine takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,11 +2,14 @@
 
 pub mod backoff;
 pub mod command;
+pub mod descriptors;
 pub mod file_stamp;
 pub mod file_watcher;
 pub mod invisible;
 pub mod journal;
+pub mod log_format;
 pub mod log_limiter;
+pub mod process;
 pub mod process_stats;
 pub mod reaper;
 pub mod repeated_failure;

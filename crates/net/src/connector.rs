@@ -26,12 +26,12 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{
-    descriptors::is_shortage,
     half_open,
     namespace::tcp_socket,
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
+use host::descriptors::is_shortage;
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -421,7 +421,7 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use crate::descriptors::is_caused_by_shortage;
+    use host::descriptors::is_caused_by_shortage;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {

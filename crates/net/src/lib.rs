@@ -6,7 +6,6 @@ pub mod bind_address;
 mod certificate;
 pub mod connections;
 pub mod connector;
-pub mod descriptors;
 pub mod half_open;
 pub mod http_client;
 pub mod http_connection;

@@ -29,7 +29,8 @@ use self::{
     query::{QueryAnswer, QueryError, query},
     settings::ResolvConf,
 };
-use crate::{descriptors, interfaces::source_towards};
+use crate::interfaces::source_towards;
+use host::descriptors;
 use host::file_stamp::FileStamp;
 
 /// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.

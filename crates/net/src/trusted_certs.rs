@@ -30,7 +30,8 @@ use rustls::{
 };
 use rustls_native_certs::{CertificateResult, ErrorKind, load_certs_from_paths};
 
-use crate::{certificate::Certificate, descriptors::is_caused_by_shortage};
+use crate::certificate::Certificate;
+use host::descriptors::is_caused_by_shortage;
 
 /// Names for which a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

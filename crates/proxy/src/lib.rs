@@ -22,6 +22,8 @@ pub mod succession;
 #[cfg(test)]
 mod test_data;
 pub mod traffic;
+#[cfg(target_os = "linux")]
+pub mod worker;
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -53,9 +53,9 @@ use tracing::{info, warn};
 use self::{address::AddressSelector, api::ApiInputs};
 use crate::{
     config::Config,
-    process::{few_descriptors, raise_descriptor_limit},
     signals::{Signals, Stop},
 };
+use host::process::{few_descriptors, raise_descriptor_limit};
 
 /// Timeout for announcing to peers that this host leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,9 +12,6 @@ pub mod haproxy_api;
 pub mod keygen;
 pub mod logging;
 pub mod man_page;
-pub mod process;
-#[cfg(target_os = "linux")]
-pub mod proxy_worker;
 pub mod sample_service;
 pub mod signals;
 pub mod static_check;

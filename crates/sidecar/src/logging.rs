@@ -51,6 +51,12 @@ pub fn start_with(
     }
 }
 
+/// Adds a line that another process has formatted to the log.
+pub fn write_line(line: &str) {
+    // An error of the log output cannot be logged.
+    let _ = std::io::Write::write_all(&mut Stderr, line.as_bytes());
+}
+
 /// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their debug output is of
 /// no use to operators.
 fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {

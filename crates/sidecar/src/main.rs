@@ -3,9 +3,10 @@
 use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser as _};
+use host::process;
 use proxy::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
-use sidecar::proxy_worker as worker;
+use proxy::worker;
 use sidecar::{
     agent,
     cli::{self, Cli, Command, StaticAction},
@@ -13,7 +14,7 @@ use sidecar::{
     config::{self, LogFormat},
     demo,
     haproxy_api::{self, settings::HaproxyApiFlags},
-    keygen, logging, man_page, process, sample_service,
+    keygen, logging, man_page, sample_service,
     signals::Signals,
     static_check,
 };
@@ -83,7 +84,11 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         }
         #[cfg(target_os = "linux")]
         Some(Command::ProxyWorker { settings, succeed }) => {
-            worker::run(&serde_json::from_str(settings)?, *succeed)?;
+            let settings = serde_json::from_str(settings)?;
+            let outcome = worker::run(&settings, *succeed, |level, format, logs| {
+                logging::start_with(level, format, move || logs.clone());
+            });
+            outcome.map_err(anyhow::Error::from_boxed)?;
         }
         Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
         Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,

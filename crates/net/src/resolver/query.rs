@@ -18,7 +18,8 @@ use tokio::{
 };
 
 use super::settings::ResolvConf;
-use crate::{descriptors, interfaces::any_source};
+use crate::interfaces::any_source;
+use host::descriptors;
 
 /// Time for each server in the first round. A dead first server must not use up the time of a health check;
 /// slow servers have their full time in the rounds that follow.

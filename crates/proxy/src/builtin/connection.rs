@@ -30,7 +30,8 @@ use crate::{
     lock,
     lost_host::is_host_unreachable,
 };
-use net::{descriptors::is_shortage, namespace::tcp_socket, residence};
+use host::descriptors::is_shortage;
+use net::{namespace::tcp_socket, residence};
 use routes::Destination;
 
 /// TCP keep-alive: idle time before the first probe, and interval between probes. After several unanswered probes (9

@@ -87,8 +87,8 @@ use crate::{
     is_listener, lock,
     plane::{Counters, NextCheck, Plane, Report, Schedule},
 };
+use host::descriptors;
 use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
-use net::descriptors;
 use routes::{PortKey, Routes, View};
 
 /// Share of the file descriptors for a data plane in the agent's own process.

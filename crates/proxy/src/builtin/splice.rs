@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{capacity::pipes_max, copy::CopyError, lock};
-use net::descriptors;
+use host::descriptors;
 
 /// Capacity of a pipe in bytes: four times Linux's default, so that a pair of calls moves more.
 const PIPE_BYTES: usize = 256 * 1024;

@@ -20,7 +20,7 @@ use tracing::info;
 
 use super::Agent;
 #[cfg(target_os = "linux")]
-use crate::proxy_worker as worker;
+use proxy::worker;
 
 /// Interval of the checks whether the host still has the bind address.
 const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -171,11 +171,11 @@ impl Agent {
                 log_level: config.log_level.to_string(),
                 log_format: config.log_format,
                 threads: config.proxy_threads,
-                open_files: net::descriptors::limit(),
+                open_files: host::descriptors::limit(),
                 can_steer: self.host_tx.borrow().can_steer,
                 options,
             };
-            worker::WorkerPlane::new(settings, self.shutdown.clone())
+            worker::WorkerPlane::new(settings, crate::logging::write_line, self.shutdown.clone())
         };
         #[cfg(not(target_os = "linux"))]
         let plane = builtin::BuiltinPlane::new(&options, bind, None);

@@ -22,7 +22,7 @@ impl Agent {
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         #[cfg(target_os = "linux")]
         let (gossip, events_rx) = {
-            let (port, inherited) = crate::proxy_worker::GossipPort::reclaim(config.bind).await;
+            let (port, inherited) = proxy::worker::GossipPort::reclaim(config.bind).await;
             let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
             let tls_tx = config.keyring.is_some().then_some(tls_tx);
             let shared = memberlist::SharedPort { inherited, tls_tx };

@@ -32,10 +32,11 @@ use discovery::{
     docker::{Endpoint, Naming},
     kubernetes::KubernetesConfig,
 };
+pub use host::log_format::LogFormat;
 use host::{invisible, suggest::Vocabulary};
 use keys::{key_file::GossipKeys, token::SEED_PORT};
 use net::http_client::without_credentials;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use self::variables::*;
 pub use self::{
@@ -56,15 +57,6 @@ pub struct DnsConfig {
     pub bind: Option<SocketAddr>,
     /// `SIDECAR_DNS_TTL`, in seconds.
     pub ttl: u32,
-}
-
-/// Format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogFormat {
-    /// `time="…" level=info msg="…"`.
-    Text,
-    /// One JSON object a line.
-    Json,
 }
 
 /// Configuration of the agent. Fields carry the meaning of the variable they are named after; see

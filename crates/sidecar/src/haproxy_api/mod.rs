@@ -33,8 +33,9 @@ use self::{
     settings::Settings,
     source::StateClient,
 };
-use crate::{agent::bind_ip, process::raise_descriptor_limit, signals::Signals};
+use crate::{agent::bind_ip, signals::Signals};
 use catalog::LocalHost;
+use host::process::raise_descriptor_limit;
 use net::{
     connector::Dialer,
     http_client::{HttpClient, without_credentials},

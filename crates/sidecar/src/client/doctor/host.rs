@@ -42,7 +42,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
             "becomes available with the bind address"
         }
         #[cfg(target_os = "linux")]
-        Err(_) if port == AgentPort::Gossip && crate::proxy_worker::holds(address) => {
+        Err(_) if port == AgentPort::Gossip && proxy::worker::holds(address) => {
             "is kept by the proxy for the next agent"
         }
         Err(error) => return port.problem(address, &error).into(),

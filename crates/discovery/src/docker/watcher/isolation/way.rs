@@ -16,8 +16,8 @@ use catalog::Namespace;
 use ipnet::IpNet;
 use tokio::{task::JoinSet, time::timeout};
 
+use host::descriptors::is_shortage;
 use net::{
-    descriptors::is_shortage,
     half_open,
     interfaces::{interfaces, source_towards},
     namespace,

@@ -1,6 +1,7 @@
 //! Worker side of the worker protocol: the data plane, its control socket, and the connection to the agent.
 
 use std::{
+    error::Error,
     io,
     net::SocketAddr,
     os::{fd::AsFd as _, unix::net::UnixStream as StdUnixStream},
@@ -8,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
+use host::log_format::LogFormat;
 use rustix::net::RecvFlags;
 use tokio::{
     net::{
@@ -20,7 +21,7 @@ use tokio::{
     task::{JoinHandle, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{Level, info, warn};
 
 use super::{
     Settings,
@@ -30,14 +31,13 @@ use super::{
     messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
     socket,
 };
-use crate::logging;
-use host::repeated_failure::RepeatedFailure;
-use proxy::{
+use crate::{
     builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,
     kernel,
     plane::Planes,
 };
+use host::repeated_failure::RepeatedFailure;
 use routes::View;
 
 /// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
@@ -50,7 +50,11 @@ const LAST_LINE_TIME: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If the worker cannot start.
-pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
+pub fn run(
+    settings: &Settings,
+    takes_over: bool,
+    start_logging: fn(Level, LogFormat, Logs),
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     // A new session keeps out signals for the terminal or the process group of the agent. The call fails if this
     // process already leads a session.
     let _ = rustix::process::setsid();
@@ -60,7 +64,7 @@ pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
     let (control, state, inherited, previous) = if takes_over {
         let previous = StdUnixStream::from(stdin);
         let inherited = handover::request_state(&previous)
-            .context("the running proxy does not hand its ports over")?;
+            .map_err(|error| format!("the running proxy does not hand its ports over: {error}"))?;
         (
             inherited.control,
             inherited.state,
@@ -71,10 +75,7 @@ pub fn run(settings: &Settings, takes_over: bool) -> anyhow::Result<()> {
         (stdin, HandoverState::default(), Listeners::default(), None)
     };
     let logs = Logs::default();
-    let output = logs.clone();
-    logging::start_with(settings.level(), settings.log_format, move || {
-        output.clone()
-    });
+    start_logging(settings.level(), settings.log_format, logs.clone());
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = settings.threads {
         runtime.worker_threads(threads.get());
@@ -196,7 +197,7 @@ impl Worker {
         }
     }
 
-    async fn serve(mut self, control: UnixListener) -> anyhow::Result<()> {
+    async fn serve(mut self, control: UnixListener) -> Result<(), Box<dyn Error + Send + Sync>> {
         tokio::spawn(stop_at_signals(self.session.stop.clone())?);
         let mut sessions = JoinSet::new();
         let mut failure = RepeatedFailure::default();
@@ -219,7 +220,11 @@ impl Worker {
     }
 
     /// Hands over all ports and waits until the last connection has closed.
-    async fn hand_over(self, stream: UnixStream, control: UnixListener) -> anyhow::Result<()> {
+    async fn hand_over(
+        self,
+        stream: UnixStream,
+        control: UnixListener,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         self.end.cancel();
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();

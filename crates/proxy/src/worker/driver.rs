@@ -2,7 +2,7 @@
 //! logs.
 
 use std::{
-    io::{self, Write as _},
+    io,
     os::fd::OwnedFd,
     process::Stdio,
     sync::Arc,
@@ -30,15 +30,15 @@ use super::{
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
-use crate::process::ends_with_parent;
-use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
-use proxy::{
+use crate::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     calls::Readout,
     kernel,
     plane::{Counters, NextCheck, Plane, Report},
     succession::Predecessor,
 };
+use host::process::ends_with_parent;
+use host::{backoff::Backoff, repeated_failure::RepeatedFailure};
 use routes::{Routes, View};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.
@@ -90,6 +90,8 @@ impl DriverError {
 #[derive(Debug)]
 pub struct WorkerPlane {
     settings: Settings,
+    /// Adds a line of the worker to the agent's log.
+    write_log: fn(&str),
     /// Ends the wait for a worker that does not respond.
     shutdown: CancellationToken,
     link: Link,
@@ -191,9 +193,10 @@ impl Plane for WorkerPlane {
 
 impl WorkerPlane {
     /// Creates the data plane. Its first step finds or starts a worker.
-    pub fn new(settings: Settings, shutdown: CancellationToken) -> Self {
+    pub fn new(settings: Settings, write_log: fn(&str), shutdown: CancellationToken) -> Self {
         Self {
             settings,
+            write_log,
             shutdown,
             link: Link::Down(None),
             view: None,
@@ -240,7 +243,7 @@ impl WorkerPlane {
                 let (status_tx, status_rx) = watch::channel(Arc::default());
                 let (counters, requests_rx, calls_tx) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
-                let receiver = tokio::spawn(receive(from, status_tx, calls_tx));
+                let receiver = tokio::spawn(receive(from, self.write_log, status_tx, calls_tx));
                 Link::Up(Connection {
                     to,
                     sent: None,
@@ -452,6 +455,7 @@ async fn start_worker(
 /// Receives status, calls and log lines until the connection fails.
 async fn receive(
     mut from: OwnedReadHalf,
+    write_log: fn(&str),
     status_tx: watch::Sender<Arc<PlaneStatus>>,
     calls_tx: mpsc::Sender<Readout>,
 ) -> io::Error {
@@ -460,10 +464,7 @@ async fn receive(
             Ok(FromWorker::Status(change)) => {
                 status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
             }
-            Ok(FromWorker::Log(line)) => {
-                // An error of the log output cannot be logged.
-                let _ = crate::logging::Stderr.write_all(line.as_bytes());
-            }
+            Ok(FromWorker::Log(line)) => write_log(&line),
             Ok(FromWorker::Calls(calls)) => drop(calls_tx.try_send(calls)),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,

@@ -11,8 +11,9 @@ use tokio::sync::Notify;
 /// Maximum number of queued lines; the oldest are dropped.
 const LINES_MAX: usize = 256;
 
+/// Log output of a worker. Clones share the lines.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Logs {
+pub struct Logs {
     lines: Arc<Mutex<VecDeque<String>>>,
     news: Arc<Notify>,
 }

@@ -34,10 +34,11 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     driver::{WorkerPlane, predecessor},
     gossip_port::{GossipPort, holds},
+    logs::Logs,
     serve::run,
 };
-use crate::config::LogFormat;
-use proxy::builtin::Options;
+use crate::builtin::Options;
+use host::log_format::LogFormat;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";

@@ -32,21 +32,21 @@ pub fn is_caused_by_shortage(error: &(dyn Error + 'static)) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connector::DialError;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot connect")]
+    struct DialError(#[source] io::Error);
 
     #[test]
     fn shortage_is_found_behind_other_errors() {
-        let dial = |errno: Errno| DialError::Connect {
-            address: ([127, 0, 0, 1], 80).into(),
-            cause: errno.into(),
-        };
         for (errno, expected) in [
             (Errno::MFILE, true),
             (Errno::NFILE, true),
             (Errno::CONNREFUSED, false),
             (Errno::TIMEDOUT, false),
         ] {
-            assert_eq!(is_caused_by_shortage(&dial(errno)), expected, "{errno:?}");
+            let error = DialError(errno.into());
+            assert_eq!(is_caused_by_shortage(&error), expected, "{errno:?}");
         }
     }
 }

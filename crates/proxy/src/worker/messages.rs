@@ -4,7 +4,7 @@
 //! so these messages must stay readable in both directions: [`FromWorker::Hello`], [`FromWorker::Status`],
 //! [`FromWorker::HandOver`], [`ToWorker::HandOver`] and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones
 //! have defaults. No field disappears or changes its type, since released versions require those that they know.
-//! `tests/vectors/proxy_worker` has the recorded messages of each released version. The hello says whether the worker
+//! `tests/vectors/worker` has the recorded messages of each released version. The hello says whether the worker
 //! supports [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
 
 use std::{
@@ -17,7 +17,7 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use proxy::{
+use crate::{
     builtin::{PlaneStatus, PortStatus},
     calls::Readout,
 };

@@ -24,7 +24,7 @@ use super::{
     messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame},
     socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors},
 };
-use proxy::builtin::Listeners;
+use crate::builtin::Listeners;
 use routes::{Endpoint, Routes};
 
 /// Time for a released worker to open its sockets. It closes the stream and does not report that.

@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use net::descriptors;
 use problem::Problem;
 use tracing::warn;
 
+use crate::descriptors;
+
 /// Raises the soft limit of file descriptors to the hard limit. Every proxied connection uses two descriptors; the
 /// usual soft limit of 1,024 exists for programs that use `select`.
-pub(crate) fn raise_descriptor_limit() {
+pub fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -21,7 +22,7 @@ pub(crate) fn raise_descriptor_limit() {
 }
 
 /// Returns the problem of a limit at which connections of clients have to wait for file descriptors.
-pub(crate) fn few_descriptors() -> Option<Problem> {
+pub fn few_descriptors() -> Option<Problem> {
     let (limit, recommended) = (descriptors::limit(), descriptors::RECOMMENDED_MIN);
     (limit < recommended).then(|| {
         Problem::warning("limits", format!("only {limit} files may be open"))
@@ -38,7 +39,7 @@ static WITH_PARENT: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether [`end_with_parent`] was called. Child processes then get the same setting.
 #[cfg(target_os = "linux")]
-pub(crate) fn ends_with_parent() -> bool {
+pub fn ends_with_parent() -> bool {
     WITH_PARENT.load(Ordering::Relaxed)
 }
 

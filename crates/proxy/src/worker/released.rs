@@ -1,4 +1,4 @@
-//! Recorded messages of released versions, from `tests/vectors/proxy_worker`, and tests that both sides understand each
+//! Recorded messages of released versions, from `tests/vectors/worker`, and tests that both sides understand each
 //! other.
 
 use serde::Deserialize;
@@ -30,7 +30,7 @@ enum Line {
 }
 
 pub(super) fn versions() -> Vec<Version> {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/proxy_worker");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/worker");
     let files = std::fs::read_dir(directory).unwrap();
     let files = files.map(|file| file.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|kind| kind == "jsonl"));
@@ -82,11 +82,11 @@ fn messages_keep_every_field_that_released_versions_require() {
         bind: [192, 168, 168, 168].into(),
         gossip_port: 7946,
         log_level: "INFO".to_owned(),
-        log_format: crate::config::LogFormat::Text,
+        log_format: host::log_format::LogFormat::Text,
         threads: None,
         open_files: 1024,
         can_steer: true,
-        options: proxy::builtin::Options::default(),
+        options: crate::builtin::Options::default(),
     };
     let versions = versions();
     assert!(versions.len() >= 2);

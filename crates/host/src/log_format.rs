@@ -1,0 +1,12 @@
+//! Format of the log, which the agent passes to its proxy process.
+
+use serde::{Deserialize, Serialize};
+
+/// Format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogFormat {
+    /// `time="…" level=info msg="…"`.
+    Text,
+    /// One JSON object a line.
+    Json,
+}
