@@ -109,6 +109,6 @@ fn printed_commands_work_and_no_process_remains() {
         let at = on_demo_host(number, port);
         assert!(host.get(at, "/").is_err(), "{at} still responds");
     }
-    let left = host.processes("proxy-worker");
+    let left = [host.processes("proxy-worker"), host.processes(&program)].concat();
     assert!(left.is_empty(), "{left:?} still run");
 }

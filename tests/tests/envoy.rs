@@ -80,7 +80,7 @@ fn serves_every_mode_with_every_bootstrap() {
 }
 
 #[test]
-fn serves_through_an_agent_restart_and_gets_only_changes() {
+fn serves_through_an_agent_restart_and_keeps_unchanged_clusters() {
     let lab = Lab::new(&[HOST]);
     let host = lab.host(0);
     let _servers = [respond(host, 8001, "web"), respond(host, 8004, "late")];
@@ -96,7 +96,7 @@ fn serves_through_an_agent_restart_and_gets_only_changes() {
         wait_served(host, LATE, "late");
     });
     serves(host, WEB, "web").unwrap();
-    assert_eq!(updates(), before, "unchanged clusters were sent again");
+    assert_eq!(updates(), before, "unchanged clusters were replaced");
     assert_eq!(Envoy::statistic(host, WARMING), Ok(0));
 }
 

@@ -19,6 +19,9 @@ fn hosts_with_another_key_or_none_do_not_join() {
     let members = [start(0, shared), start(1, shared)];
     let strangers = [start(2, another), AgentBuilder::new(&lab, 3).start()];
     // Both members are seeds of the other hosts.
+    on_all("each of the others has tried", &strangers, |agent| {
+        ensure(agent.mentions("cannot join seed") > 0, agent.log())
+    });
     on_all("the others were rejected", &members, |agent| {
         let rejected = metric(agent, "sidecar_gossip_malformed_total")?;
         ensure(rejected > 0.0, "no attempt yet")?;

@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use blackbox::{AgentBuilder, Lab, POLL, eventually, sidecar};
+use blackbox::{AgentBuilder, Lab, POLL, Responder, eventually, sidecar};
 use serde_json::Value;
 
 use crate::{
-    check::{SETTLED, equals, metric},
-    cluster_fixtures::{assert_contains, service, set_services},
+    check::{SETTLED, equals, metric, serves},
+    cluster_fixtures::{PORT, assert_contains, service, set_services},
 };
 
 /// Timeout for a dead host in a cluster of two, including the probe before and the update after the suspicion.
@@ -199,18 +199,22 @@ fn readiness_lists_awaited_engine() {
 #[test]
 fn profile_merges_agent_and_proxy() {
     let lab = Lab::new(&["alpha"]);
+    let _responders = Responder::on_each(&lab, PORT);
     let agent = AgentBuilder::new(&lab, 0).env("SIDECAR_PROFILER", "true");
-    let agent = agent.start();
-    eventually("the proxy runs", SETTLED, || agent.expect_ready());
-    let url = "http://127.0.0.1:7777/debug/pprof/profile?seconds=1";
+    let agent = agent.services(&[service("web", 9500)]).start();
+    eventually("the proxy runs", SETTLED, || {
+        serves(lab.host(0), 9500, "alpha")
+    });
+    let url = "http://127.0.0.1:7777/debug/pprof/profile?seconds=2";
     let fetch = format!("curl -sSf --noproxy '*' --max-time 90 '{url}' | gzip -dc");
     let profile = thread::scope(|scope| {
         let fetching = scope.spawn(|| lab.host(0).output(&["sh", "-c", &fetch]));
-        // An idle agent has no samples. After the sampling it reads its symbols, which takes longer.
+        // An idle process has no samples. After the sampling the agent reads its symbols, which takes longer.
         let start = Instant::now();
         while !fetching.is_finished() {
             agent.api("/api/services.json").unwrap();
-            if start.elapsed() > Duration::from_secs(3) {
+            serves(lab.host(0), 9500, "alpha").unwrap();
+            if start.elapsed() > Duration::from_secs(5) {
                 thread::sleep(POLL / 10);
             }
         }
@@ -219,5 +223,6 @@ fn profile_merges_agent_and_proxy() {
     // Both processes run the same binary. Its mappings must be merged into one.
     let program = sidecar().canonicalize().unwrap().display().to_string();
     assert_eq!(profile.matches(&program).count(), 1, "{profile}");
-    assert_contains(&profile, &["api::http"]);
+    // Only the agent runs the first module, and only the proxy the second.
+    assert_contains(&profile, &["api::http", "proxy::builtin::http"]);
 }

@@ -130,7 +130,7 @@ fn page_is_themed_readable_and_navigable() {
         appearance::theme_follows_system_until_chosen,
         appearance::sections_are_readable,
         interaction::url_keeps_section_and_filter,
-        interaction::keyboard_reaches_every_control,
+        interaction::keyboard_reaches_filter_service_and_instance,
     ] {
         site.browser.resize(1280, 900);
         site.browser.prefer_colours("light");

@@ -130,6 +130,9 @@ fn agent_without_a_data_plane_ends_the_remaining_proxy() {
     agent.set("SIDECAR_PROXY", "none");
     agent.restart();
     wait_closed(&agent.host, WEB);
+    wait("the proxy ends", || {
+        equals(workers(&agent.host).first(), None)
+    });
 }
 
 #[test]

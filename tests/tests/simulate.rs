@@ -36,16 +36,16 @@ fn simulate_prints_table_and_writes_plot() {
 
 #[test]
 fn simulate_names_invalid_argument() {
-    for (flags, part) in [
-        ("--hosts 1", "2..=16000"),
-        ("--hosts 20000", "2..=16000"),
-        ("--scenario earthquake", "earthquake"),
-        ("--network carrier-pigeon", "carrier-pigeon"),
-        ("--duration soon", "soon"),
-        ("--hosts 2 --duration 1 --plot /no/a.svg", "/no/a.svg"),
+    for (flags, parts) in [
+        ("--hosts 1", &["--hosts", "2..=16000"][..]),
+        ("--hosts 20000", &["--hosts", "2..=16000"]),
+        ("--scenario earthquake", &["--scenario", "earthquake"]),
+        ("--network carrier-pigeon", &["--network", "carrier-pigeon"]),
+        ("--duration soon", &["--duration", "soon"]),
+        ("--hosts 2 --duration 1 --plot /no/a.svg", &["/no/a.svg"]),
     ] {
         let run = simulate(flags);
         assert_ne!(run.code, Some(0), "{flags}");
-        assert_contains(&run.stderr, &[part]);
+        assert_contains(&run.stderr, parts);
     }
 }

@@ -206,5 +206,10 @@ fn drains_and_settings_survive_upgrade_and_downgrade() {
         replace(&mut agent, &build);
         assert_eq!(has(&agent, Status::Draining), Ok(()), "{build:?}");
         assert_eq!(agent.mentions("level=error"), 0);
+        let log = agent.log();
+        for (name, _) in &settings {
+            let warning = format!("{name} is not a known setting");
+            assert!(!log.contains(&warning), "{build:?}: {warning}");
+        }
     }
 }

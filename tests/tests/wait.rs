@@ -43,7 +43,10 @@ fn every_data_plane_routes_when_wait_returns() {
     await_ready(&agents, &names);
     let mut services = Vec::new();
     for port in FIRST_PORT..FIRST_PORT + ROUNDS {
-        services.push(checked_service(&format!("web-{port}"), port));
+        let mut entry = checked_service(&format!("web-{port}"), port);
+        // The kernel leaves HTTP to the built-in proxy.
+        entry["Service"]["ProxyMode"] = ["http", "tcp"][usize::from(port % 2)].into();
+        services.push(entry);
         set_services(&lab, 0, &services);
         let line = format!("wait web-{port} --version 1.2.3 --timeout 30s");
         let wait = run(lab.host(1), &line).prints(0, &[]);
@@ -54,11 +57,14 @@ fn every_data_plane_routes_when_wait_returns() {
         }
     }
     // And back: no host routes to a drained instance once the command returns.
-    run(lab.host(0), "drain web-10000").prints(0, &[]);
-    run(lab.host(2), "wait web-10000 --gone --timeout 30s").prints(0, &[]);
-    for host in &lab.hosts()[..5] {
-        let route = host.route(FIRST_PORT);
-        assert!(!matches!(route, Route::Answer(_)), "{host:?} still routes");
+    for port in [FIRST_PORT, FIRST_PORT + 1] {
+        run(lab.host(0), &format!("drain web-{port}")).prints(0, &[]);
+        let line = format!("wait web-{port} --gone --timeout 30s");
+        run(lab.host(2), &line).prints(0, &[]);
+        for host in &lab.hosts()[..5] {
+            let route = host.route(port);
+            assert!(!matches!(route, Route::Answer(_)), "{host:?} routes {port}");
+        }
     }
 }
 

@@ -338,7 +338,9 @@ mod tests {
     #[test]
     fn damaged_or_future_file_counts_as_empty() {
         let directory = tempfile::tempdir().unwrap();
-        for content in ["", "{}", "[]", r#"{"version":2,"members":[]}"#] {
+        let future = r#"{"version":2,"cluster":"default","seeds":["one:7946"],
+        "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
+        for content in ["", "{}", "[]", r#"{"version":2,"members":[]}"#, future] {
             fs::write(directory.path().join(FILE.name), content).unwrap();
             let stored = load(&directory, "one");
             assert_eq!(stored.lost(), [], "{content}");

@@ -101,7 +101,7 @@ mod tests {
     fn contested_label_belongs_to_the_oldest_service() {
         let created = |name: &str| {
             let seconds = match name {
-                "web_1" => 20,
+                "web-1" => 20,
                 _ => 10,
             };
             Timestamp::from_unix_nanos(seconds)
@@ -109,7 +109,7 @@ mod tests {
         for order in [["web_1", "web.1", "web-1"], ["web-1", "web_1", "web.1"]] {
             let named = named(order, created);
             // Of equal age the first by name.
-            assert_eq!(named.by_label, [("web-1".to_owned(), "web-1")].into());
+            assert_eq!(named.by_label, [("web-1".to_owned(), "web.1")].into());
             assert_eq!(named.nameless.len(), 2, "{named:?}");
         }
         let named = named(["db", "/"], created);

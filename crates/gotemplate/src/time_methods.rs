@@ -264,6 +264,8 @@ mod tests {
     fn durations_are_rounded_half_away_from_zero() {
         let half = Duration(-1_500_000_000);
         assert_eq!(half.round(Duration(SECOND)).to_string(), "-2s");
+        let positive = Duration(2_500_000_000);
+        assert_eq!(positive.round(Duration(SECOND)).to_string(), "3s");
         let call = |method: &str| half.call(method, &[Value::Int(SECOND)]).unwrap().unwrap();
         assert_eq!(call("Truncate").to_string(), "-1s");
         let seconds = half.call("Seconds", &[]).unwrap().unwrap();

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn object_is_downcast_by_its_type() {
+    fn object_is_downcast_and_nil_is_not() {
         let value = Value::object(Record::new("T", [("A", Value::Int(1))]));
         assert!(value.downcast::<Record>().is_some());
         assert!(Value::Nil.downcast::<Record>().is_none());

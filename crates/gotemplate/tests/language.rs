@@ -260,5 +260,9 @@ fn templates_can_be_executed_repeatedly_and_concurrently() {
         template.execute(&vectors.data, &vectors.functions).unwrap()
     };
     let first = execute();
-    std::thread::scope(|scope| assert_eq!(scope.spawn(execute).join().unwrap(), first));
+    std::thread::scope(|scope| {
+        for thread in [(); 4].map(|()| scope.spawn(execute)) {
+            assert_eq!(thread.join().unwrap(), first);
+        }
+    });
 }

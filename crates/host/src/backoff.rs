@@ -106,5 +106,7 @@ mod tests {
             let delay = jittered(longest);
             assert!((longest / 2..=longest).contains(&delay), "{delay:?}");
         }
+        let first = jittered(longest);
+        assert!((0..1000).any(|_| jittered(longest) != first));
     }
 }

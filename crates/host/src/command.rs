@@ -281,7 +281,9 @@ mod tests {
         let fifo = witness.directory.path().join("fifo");
         // The grandchild inherits standard output and ends when the test closes the FIFO.
         let line = format!("/bin/sh -c 'cat {} & exit 3'", fifo.display());
+        let started = std::time::Instant::now();
         let error = outcome(&line).await.unwrap_err();
+        assert!(started.elapsed() < AMPLE);
         assert!(error.contains("exit status: 3"), "{error}");
         let release = tokio::task::spawn_blocking(move || std::fs::File::create(fifo).map(drop));
         release.await.unwrap().unwrap();

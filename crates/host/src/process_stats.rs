@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn allocations_and_open_files_are_reported() {
-        let (before, open) = (memory().unwrap(), descriptors().unwrap());
+        let before = memory().unwrap();
         let file = std::fs::File::open("/proc/self/statm").unwrap();
         let taken = vec![1_u8; 64 << 20];
         let bytes = std::hint::black_box(&taken).len() as u64;
@@ -67,7 +67,8 @@ mod tests {
             "{before:?} {after:?}"
         );
         assert!(after.resident >= after.anonymous);
-        assert!(descriptors().unwrap() >= open.min(4), "{open}");
+        // The three standard streams and the file.
+        assert!(descriptors().unwrap() >= 4);
         assert!(peak_memory_mib().unwrap() >= 32.0);
         drop((file, taken));
         assert!(processor_time() > Duration::ZERO);

@@ -127,7 +127,7 @@ fn seed_replays_the_same_run() {
 }
 
 #[test]
-fn every_fault_scenario_occurs_in_a_band() {
+fn consecutive_seeds_cover_every_fault_scenario() {
     let mut fault_scenarios: Vec<FaultScenario> = (0..FaultScenario::ALL.len() as u64)
         .flat_map(|seed| Scenario::new(seed).options().fault_scenarios.clone())
         .collect();

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn source_address_depends_on_the_route() {
+    fn source_address_towards_loopback_is_loopback() {
         let loopback: IpAddr = Ipv4Addr::LOCALHOST.into();
         assert_eq!(source_towards(loopback), Some(loopback));
         #[cfg(target_os = "linux")]

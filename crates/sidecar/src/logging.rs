@@ -197,5 +197,6 @@ mod tests {
         assert_eq!(value["msg"], "joined \"x\"");
         assert_eq!(value["why"], "no answer");
         assert_eq!(line.lines().count(), 1);
+        assert!(line.ends_with('\n'), "{line}");
     }
 }

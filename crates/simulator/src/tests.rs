@@ -256,6 +256,8 @@ fn every_scenario_completes_on_every_network() {
         ] {
             let line = format!("--hosts 12 --services 2 --network {network} --scenario {scenario}");
             let report = report(&line);
+            let has_outcome = !report.phases.is_empty() || report.spread.is_some();
+            assert!(has_outcome || scenario.starts_with("idle"), "{line}");
             for phase in &report.phases {
                 assert!(phase.outcome_s.is_some(), "{line}: {phase:?}");
             }

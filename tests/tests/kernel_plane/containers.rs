@@ -4,11 +4,13 @@ use blackbox::{Engine, IMAGE};
 
 use super::*;
 
-/// Containers reach a published port and a container's own address from all networks.
-fn containers_are_reached(options: &[&str], by_kernel: u64) {
+/// Containers reach a published port and a container's own address from all networks. The kernel has `by_kernel` of the
+/// two services, and makes `direct` of the five connections to the published port.
+fn containers_are_reached(options: &[&str], by_kernel: u64, direct: f64) {
     let lab = Lab::new(&["dock"]);
     let host = lab.host(0);
-    host.control_group();
+    // Containers are in the group of their engine, not in that of their host.
+    let group = Engine::control_group(&lab).display().to_string();
     let engine = Engine::start_with(&lab, host, "container\n", options);
     let docker = |command: String| engine.docker(&Vec::from_iter(command.split_whitespace()));
     engine.docker(&["network", "create", "other"]);
@@ -20,6 +22,7 @@ fn containers_are_reached(options: &[&str], by_kernel: u64) {
         ));
     }
     let agent = kernel(&lab, 0, &[])
+        .env("SIDECAR_CGROUP", &group)
         .env("SIDECAR_DISCOVERY", "docker")
         .env("DOCKER_URL", &engine.url())
         .start();
@@ -39,16 +42,20 @@ fn containers_are_reached(options: &[&str], by_kernel: u64) {
         ));
         assert_eq!(pages, "container\ncontainer", "{client}");
     }
+    let series = format!("sidecar_kernel_connections_total{{service_port=\"{WEB}\"");
+    wait("the kernel counts its connections", || {
+        equals(metric(&agent, &series)?, direct)
+    });
 }
 
 #[test]
 fn containers_in_all_networks_connect_directly() {
-    containers_are_reached(&[], 2);
+    containers_are_reached(&[], 2, 5.0);
 }
 
 #[test]
 fn ports_published_by_nat_alone_go_through_the_proxy() {
-    containers_are_reached(&["--userland-proxy=false"], 1);
+    containers_are_reached(&["--userland-proxy=false"], 1, 0.0);
 }
 
 #[test]

@@ -196,7 +196,7 @@ fn banners_report_unreachable_agent_and_hosts() {
     site.until("visibleTexts('#hosts .hosts tbody .status').filter(status => status.trim() === 'Down').length === 2");
 }
 
-pub(super) fn keyboard_reaches_every_control(site: &Site) {
+pub(super) fn keyboard_reaches_filter_service_and_instance(site: &Site) {
     let browser = &site.browser;
     site.open_cluster("");
     let await_focus = |selector: &str| {

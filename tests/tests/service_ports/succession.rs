@@ -14,6 +14,9 @@ fn change_of_the_data_plane_fails_no_request_and_keeps_connections(way: Way) {
         let host = lab.host(number);
         let mut builtin = way.agent(&lab, AgentBuilder::new(&lab, number)).start();
         let connection = wait_connected(host);
+        if way == Way::Steered {
+            wait("the port is steered", || way.is_used(host, WEB));
+        }
         let (mut proxy, mut agent) = (None, None);
         under_load(host, &[WEB], || {
             stop(&mut builtin, Signal::USR1);

@@ -481,6 +481,8 @@ fn json_contains_every_step() {
     let explanation = serde_json::to_value(explain("bbbb1111", &world())).unwrap();
     assert_eq!(explanation["routed"], false);
     let steps = explanation["parts"][0]["steps"].as_array().unwrap();
+    let names = Vec::from_iter(steps.iter().map(|step| step["step"].as_str().unwrap()));
+    assert_eq!(names, ["source", "check", "record", "host", "ports"]);
     let failed: Vec<_> = steps
         .iter()
         .filter(|step| step["state"] == "failed")

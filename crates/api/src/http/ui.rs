@@ -230,11 +230,15 @@ mod tests {
 
     #[test]
     fn scripts_import_only_embedded_files() {
+        let mut imports = 0;
         for script in FILES.iter().filter(|file| file.kind == SCRIPT) {
-            for place in script.text.split("from \"./").skip(1) {
-                let name = place.split('"').next().unwrap();
-                assert!(file(name).is_some(), "{name} in {}", script.name);
+            for place in script.text.split(" from \"").skip(1) {
+                let path = place.split('"').next().unwrap();
+                let imported = path.strip_prefix("./").and_then(file);
+                assert!(imported.is_some(), "{path} in {}", script.name);
+                imports += 1;
             }
         }
+        assert!(imports > 0);
     }
 }

@@ -217,6 +217,7 @@ mod tests {
         profile.add(&image, &stacks);
         let (file, texts) = (&profile.file, &profile.file.texts);
         assert_eq!(texts[0], "");
+        assert_eq!(file.mappings[0].build_id, 0, "the same empty string");
         assert_eq!(texts[file.mappings[0].file as usize], "/bin/a");
         let mut addresses = Vec::from_iter(file.locations.iter().map(|location| location.address));
         addresses.sort_unstable();

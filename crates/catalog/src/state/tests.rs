@@ -155,7 +155,7 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
     assert!(state.expire(now(181)).is_empty());
     apply(&mut state, service("a", "1", at(175), Alive), now(182));
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
-    receive(&mut state, "a", "1", Tombstone, 183);
+    apply(&mut state, service("a", "1", at(178), Tombstone), now(183));
     state.expire(now(183 + 3 * 3600 - 1));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     state.expire(now(183 + 3 * 3600));

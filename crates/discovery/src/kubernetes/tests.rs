@@ -117,10 +117,10 @@ async fn account_token_is_trimmed_and_kept_out_of_errors() {
     assert!(error.contains("401"), "{error}");
     std::fs::write(directory.path().join("token"), "secret\n").unwrap();
     assert_eq!(count_instances(account(port)).await, Ok(0));
-    std::fs::write(directory.path().join("token"), "sec\nret").unwrap();
+    std::fs::write(directory.path().join("token"), "one-half\nother-half").unwrap();
     let error = count_instances(account(port)).await.unwrap_err();
     assert!(
-        error.contains("more than one token") && !error.contains("sec\n"),
+        error.contains("more than one token") && !error.contains("-half"),
         "{error}"
     );
     std::fs::remove_file(directory.path().join("token")).unwrap();

@@ -308,9 +308,12 @@ fn reads_and_validates_check_settings() {
 }
 
 #[test]
-fn deep_nesting_is_an_error() {
-    let deep = "[".repeat(100_000);
-    assert!(parse(&deep, &config("x"), Timestamp::EPOCH).is_err());
+fn endless_nesting_is_an_error_without_a_stack_overflow() {
+    // The value of an unknown key is skipped, so it is read to its full depth.
+    for start in ["", r#"[{"Future": "#] {
+        let deep = start.to_owned() + &"[".repeat(100_000);
+        assert!(parse(&deep, &config("x"), Timestamp::EPOCH).is_err());
+    }
 }
 
 /// A watched file; its events arrive at `events`.
@@ -504,7 +507,7 @@ async fn file_may_appear_after_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_error_is_a_problem_while_it_lasts() {
+async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     let directory = tempfile::tempdir().unwrap();
     let (events_tx, _events_rx) = mpsc::channel(8);
     let config = config(directory.path().join("static.json"));
@@ -534,6 +537,7 @@ async fn each_error_is_a_problem_while_it_lasts() {
         ("invalid", &error.to_string())
     );
     watcher.reporter.lost(error.state(), problem, 0, None);
+    assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
     let instances = read(&watcher.config).await.unwrap();
     watcher.announce(instances).await.unwrap();

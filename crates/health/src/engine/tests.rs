@@ -695,9 +695,10 @@ async fn http_check_follows_the_response_status() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn constant_checks_are_decided_at_once() {
     let mut engine = real(INTERVAL);
+    let start = Instant::now();
     for (id, kind, status) in [
         ("a", "AlwaysSuccessful", "Alive"),
         ("b", "HttpGet", "Unhealthy"),
@@ -706,6 +707,7 @@ async fn constant_checks_are_decided_at_once() {
         let checked = format!("{id} {status} checked 32768");
         assert_eq!(engine.update().await, checked);
     }
+    assert_eq!(Instant::now(), start);
 }
 
 #[tokio::test]

@@ -169,6 +169,13 @@ mod tests {
         assert!(delays.iter().all(|delay| *delay <= faults.latency_max));
         let expected = Duration::from_millis(29)..Duration::from_millis(31);
         assert!(expected.contains(&mean), "{mean:?}");
+
+        let capped = Faults {
+            latency_max: Duration::from_millis(40),
+            ..faults
+        };
+        let longest = (0..1000).map(|_| capped.delay(&mut rng)).max();
+        assert_eq!(longest, Some(capped.latency_max));
     }
 
     #[test]

@@ -23,7 +23,7 @@ async fn flood(to: &Handle, datagrams: &[&[u8]], count: u64) {
 }
 
 #[tokio::test]
-async fn flood_of_datagrams_is_counted_and_delays_no_member() {
+async fn flood_of_datagrams_is_counted_and_other_peers_are_answered() {
     const EACH: u64 = 5000;
     // The member sends nothing by itself.
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;

@@ -127,7 +127,7 @@ async fn connection_above_the_limit_is_closed_at_once() {
 }
 
 #[tokio::test]
-async fn flood_of_connections_releases_all_resources() {
+async fn member_answers_again_after_a_flood_of_connections() {
     let (a, _events_rx) = start(loopback("a")).await;
     let ping = stream_ping("a");
 
@@ -226,7 +226,7 @@ async fn traffic_from_outside_the_allowed_networks_is_dropped() {
 }
 
 #[tokio::test]
-async fn join_from_outside_the_allowed_networks_has_its_own_error() {
+async fn join_from_outside_the_allowed_networks_is_closed_without_an_answer() {
     let (a, _a_events_rx) =
         start_a(|config| config.allow_from = vec!["127.0.0.2".parse().expect("an address")]).await;
     let (b, _b_events_rx) = start(loopback("b")).await;

@@ -247,7 +247,9 @@ async fn large_and_endless_bodies_do_not_delay_the_status() {
     let (request, mut stream) = start_request().await;
     let endless = b"HTTP/1.1 200 OK\r\n\r\nand then";
     stream.write_all(endless).await.unwrap();
+    let sent = std::time::Instant::now();
     assert_eq!(request.await.unwrap().unwrap().body_start, "and then");
+    assert!(sent.elapsed() < AMPLE / 2);
     // The client closes the connection, not the server.
     stream.read_u8().await.unwrap_err();
 }

@@ -534,7 +534,7 @@ mod tests {
         pool.record_failure(&selected, now);
         assert_eq!(selected.upstream().ejections.load(Relaxed), 1);
         assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
-        assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_MIN).len(), 2);
+        assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_MIN), [1, 2]);
         let last = pool.pick_for_request(&[address(2)], now).unwrap();
         assert!(last.last && port_of(&last) == 1);
         let all = [address(1), address(2)];

@@ -374,6 +374,7 @@ async fn unreachable_endpoint_is_skipped_and_avoided() {
     assert_eq!(port.connections_unserved, 0);
     let failures = each(&port, |endpoint| endpoint.connect_failures);
     assert_eq!(failures, [0, port.connect_failures]);
+    assert!(port.endpoints[1].ejections >= 1, "{port:?}");
 }
 
 #[tokio::test]
@@ -478,6 +479,8 @@ async fn proxy_never_connects_to_itself() {
     for _ in 0..3 {
         assert_eq!(rig.exchange("hello").await, "helloA");
     }
+    let port = rig.port(|port| port.connections_total >= 3).await;
+    assert_eq!((port.connections_total, port.endpoints.len()), (3, 1));
     let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80));
     let endpoints = ["127.0.0.9:80", "127.0.0.9:81", "10.0.0.9:80"];
     let is_own = endpoints.map(|endpoint| is_listener(everywhere, endpoint.parse().unwrap()));

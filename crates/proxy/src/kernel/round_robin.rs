@@ -101,6 +101,8 @@ mod tests {
         let weights: Vec<u8> = (0..40).map(|host| 255 - host % 3).chain([1]).collect();
         let turns = turns(&weights);
         assert!(turns.order.len() <= 1100, "{}", turns.order.len());
+        let included = std::collections::BTreeSet::from_iter(&turns.order);
+        assert_eq!(included.len(), weights.len());
         let last = SocketAddr::from(([10, 0, 0, 40], 80));
         assert_eq!(turns.order.iter().filter(|turn| **turn == last).count(), 1);
     }

@@ -305,6 +305,8 @@ mod tests {
         routes.number = 7;
         relay.apply(&View::of_routes(routes)).await;
         assert_eq!(served(&relay), 7);
+        let listen = status_rx.borrow().udp[&25_514].listen.clone();
+        assert_eq!(listen, crate::builtin::ListenState::Listening);
         assert!(status_rx.borrow().ports.is_empty());
     }
 

@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_grows_with_received_data_not_the_announced_length() {
+    async fn truncated_and_oversized_frames_are_errors() {
         let mut short: &[u8] = &[0, 0, 1, 0, b'{'];
         let error = read::<ToWorker>(&mut short).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);

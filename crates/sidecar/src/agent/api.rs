@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_url_is_reachable_from_other_hosts() {
+    fn page_url_has_the_bound_address_or_else_the_advertised_one() {
         let url = |bound: &str, is_encrypted| {
             let advertised = "10.0.0.1".parse().unwrap();
             page_url(bound.parse().unwrap(), advertised, is_encrypted)

@@ -357,6 +357,7 @@ mod tests {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let root = &include_bytes!("../../../net/tests/vectors/tls/root.der")[..];
         let leaf = &include_bytes!("../../../net/tests/vectors/tls/localhost.der")[..];
+        let other = &include_bytes!("../../../net/tests/vectors/tls/authority.der")[..];
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
@@ -382,6 +383,7 @@ mod tests {
         let pinned = Trust::Certificate(file.path().into());
         for (trust, certificate, expected) in [
             (&authorities, root, Ok("{}")),
+            (&authorities, other, Err(Exit::Unreachable)),
             (&Trust::System, root, Err(Exit::Unreachable)),
             (&pinned, leaf, Ok("{}")),
             (&pinned, root, Err(Exit::Unreachable)),

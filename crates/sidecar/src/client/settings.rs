@@ -196,5 +196,9 @@ pub(super) mod tests {
         let bare = config(&[]);
         let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
         assert_eq!(names(&bare).join(" "), all);
+        let listed = format!("{:?}", published.differing(&bare));
+        for secret in ["0123456789abcdef", "s3cret"] {
+            assert!(!listed.contains(secret), "{listed}");
+        }
     }
 }

@@ -37,7 +37,7 @@ fn joined(items: &[impl ToString]) -> String {
 }
 
 #[test]
-fn defaults_match_go_sidecar() {
+fn empty_environment_yields_the_defaults() {
     let config = config(&[]);
     assert_eq!(config.cluster_name, "default");
     assert_eq!(config.node_name, "web-01");
@@ -237,7 +237,7 @@ fn all_seed_formats_are_parsed() {
 }
 
 #[test]
-fn dns_needs_an_address_and_a_ttl_in_whole_seconds() {
+fn dns_address_and_ttl_are_parsed() {
     for (ttl, seconds) in [("0", 0), ("0s", 0), ("1m", 60)] {
         let dns = config(&[("SIDECAR_DNS_BIND", "[::1]:53"), ("SIDECAR_DNS_TTL", ttl)]).dns;
         assert_eq!((dns.bind, dns.ttl), ("[::1]:53".parse().ok(), seconds));

@@ -155,7 +155,8 @@ async fn page_files_have_their_type_tag_and_policy() {
     assert_eq!(page.header("content-type"), "text/html; charset=utf-8");
     assert_eq!(style.header("content-type"), "text/css; charset=utf-8");
     assert_ne!(style.header("etag"), page.header("etag"));
-    let policy = style.header("content-security-policy");
+    let policy = page.header("content-security-policy");
+    assert_eq!(style.header("content-security-policy"), policy);
     assert!(policy.starts_with("default-src") && !policy.contains("unsafe"));
 }
 

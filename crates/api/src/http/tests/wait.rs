@@ -51,11 +51,13 @@ async fn asks_again_if_an_instance_fails_meanwhile() {
     assert_eq!(fields, json!(["unconfirmed", ["web-03"]]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn gone_needs_every_instance_out_of_traffic() {
     let draining = instance("web-01", "aaaa1", Status::Draining, 1);
     let all = [draining.clone(), alive("web-02", "bbbb1")];
     let (mut agent, document) = wait(&all, "web?gone=true");
+    let early = timeout(Duration::from_secs(1), agent.routing_rx.recv()).await;
+    assert!(early.is_err(), "one instance is still alive");
     let gone = instance("web-02", "bbbb1", Status::Tombstone, 2);
     agent.publish(|snapshot| *snapshot = merged(vec![draining, gone]));
     let request = agent.routing_rx.recv().await.unwrap();

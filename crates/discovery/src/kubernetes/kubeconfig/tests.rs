@@ -193,7 +193,7 @@ async fn exec_plugin_runs_again_after_a_change_or_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hanging_exec_plugin_is_killed() {
+async fn hanging_exec_plugin_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let user = json!({ "exec": { "command": "sleep", "args": ["3600"] } });
     let path = write(directory.path(), &json!({}), &user);

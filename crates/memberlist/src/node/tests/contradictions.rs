@@ -161,9 +161,6 @@ fn accuser_receives_the_refutation_first() {
         bench.receive(&message);
         let refutation = Message::Alive(us_at(1, incarnation));
         let sent = bench.transmits();
-        assert!(
-            sent.contains(&(address(accuser), vec![refutation])),
-            "{sent:?}"
-        );
+        assert_eq!(sent[0], (address(accuser), vec![refutation]));
     }
 }

@@ -190,9 +190,15 @@ fn broadcast_after_an_exchange_causes_another() {
 
 #[test]
 fn first_ack_by_udp_resumes_gossip() {
-    let mut bench = probing(2);
+    let mut bench = Bench::with(|config| {
+        config.push_pull_interval = Duration::ZERO;
+        config.rejoin_interval = Duration::ZERO;
+    });
+    bench.fill(2);
     pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
     assert_eq!(bench.node.udp_closed().len(), 1);
     pass(&mut bench, SECOND * 2, &[], None);
     assert_eq!(bench.node.udp_closed(), []);
+    bench.broadcast("news");
+    assert_eq!(receivers(&bench.transmits(), &user(b"news")), [address(2)]);
 }

@@ -83,7 +83,7 @@ async fn clients_take_turns_and_each_keeps_its_endpoint() {
 }
 
 #[tokio::test]
-async fn waiting_sessions_delay_the_shutdown_by_a_second_at_most() {
+async fn waiting_sessions_end_before_the_drain_deadline() {
     let mut rig = Rig::udp(quick(), &[echo("A").await]).await;
     assert_eq!(query(&rig.udp_client().await, "1").await, "A1");
     let stopping = Instant::now();

@@ -163,7 +163,7 @@ async fn forwarding_fields_are_added_in_both_directions() {
 }
 
 #[tokio::test]
-async fn lost_idempotent_request_is_retried_on_another_endpoint() {
+async fn lost_idempotent_request_is_retried_on_a_new_connection() {
     let (mut rig, mut peer) = Rig::scripted(quick()).await;
     let (mut client, mut first) = (rig.send(GET).await, peer.request().await);
     respond(&mut first, &mut client).await;
@@ -264,9 +264,18 @@ async fn incomplete_response_does_not_look_complete() {
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
-    let rig = Rig::http(quick(), &[named("one").await]).await;
-    let responses = rig.exchange(&GET.repeat(5)).await;
-    assert_eq!(responses.matches("HTTP/1.1 200").count(), 5, "{responses}");
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let paths = ["/1", "/2", "/3", "/4", "/5"];
+    let requests = paths.map(|path| GET.replace("/a", path)).concat();
+    let (mut client, mut endpoint) = (rig.send(&requests).await, peer.connection().await);
+    for _ in paths {
+        let head = read_head(&mut endpoint).await;
+        let path = head.split(' ').nth(1).unwrap();
+        send(&mut endpoint, &ok(path.len(), path)).await;
+    }
+    let responses = finish(&mut client).await;
+    let bodies = responses.split("\r\n\r\n").skip(1).map(|body| &body[..2]);
+    assert_eq!(Vec::from_iter(bodies), paths, "{responses}");
 }
 
 #[tokio::test]

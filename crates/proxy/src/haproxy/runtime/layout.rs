@@ -401,6 +401,8 @@ pub(super) mod tests {
         let own = Pid::from_raw(std::process::id().cast_signed());
         let (read, own_limits) = (ProcessLimits::of(own), ProcessLimits::of(None));
         assert_eq!(read.descriptors, own_limits.descriptors);
+        let limit = getrlimit(Resource::Nofile).maximum;
+        assert_eq!(own.and_then(descriptors_of), limit, "not the fallback");
     }
 
     #[test]

@@ -85,5 +85,7 @@ mod tests {
         ports.opened.notify_one();
         assert_eq!(release.now_or_never(), None);
         assert!(lock(&ports.closed).contains(&address.port()));
+        #[cfg(target_os = "linux")]
+        std::net::TcpListener::bind(address).expect("the port is free");
     }
 }

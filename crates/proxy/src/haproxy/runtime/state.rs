@@ -267,8 +267,13 @@ mod tests {
 
     #[test]
     fn servers_are_read_by_the_names_of_the_columns() {
-        let mut observed = observed();
+        let (mut observed, mut shifted) = (observed(), observed());
         parse_servers(SERVERS, &mut observed).unwrap();
+        // One more column before all others.
+        let wider = SERVERS.replace("# be_id", "# new be_id");
+        let wider = wider.replace("\n3 ", "\n0 3 ").replace("\n9 ", "\n0 9 ");
+        parse_servers(&wider, &mut shifted).unwrap();
+        assert_eq!(shifted, observed);
         let pool = "h1".parse().unwrap();
         let server = |address: Option<&str>, weight, state| ObservedServer {
             address: address.map(|address| address.parse().unwrap()),

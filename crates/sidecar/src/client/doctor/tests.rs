@@ -75,6 +75,7 @@ async fn readable_key_files_are_reported_without_their_keys() {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         let findings = files::look(&config, false).await;
         assert_eq!(states(&findings, "keys"), [state], "{mode:o}");
+        assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
     }
     std::fs::write(&path, format!("{}x\n", key.as_str())).unwrap();
     let findings = files::look(&config, false).await;

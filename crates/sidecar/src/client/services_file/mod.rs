@@ -241,7 +241,17 @@ mod tests {
     #[tokio::test]
     async fn unready_agent_leaves_the_file_unchanged() {
         let (agent, _heads_rx) = scripted::agent(script(r#"{"routes":[]}"#)).await;
-        let failure = ask(&agent).await.unwrap_err().to_string();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "ntp 123/tcp\n").unwrap();
+        let options = Options {
+            file: Some(file.path().into()),
+            watch: false,
+            in_place: false,
+            connection: scripted::connection(&agent),
+        };
+        let outcome = run(&options, &mut Output::kept()).await;
+        let failure = outcome.unwrap_err().to_string();
         assert!(failure.ends_with("it waits for: join"), "{failure}");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "ntp 123/tcp\n");
     }
 }

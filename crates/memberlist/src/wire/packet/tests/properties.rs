@@ -122,9 +122,9 @@ proptest! {
         }
     }
 
-    /// One damaged byte in a valid datagram loses messages at most; it never adds any.
+    /// A valid datagram with one damaged byte, whole and cut off at that byte.
     #[test]
-    fn corrupted_packets_never_panic_or_gain_messages(
+    fn corrupted_packets_never_panic_or_exceed_the_cap(
         messages in proptest::collection::vec(any_message(), 1..5),
         compress: bool,
         at: prop::sample::Index,
