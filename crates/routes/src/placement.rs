@@ -192,6 +192,7 @@ mod tests {
             ("10.0.0.2:80", "remote", Redirected),
             ("10.0.0.2:80", "remote unprivileged", Direct),
             ("172.18.0.2:80", "", Direct),
+            ("10.0.0.1:8080", "haproxy", Direct),
             ("192.168.168.168:80", "published", Direct),
             ("10.0.0.1:8080", "published", Redirected),
             ("10.0.0.1:8080", "published udp", Direct),

@@ -215,6 +215,11 @@ mod tests {
             apply(&mut map, &mut model, second);
             prop_assert!(map.iter().eq(model.iter()));
             prop_assert!(older.iter().eq(older_model.iter()));
+            prop_assert!(map.values().eq(model.values()));
+            for port in 0..3 * PAGE_PORTS {
+                prop_assert_eq!(map.get(&port), model.get(&port));
+                prop_assert_eq!(map.contains_key(&port), model.contains_key(&port));
+            }
             prop_assert_eq!(map.len(), model.len());
             prop_assert_eq!(map.is_empty(), model.is_empty());
             prop_assert_eq!(map == older, model == older_model);

@@ -1,10 +1,18 @@
+mod data_planes;
+mod direct_clients;
+mod near_instances;
+mod problems;
 mod properties;
+mod tenures;
+mod this_host;
 mod tunnels;
+mod views;
 
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{
-    Author, LocalHost, Now, Port, Protocol, Service, Snapshot, Standing, State, Status, Timestamp,
+    Access, Author, LocalHost, Now, Port, Protocol, Service, Snapshot, Standing, State, Status,
+    Timestamp,
 };
 
 use super::*;
@@ -22,7 +30,7 @@ pub(super) fn instance(
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: catalog::Access::Public,
+        access: Access::Public,
         standing: Standing::Holding,
     };
     Service {
@@ -52,6 +60,20 @@ fn in_mode(mode: &str, mut service: Service) -> Service {
     service
 }
 
+fn over_udp(mut service: Service) -> Service {
+    for port in service.ports.iter_mut().flatten() {
+        port.kind = "udp".into();
+    }
+    service
+}
+
+fn with_access(access: Access, mut service: Service) -> Service {
+    for port in service.ports.iter_mut().flatten() {
+        port.access = access;
+    }
+    service
+}
+
 fn with_status(status: Status, service: Service) -> Service {
     Service { status, ..service }
 }
@@ -74,6 +96,21 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Stat
         state.apply(service.clone(), Author::Own, now()).unwrap();
     }
     state
+}
+
+/// Replaces the record of an instance by a newer one.
+fn announce(state: &mut State, mut record: Service) {
+    record.updated = seconds(1_001 + i128::from(state.snapshot().version));
+    state.apply(record, Author::Own, now()).unwrap();
+}
+
+fn derive(router: &mut Router, state: &State, host: &LocalHost) -> Routes {
+    router.set_host(host);
+    router.follow(state.snapshot()).clone()
+}
+
+fn hostnames(endpoints: &[Endpoint]) -> Vec<&str> {
+    Vec::from_iter(endpoints.iter().map(|endpoint| &*endpoint.hostname))
 }
 
 fn snapshot<'a>(services: impl IntoIterator<Item = &'a Service>) -> Snapshot {
@@ -422,12 +459,7 @@ fn duplicate_ports_are_merged_and_several_addresses_kept() {
 
 #[test]
 fn udp_ports_are_routed_independently_of_tcp_ports_and_modes() {
-    let udp = |mut service: Service| {
-        for port in service.ports.iter_mut().flatten() {
-            port.kind = "udp".into();
-        }
-        in_mode("http", service)
-    };
+    let udp = |service| in_mode("http", over_udp(service));
     let resolver = udp(instance("a", "1", "dns", 5, &[(53, 8053)]));
     let second = in_mode("grpc", udp(instance("b", "2", "dns", 6, &[(53, 8054)])));
     let younger = udp(instance("c", "3", "other", 7, &[(53, 8055)]));

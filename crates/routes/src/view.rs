@@ -120,24 +120,3 @@ pub async fn routing_begins(views_rx: &mut watch::Receiver<Arc<View>>) -> Option
         .ok()
         .map(drop)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn routes_get_a_new_number_only_when_they_change() {
-        let mut deriver = RouteDeriver::of_host_at([10, 0, 0, 1].into());
-        let snapshot = Snapshot::empty("a", "lab");
-        let host = LocalHost::default();
-        let first = deriver.derive(&snapshot, &host);
-        let same = deriver.derive(&snapshot, &host);
-        assert!(Arc::ptr_eq(&same, &first));
-        let moved = LocalHost {
-            address: Some([10, 0, 0, 2].into()),
-            ..host
-        };
-        let other = deriver.derive(&snapshot, &moved);
-        assert!(other.number > first.number);
-    }
-}

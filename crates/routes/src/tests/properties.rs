@@ -23,7 +23,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         port,
         service_port,
         ip: ip.into(),
-        access: catalog::Access::Public,
+        access: Access::Public,
         standing,
     });
     let status = prop::sample::select(vec![0_i64, 0, 0, 1, 2, 3, 4]).prop_map(Status::from_wire);

@@ -1,6 +1,6 @@
 //! Routes to private ports, and between private hosts.
 
-use catalog::{Access, PrivateContainer, Residence, TunnelHost, TunnelKey};
+use catalog::{Namespace, PrivateContainer, Residence, TunnelHost, TunnelKey};
 
 use super::*;
 
@@ -30,11 +30,6 @@ fn peer(last: u8, is_private: bool) -> Option<TunnelHost> {
         address,
         is_private,
     })
-}
-
-fn derive(router: &mut Router, state: &State, host: &LocalHost) -> Routes {
-    router.set_host(host);
-    router.follow(state.snapshot()).clone()
 }
 
 fn destinations(routes: &Routes) -> Vec<String> {
@@ -174,4 +169,104 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
         derive(&mut router, &state, &host(false, false)).tunnels,
         Arc::default()
     );
+}
+
+#[test]
+fn destination_tells_the_instance_from_its_tunnel() {
+    let services = ["here", "there"].map(|host| container(host, "web", Access::Tunnel));
+    let mut state = state("here", &services);
+    state.set_tunnel_host("there", peer(2, false));
+    let routes = derive(&mut Router::default(), &state, &host(true, false));
+    let [near, far] = [0, 1].map(|at| routes.by_port[&9500].endpoints[at].destination());
+    assert_eq!(
+        [near.instance(), far.instance()],
+        [CONTAINER.parse().unwrap(); 2]
+    );
+    assert_eq!(
+        [near.via(), far.via()],
+        [None, "10.0.0.2:7946".parse().ok()]
+    );
+}
+
+#[test]
+fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
+    let remote = |name, port| {
+        with_access(
+            Access::Tunnel,
+            instance("there", name, name, 1, &[(port, 80)]),
+        )
+    };
+    let services = [
+        remote("db", 1),
+        in_mode("http", remote("web", 2)),
+        over_udp(remote("dns", 3)),
+    ];
+    let mut state = state("here", &services);
+    state.set_tunnel_host("there", peer(2, false));
+    let routes = derive(&mut Router::default(), &state, &host(true, false));
+    assert_eq!((routes.served().count(), routes.udp.len()), (2, 1));
+    let routes = routes.without_tunnels();
+    assert!(routes.by_port.keys().eq([&2]) && routes.udp.is_empty());
+    assert!(routes.by_port[&2].is_vacant());
+}
+
+#[test]
+fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
+    let ip = [172, 17, 0, 2].into();
+    let namespace = Namespace {
+        process: 7,
+        inode: 8,
+        ip,
+    };
+    let rootless = PrivateContainer {
+        ip,
+        residence: Residence::Unknown,
+        namespace: Some(namespace),
+    };
+    let mut own = host(true, false);
+    own.containers.insert("web".to_owned(), rootless);
+    let routes = derive(&mut Router::default(), &state("here", []), &own);
+    assert_eq!(routes.tunnels.keys, own.tunnel_keys);
+    assert_eq!(routes.tunnels.namespaces, [(ip, namespace)].into());
+}
+
+#[test]
+fn tunnels_lead_to_instances_of_this_host_from_their_start_to_their_end() {
+    let services = ["web", "wiki"].map(|name| container("here", name, Access::Tunnel));
+    let (mut router, mut state) = (Router::default(), state("here", []));
+    for (status, expected) in [
+        (Status::Tombstone, (0, false)),
+        (Status::Alive, (2, true)),
+        (Status::Tombstone, (0, false)),
+    ] {
+        for service in &services {
+            announce(&mut state, with_status(status, service.clone()));
+        }
+        let tunnels = derive(&mut router, &state, &host(true, false)).tunnels;
+        assert_eq!((tunnels.targets.len(), tunnels.is_expected), expected);
+    }
+}
+
+#[test]
+fn several_changes_of_this_host_between_two_snapshots_all_apply() {
+    let mut state = state("here", &[container("there", "web", Access::Public)]);
+    state.set_tunnel_host("there", peer(2, false));
+    let mut router = Router::default();
+    let routes = derive(&mut router, &state, &host(false, false));
+    assert_eq!(destinations(&routes), [CONTAINER]);
+    router.set_host(&host(true, false));
+    let routes = derive(&mut router, &state, &host(true, true));
+    assert_eq!(destinations(&routes), [TUNNELED]);
+}
+
+#[test]
+fn only_instances_of_the_owner_make_a_port_private() {
+    for (owner, rival, is_private) in [
+        (Access::Public, Access::Tunnel, false),
+        (Access::Tunnel, Access::Public, true),
+    ] {
+        let rival = container("here", "wiki", rival).with_standing(Standing::Waiting);
+        let routes = routes([&container("here", "web", owner), &rival]);
+        assert_eq!(routes.by_port[&9500].is_private, is_private);
+    }
 }

@@ -1,0 +1,54 @@
+//! What the operator reads about an instance that is not routed.
+
+use super::*;
+
+#[test]
+fn problem_names_the_instance_the_cause_and_the_remedy() {
+    use ExclusionReason::*;
+    const JOIN_TOKEN: &str = "sidecar join-token";
+    for (reason, cause, remedy, command) in [
+        (
+            PortOwnedBy("wiki".into()),
+            "belongs to wiki",
+            "another service port",
+            "",
+        ),
+        (PortReserved, "previous owner", "wait", ""),
+        (
+            UnknownMode("grpc".into()),
+            "\"grpc\"",
+            "http, tcp or ws",
+            "",
+        ),
+        (
+            ModeDiffers(ProxyMode::Ws),
+            "is ws",
+            "all instances of web",
+            "",
+        ),
+        (
+            NoAddress("x".into()),
+            "\"x\"",
+            "SIDECAR_ADVERTISE_IP on alpha",
+            "",
+        ),
+        (OnLoopback("::1".into()), "at ::1", "-p PORT", JOIN_TOKEN),
+        (NoPort, "port is 0", "publish", ""),
+        (NoKey, "gossip key", "start all agents", JOIN_TOKEN),
+        (NoTunnel, "accepts none", "key on alpha", ""),
+    ] {
+        let exclusion = Exclusion {
+            service_port: 53,
+            protocol: Protocol::Udp,
+            service: "web".into(),
+            hostname: "alpha".into(),
+            id: "c0ffee".into(),
+            reason,
+        };
+        let problem = exclusion.problem();
+        assert!(problem.what.ends_with("web c0ffee at alpha, udp port 53"));
+        assert!(problem.cause.contains(cause), "{problem:?}");
+        assert!(problem.remedy.contains(remedy), "{problem:?}");
+        assert_eq!(problem.command, command);
+    }
+}

@@ -1,0 +1,155 @@
+//! Standings of this host's claims. In all tests, [`web`] runs on this host and [`wiki`] is its rival on another one.
+
+mod reservations;
+mod restarts;
+mod reviews;
+mod rivals;
+
+use std::time::Duration;
+
+use catalog::{Change, PortClaim};
+
+use super::*;
+use crate::{
+    CheckResult::{Failed, Passed, Pending},
+    Tenure::{Acting, Holding, Untried, Waiting},
+};
+
+fn web() -> Service {
+    instance("here", "web-1", "web", 5, &[(80, 8080)])
+}
+
+/// An instance of the same service on another host.
+fn sibling() -> Service {
+    instance("yonder", "web-2", "web", 5, &[(80, 8080)])
+}
+
+/// It is younger than [`web`], so its age never gives it the port.
+fn wiki() -> Service {
+    instance("there", "wiki-1", "wiki", 9, &[(80, 8080)])
+}
+
+fn older(service: Service) -> Service {
+    Service {
+        created: seconds(1),
+        ..service
+    }
+}
+
+fn at_port(number: u16, mut service: Service) -> Service {
+    for port in service.ports.iter_mut().flatten() {
+        port.service_port = number;
+    }
+    service
+}
+
+fn ended(service: Service) -> Service {
+    with_status(Status::Tombstone, service)
+}
+
+fn failing(service: Service) -> Service {
+    with_status(Status::Unhealthy, service)
+}
+
+fn claim(service: &Service) -> PortClaim {
+    Tenures::claims_of(service).next().unwrap().0
+}
+
+fn contender(service: &Service, check: CheckResult) -> Contender<'_> {
+    Contender {
+        service,
+        created: service.created,
+        announced: None,
+        check,
+        is_found_at_start: false,
+    }
+}
+
+/// The change that a received record causes.
+fn change(previous: Status, record: Service) -> Change {
+    Change {
+        time: record.updated,
+        service: Arc::new(record),
+        previous,
+        derived: false,
+    }
+}
+
+/// The agent of this host, with a clock that the test sets.
+struct Agent {
+    tenures: Tenures,
+    start: Instant,
+    second: u64,
+}
+
+impl Agent {
+    fn new() -> Self {
+        Self::with_stored(None)
+    }
+
+    /// Starts with the tenure of [`web`] in its state file.
+    fn with_stored(tenure: Option<Tenure>) -> Self {
+        let stored = tenure.map(|tenure| (claim(&web()), tenure));
+        Self {
+            tenures: Tenures::new("here", stored),
+            start: Instant::now(),
+            second: 0,
+        }
+    }
+
+    /// Returns an agent whose [`web`] waits for this holder.
+    fn behind(holder: &Service) -> Self {
+        let mut agent = Self::new();
+        assert_eq!(agent.decide(Passed, &[holder]), Waiting);
+        agent
+    }
+
+    fn at(&mut self, second: u64) -> &mut Self {
+        self.second = second;
+        self
+    }
+
+    fn now(&self) -> Instant {
+        self.start + Duration::from_secs(self.second)
+    }
+
+    fn tenure(&self) -> Option<Tenure> {
+        self.tenures.tenure(&claim(&web()))
+    }
+
+    /// Decides the claim of [`web`], given the live records.
+    fn decide(&mut self, check: CheckResult, records: &[&Service]) -> Tenure {
+        self.decide_for(contender(&web(), check), records)
+    }
+
+    fn decide_for(&mut self, own: Contender<'_>, records: &[&Service]) -> Tenure {
+        let (claim, now) = (claim(own.service), self.now());
+        self.tenures.decide(&claim, &[own], records, |_| true, now);
+        self.tenures.tenure(&claim).unwrap()
+    }
+
+    /// Takes note of a record of a contested port. Returns the claims to decide again.
+    fn see(&mut self, previous: Status, record: Service) -> Vec<PortClaim> {
+        self.observe(&change(previous, record), true)
+    }
+
+    fn observe(&mut self, change: &Change, has_rival: bool) -> Vec<PortClaim> {
+        let now = Now {
+            wall: seconds(1_000 + i128::from(self.second)),
+            monotonic: self.now(),
+        };
+        let is_own = change.service.hostname == "here";
+        self.tenures.observe(change, is_own, |_| has_rival, now)
+    }
+
+    fn sweep(&mut self, in_use: &[Service]) {
+        let now = self.now();
+        self.tenures
+            .sweep(|| in_use.iter().map(claim).collect(), now);
+    }
+
+    /// Returns the second at which the next wait ends.
+    fn deadline(&self) -> Option<u64> {
+        Some((self.tenures.next_deadline()? - self.start).as_secs())
+    }
+}

@@ -1,0 +1,76 @@
+//! Routes that depend on facts about this host.
+
+use super::*;
+
+#[test]
+fn instances_on_unreachable_hosts_are_the_reserve_unless_there_are_no_others() {
+    let services = ["a", "b"].map(|host| instance(host, "1", "web", 1, &[(80, 8080)]));
+    let (mut router, state) = (Router::default(), state("here", &services));
+    for (unreachable, endpoints, reserve) in [
+        ("", "a b", ""),
+        ("a", "b", "a"),
+        ("a b", "a b", ""),
+        ("b", "a", "b"),
+        ("", "a b", ""),
+    ] {
+        let host = LocalHost {
+            unreachable: unreachable.split_whitespace().map(String::from).collect(),
+            ..LocalHost::default()
+        };
+        let routes = derive(&mut router, &state, &host);
+        assert_eq!(
+            hostnames(&routes.by_port[&80].endpoints).join(" "),
+            endpoints
+        );
+        assert_eq!(hostnames(&routes.by_port[&80].reserve).join(" "), reserve);
+    }
+}
+
+#[test]
+fn port_is_steered_while_the_host_allows_it() {
+    let state = state("here", [&instance("a", "1", "web", 1, &[(80, 8080)])]);
+    let mut router = Router::default();
+    for can_steer in [false, true, false] {
+        let host = LocalHost {
+            can_steer,
+            ..LocalHost::default()
+        };
+        let routes = derive(&mut router, &state, &host);
+        assert_eq!(routes.by_port[&80].placement().is_steered, can_steer);
+    }
+}
+
+#[test]
+fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
+    let host = LocalHost {
+        can_redirect: true,
+        ..LocalHost::default()
+    };
+    let private = with_access(Access::Tunnel, instance("here", "1", "web", 1, &[(80, 80)]));
+    for (service, expected) in [
+        (
+            instance("there", "1", "web", 1, &[(80, 80), (81, 8081)]),
+            Listen::Redirected,
+        ),
+        (
+            instance("there", "1", "web", 1, &[(80, 8080), (81, 80)]),
+            Listen::Direct,
+        ),
+        (at_ip("127.0.0.1", private), Listen::Direct),
+    ] {
+        let routes = derive(&mut Router::default(), &state("here", [&service]), &host);
+        assert_eq!(routes.by_port[&80].listen, expected, "{service:?}");
+    }
+}
+
+#[test]
+fn private_port_on_loopback_is_a_target_of_tunnels() {
+    let web = at_ip("127.0.0.1", instance("here", "1", "web", 1, &[(80, 8080)]));
+    let state = state("here", [&with_access(Access::Tunnel, web)]);
+    let host = LocalHost {
+        tunnel_keys: vec![catalog::TunnelKey([1; 32])],
+        ..LocalHost::default()
+    };
+    let routes = derive(&mut Router::default(), &state, &host);
+    assert_eq!(routes.tunnels.targets.len(), 1);
+}
