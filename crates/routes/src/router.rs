@@ -338,6 +338,7 @@ impl Router {
                         preference.update(&mut route, around, now);
                         if protocol == Protocol::Tcp && preference.next_step(now).is_some() {
                             Preference::new(policy, &mut last, around);
+                            last.reserve.extend_from_slice(&unreachable);
                             self.routes.after_return.insert(number, Arc::new(last));
                         }
                     }

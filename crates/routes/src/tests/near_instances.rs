@@ -252,3 +252,14 @@ fn return_at_a_udp_port_leaves_the_tcp_port_of_its_number_alone() {
     assert_about(percent(&routes.udp[&80], "a1"), 17);
     assert!(routes.with_final_weights().by_port.is_empty());
 }
+
+#[test]
+fn end_of_a_return_has_the_instances_of_unreachable_hosts_in_reserve() {
+    let mut cluster = returning(|service| service);
+    cluster.router.set_host(&LocalHost {
+        unreachable: ["d1".to_owned()].into(),
+        ..LocalHost::default()
+    });
+    let routes = cluster.routes_at(0).with_final_weights();
+    assert_eq!(hostnames(&routes.by_port[&80].reserve), ["c1", "d1"]);
+}
