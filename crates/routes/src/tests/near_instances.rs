@@ -263,3 +263,56 @@ fn end_of_a_return_has_the_instances_of_unreachable_hosts_in_reserve() {
     let routes = cluster.routes_at(0).with_final_weights();
     assert_eq!(hostnames(&routes.by_port[&80].reserve), ["c1", "d1"]);
 }
+
+#[test]
+fn overflow_leaves_room_for_the_requests_of_the_far_region() {
+    let mut cluster = Cluster::of(&["a1", "c1", "d1", "d2", "d3"]);
+    cluster.place("e1", "e", "west");
+    cluster.run(["c1", "e1"].map(web));
+    // Each may take the requests of six hosts. Their own regions leave room for two and for five.
+    assert_about(cluster.percent_at(0, "c1"), 29);
+}
+
+#[test]
+fn overflow_of_less_than_a_thousandth_stays_near() {
+    let mut cluster = Cluster::of(&["a1", "c1"]);
+    // The instances of a1 have room for 1,200 of 1,201 requests.
+    let weights = [
+        ("a1", 200),
+        ("a1", 100),
+        ("c1", 250),
+        ("c1", 250),
+        ("c1", 250),
+        ("c1", 151),
+    ];
+    for (id, (host, weight)) in weights.into_iter().enumerate() {
+        cluster.run([Service {
+            id: id.to_string(),
+            ..weighing(weight, web(host))
+        }]);
+    }
+    let routes = cluster.routes_at(0);
+    let endpoints = routes.by_port[&80].endpoints.iter();
+    assert!(endpoints.map(|endpoint| endpoint.weight).eq([200, 100]));
+}
+
+#[test]
+fn full_instances_share_the_rest_of_a_return_by_weight() {
+    let mut cluster = Cluster::of(&["a1", "c1", "c2", "c3", "c4"]);
+    cluster.run([weighing(10, web("c1")), weighing(40, web("c2"))]);
+    cluster.routes_at(0);
+    // From now on, the requests of zone c alone exceed the limits of its instances.
+    cluster.run([weighing(200, web("a1"))]);
+    for (host, expected) in [("a1", 17), ("c1", 17), ("c2", 67)] {
+        assert_about(cluster.percent_at(0, host), expected);
+    }
+}
+
+#[test]
+fn return_stays_gradual_when_the_instance_that_stood_in_ends() {
+    let mut cluster = Cluster::of(&["a1", "b1", "c1"]);
+    cluster.run(["b1", "c1"].map(web));
+    assert_eq!(cluster.percent_at(0, "b1"), 100);
+    cluster.run([web("a1"), with_status(Status::Tombstone, web("b1"))]);
+    assert_about(cluster.percent_at(0, "a1"), 17);
+}
