@@ -216,6 +216,7 @@ function totalOf(services) {
   const total = sum(judged, service => service.total);
   return {
     per_second: sum(services, service => service.per_second),
+    failing: services.some(service => service.failing),
     error_share: total ? Math.min(1, sum(judged, service => service.errors) / total) : null,
     unseen_errors: [...new Set(services.flatMap(service => service.unseen_errors || []))],
     curve: (services[0]?.curve || []).map((_, step) => sum(services, service => service.curve[step])),
