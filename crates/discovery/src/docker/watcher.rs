@@ -515,11 +515,16 @@ impl DockerWatcher {
             None => None,
         };
         let Some(instance) = instance else {
-            // It has ended meanwhile, or it is not to be discovered.
-            return match self.known_crash(short_id(id)) {
-                Some(_) => Ok(()),
-                None => self.delete(short_id(id)).await,
-            };
+            let short = short_id(id);
+            if self.known_crash(short).is_some() {
+                return Ok(());
+            }
+            if container.is_none() && self.announced.contains_key(short) {
+                // It has ended meanwhile. Only the event of its end, or else a listing, tells a crash from a stop.
+                self.schedule_resync();
+                return self.hold_back(short).await;
+            }
+            return self.delete(short).await;
         };
         let announced = &mut self.announced;
         let before = announced.insert(instance.service.id.clone(), instance.clone());

@@ -203,6 +203,18 @@ async fn crash_is_announced_until_start_or_removal() {
 }
 
 #[tokio::test]
+async fn crash_is_announced_although_the_container_is_missed_before_its_event() {
+    let mut session = Session::of_web().await;
+    // A busy agent handles an earlier event of the container when that has already ended.
+    session.engine.containers.lock().await.clear();
+    let left = network_event("disconnect", A);
+    session.send(&[&left, &failure(1, A)]).await;
+    session.expect(WEB_LEAVING).await;
+    let crashed = "apply aaaaaaaaaaaa web [32768] exited with code 1: docker logs web_1";
+    session.expect(crashed).await;
+}
+
+#[tokio::test]
 async fn stopped_container_has_not_crashed() {
     let both = [container(A, "web", 32768), container(B, "db", 32769)];
     let mut session = Session::start(both).await;
