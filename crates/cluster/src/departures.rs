@@ -229,10 +229,13 @@ impl Departures {
         let mut previous: Option<ClusterId> = None;
         loop {
             let current = metadata::cluster_of(&own, &members_rx.borrow_and_update());
-            if previous.is_some() && current != previous {
-                self.command(Command::ClusterChanged).await;
+            // A host that is leaving is no longer among the members, and has not moved.
+            if current.is_some() {
+                if previous.is_some() && current != previous {
+                    self.command(Command::ClusterChanged).await;
+                }
+                previous = current;
             }
-            previous = current;
             if members_rx.changed().await.is_err() {
                 return;
             }
