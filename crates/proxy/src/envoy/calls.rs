@@ -16,7 +16,7 @@ use super::outcomes::Outcomes;
 use crate::calls::{Calls, Increase, Readout, Unit, Unseen};
 
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
-const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
+const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Statistics at the last reading, by name. Buckets of histograms have their time as well.
 pub(super) type LastStats = Increase<(String, Option<Duration>)>;
@@ -92,6 +92,7 @@ impl Stats {
             }
         }
         limit_protocol_errors(&mut counters);
+        include_cancelled_grpc(&mut counters);
         let mut clusters = BTreeMap::<u16, [Calls; 2]>::new();
         for ((name, time), count) in last.advance(counters).into_iter().chain(gauges) {
             let Some((cluster, stat)) = split_name(&name) else {
@@ -162,6 +163,27 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
         }
     }
     counters.extend(limited);
+}
+
+/// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows them, and a service that
+/// hangs would seem to have no callers.
+fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+    // A call is sent, or has no endpoint, or its connect fails.
+    const BEGUN: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
+    let mut begun = BTreeMap::<_, u64>::new();
+    for ((name, _), count) in &*counters {
+        if let Some((cluster, stat)) = split_name(name)
+            && is_grpc(cluster)
+            && BEGUN.contains(&stat)
+        {
+            let key = (format!("cluster.{cluster}.upstream_rq_completed"), None);
+            *begun.entry(key).or_default() += count;
+        }
+    }
+    for (key, count) in begun {
+        let completed = counters.entry(key).or_default();
+        *completed = count.max(*completed);
+    }
 }
 
 fn unit_of(route: &Route) -> Unit {
@@ -254,6 +276,19 @@ mod tests {
         ];
         assert_eq!(Vec::from_iter(figures), expected);
         assert_eq!(calls[0].service, "acme/web:1.2");
+    }
+
+    #[test]
+    fn grpc_calls_without_a_response_are_calls() {
+        let mut last = LastStats::default();
+        read(&mut last, &[], &json!({}));
+        let hanging = [("acme/web_1.2_80_grpc.upstream_rq_total", 10)];
+        assert_eq!(read(&mut last, &hanging, &json!({}))[0].total, 10);
+        let answered = [
+            ("acme/web_1.2_80_grpc.upstream_rq_total", 13),
+            ("acme/web_1.2_80_grpc.upstream_rq_completed", 3),
+        ];
+        assert_eq!(read(&mut last, &answered, &json!({}))[0].total, 3);
     }
 
     #[test]

@@ -67,7 +67,9 @@ impl Figures {
             ("BACKEND", "http") => {
                 // The end of a WebSocket is no error, and a response with a status from 500 is one already.
                 let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
-                (row.number("stot"), row.number("srv_abrt").min(successful))
+                let cut_off = row.number("srv_abrt").min(successful);
+                // A request has no status at all if its client gives up while HAProxy tries to connect.
+                (row.number("stot"), cut_off + row.number("hrsp_other"))
             }
             ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
             // A server counts each attempt.
@@ -320,6 +322,17 @@ stats,BACKEND,0,9,0,http,0,9,";
             proxy.rsplit('-').nth(1)
         });
         assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
+    }
+
+    /// The row is that of HAProxy 3.4.
+    #[test]
+    fn client_that_gives_up_during_the_retries_is_an_error() {
+        let table = "# pxname,svname,mode,stot,wretr,econ,hrsp_4xx,hrsp_other,cli_abrt\nh0,BACKEND,http,2,2,0,0,2,0";
+        let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
+        let (mut ledger, proxies) = (Ledger::default(), parse(table, (3, 4), &|_| Some(&web)));
+        ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
+        let calls = ledger.take().calls;
+        assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
 
     /// The rows are those of HAProxy 3.4 after one request.
