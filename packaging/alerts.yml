@@ -63,6 +63,26 @@ groups:
           summary: The agent at {{ $labels.instance }} cannot be scraped
           description: Run `sidecar doctor` on its host. If the host is retired, remove the target.
 
+      # Such as an Envoy that has died, or a service port that cannot be opened.
+      - alert: SidecarHostProblem
+        expr: sidecar_problems{severity="failed"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The part {{ $labels.part }} of the agent at {{ $labels.instance }} does not work
+          description: Run `sidecar doctor` on its host.
+
+      # SidecarServiceFailing cannot see the clients of such a host.
+      - alert: SidecarCallsNotCounted
+        expr: sidecar_calls_counted == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The data plane at {{ $labels.instance }} hangs, has ended, or does not report its calls
+          description: Run `sidecar top` for the reason.
+
       - alert: SidecarServiceDegraded
         expr: |
           max by (job, service) (sidecar_service_unhealthy_instances) > 0

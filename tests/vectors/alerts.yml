@@ -78,3 +78,17 @@ tests:
         eval_time: 11m
         exp_samples:
           - {labels: '{severity="warning"}', value: 6}
+
+  - name: a data plane that has died or hangs raises a warning
+    interval: 1m
+    input_series:
+      - {series: 'sidecar_problems{job="j",instance="1",part="envoy",severity="failed"}', values: 1x10}
+      - {series: 'sidecar_problems{job="j",instance="2",part="keys",severity="warning"}', values: 1x10}
+      - {series: 'sidecar_calls_counted{job="j",instance="2"}', values: 1x10}
+      - {series: 'sidecar_calls_counted{job="j",instance="3"}', values: 0x10}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SidecarHostProblem",instance="1"}', value: 1}
+          - {labels: '{alertname="SidecarCallsNotCounted",instance="3"}', value: 1}

@@ -31,7 +31,7 @@ pub(crate) struct Hour {
     /// Figures of that moment: open connections, overdue requests and closed ports.
     open: Arc<Table>,
     /// Reason why a data plane could not be read then.
-    trouble: Option<String>,
+    pub(crate) trouble: Option<String>,
 }
 
 #[derive(Debug, Clone)]

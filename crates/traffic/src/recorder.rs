@@ -76,6 +76,11 @@ impl HostTraffic {
         totals.0
     }
 
+    /// Whether all data planes answered at the last reading.
+    pub fn is_complete(&self) -> bool {
+        self.hour_tx.borrow().trouble.is_none()
+    }
+
     /// Returns the last hour until now or, if the data planes are slow, until the last reading.
     pub(crate) async fn hour(&self) -> Hour {
         let (requested, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());

@@ -15,5 +15,8 @@ impl Metrics {
         text.help("Those of them that failed, as far as the data plane sees it.")
             .counter("sidecar_service_call_errors_total")
             .each(&totals, |total| total.errors);
+        text.help("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")
+            .gauge("sidecar_calls_counted")
+            .value(u8::from(self.status.calls.is_complete()));
     }
 }
