@@ -88,7 +88,7 @@ export class OverviewView {
     let present = 0;
     for (const service of store.services.values()) {
       const facts = service.summary();
-      if (!facts.present) continue;
+      if (!facts.present && !calls.isFailing(service.name)) continue;
       present++;
       if (facts.isUnlabelled && facts.alive < facts.present) continue;
       kinds[service.isDown() ? "down" : calls.isFailing(service.name) ? "failing" : facts.alive < facts.present ? "degraded" : "healthy"]++;

@@ -8,7 +8,7 @@ use super::{
     Exit, Failure,
     address::Connection,
     api::{Agent, with_query},
-    output::Output,
+    output::{Output, tell},
     table::Table,
     text::age,
     traffic::Failing,
@@ -103,6 +103,9 @@ async fn all(agent: &Agent, options: &Options, output: &mut Output) -> Result<Ex
     } else {
         let (failures, failing) = tokio::join!(down(agent, &services), Failing::glance(agent));
         output.table(&summary(&services, options.all, &failures?, &failing))?;
+        for line in failing.of_removed(&services.services) {
+            tell(&line);
+        }
         failing.tell_gap();
     }
     Ok(Exit::Ok)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::{ServiceTraffic, TrafficSummary};
+use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
 use tokio::time::timeout;
 
 use super::{
@@ -83,6 +83,21 @@ impl Failing {
         }
     }
 
+    /// Describes the services that still have callers although none of their instances is left.
+    pub(super) fn of_removed(&self, services: &[ServiceSummary]) -> Vec<String> {
+        let mut lines = Vec::new();
+        for figures in &self.services {
+            let service = services.iter().find(|service| service.name == figures.name);
+            if service.is_none_or(|service| service.instances.are_removed()) {
+                let (name, calls) = (&figures.name, failed_calls(figures));
+                lines.push(format!(
+                    "{name} has no instances, and is still called: {calls}"
+                ));
+            }
+        }
+        lines
+    }
+
     /// Describes the calls of a service, if they fail.
     pub(super) fn of_service(&self, name: &str) -> Option<String> {
         let service = self.services.iter().find(|service| service.name == name);
@@ -128,4 +143,26 @@ pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
 /// Formats a share; an unknown one is empty.
 pub(super) fn percent(share: Option<f64>) -> String {
     share.map_or_else(String::new, |share| format!("{} %", figure(share * 100.0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_calls_to_removed_and_unknown_services_are_named() {
+        let summary = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
+            "hosts":[{"name":"a"},{"name":"b","missing":"it is dead"}],
+            "services":[{"name":"calm"},{"name":"forgotten","failing":true,"error_share":1},
+                {"name":"old","failing":true,"error_share":1},{"name":"web","failing":true,"error_share":0.3}]}"#;
+        let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
+        let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
+        let failing = Failing::of(serde_json::from_str(summary).unwrap());
+        let expected = ["forgotten", "old"].map(|name| {
+            format!("{name} has no instances, and is still called: 100 % of calls fail")
+        });
+        assert_eq!(failing.of_removed(&services), expected);
+        assert_eq!(failing.of_service("web").unwrap(), "30 % of calls fail");
+        assert!(failing.gap.unwrap().contains("from b are unknown"));
+    }
 }
