@@ -74,6 +74,22 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
     silent.prints(5, &["not confirmed within 1s by b"]);
 }
 
+#[test]
+fn drain_of_the_only_host_with_one_of_the_ports_is_refused() {
+    let lab = Lab::new(&["a", "b"]);
+    let mut with_admin_port = service("web", 9500);
+    let ports = with_admin_port["Service"]["Ports"].as_array_mut().unwrap();
+    ports.push(serde_json::json!({"Type": "tcp", "Port": PORT + 1, "ServicePort": 9510}));
+    let agents = [(0, with_admin_port), (1, service("web", 9500))]
+        .map(|(host, web)| AgentBuilder::new(&lab, host).services(&[web]).start());
+    let both = [("a", Status::Alive), ("b", Status::Alive)];
+    on_all("both instances are known", &agents, |agent| {
+        agent.expect_instances("web", &both)
+    });
+    run(lab.host(0), "drain --host").fails(1, &["instance of web;", "same ServicePorts"]);
+    run(lab.host(1), "drain --host").prints(0, &["b is drained"]);
+}
+
 /// Sends the beginning of a request, which keeps the connection to the instance open.
 fn begin_request(dock: &Dock, host: usize, port: u16) -> TcpStream {
     let mut connection = dock

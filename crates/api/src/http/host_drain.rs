@@ -122,18 +122,27 @@ fn lacks_tunnel(record: &Service) -> bool {
         .any(|port| port.access == Access::Local)
 }
 
-/// Returns the services of these instances of which no other host has a healthy instance.
-fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &View) -> BTreeSet<&'a str> {
-    let mut names = BTreeSet::from_iter(instances.iter().map(|record| record.name.as_str()));
+/// Returns the services of these instances with a ServicePort that no other host serves. A host to which this one cannot
+/// connect does not count.
+fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &'a View) -> BTreeSet<&'a str> {
+    let mut ports = BTreeSet::from_iter(instances.iter().flat_map(|record| service_ports(record)));
     for other in view.catalog.services() {
-        let is_candidate =
-            *other.hostname != *view.catalog.hostname && names.contains(&*other.name);
-        let has_service_port = other.port_list().iter().any(|port| port.service_port != 0);
-        if is_candidate && has_service_port && is_routed(&view.routes, other) {
-            names.remove(&*other.name);
+        let is_reachable_peer = *other.hostname != *view.catalog.hostname
+            && !view.host.unreachable.contains(&other.hostname);
+        for port in service_ports(other) {
+            if is_reachable_peer && ports.contains(&port) && is_routed(&view.routes, other) {
+                ports.remove(&port);
+            }
         }
     }
-    names
+    ports.into_iter().map(|(name, ..)| name).collect()
+}
+
+/// Returns service, protocol and number of each ServicePort of an instance.
+fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
+    let claims = record.port_list().iter();
+    let claims = claims.filter(|port| port.service_port != 0);
+    claims.map(|port| (&*record.name, &*port.kind, port.service_port))
 }
 
 /// Fails if one of these instances belongs to a service that no other host serves.
@@ -148,8 +157,8 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
     }
     let host = &view.catalog.hostname;
     let message = format!(
-        "{host} is not drained: no other host has a healthy instance of {names}; start one there, or accept the outage \
-         with --force (in the API, force=true)"
+        "{host} is not drained: no other host has a healthy instance of {names}; start one there that is reachable and has \
+         the same ServicePorts, or accept the outage with --force (in the API, force=true)"
     );
     reject(StatusCode::CONFLICT, message)
 }
