@@ -47,6 +47,8 @@ struct Lookup {
     servers: Vec<IpAddr>,
     answers: Vec<Answer>,
     has_musl: bool,
+    /// Whether the agent's server is silent when it is asked directly. Docker's own server hides that.
+    is_agent_silent: bool,
 }
 
 impl Lookup {
@@ -67,8 +69,11 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
         ENGINE_WITHIN,
     );
     let clients = clients.await.ok()?.into_iter().take(CONTAINERS_MAX);
-    let tests =
-        clients.map(|client| tokio::task::spawn_blocking(|| Some((look_up(&client)?, client))));
+    let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
+    let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
+    let tests = clients.map(|client| {
+        tokio::task::spawn_blocking(move || Some((look_up(&client, agent)?, client)))
+    });
     let mut results = Vec::new();
     for test in Vec::from_iter(tests) {
         results.extend(test.await.ok().flatten());
@@ -83,14 +88,7 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
         "the names of services are unknown in container {}",
         names.join(", ")
     );
-    let problem = remedied(
-        Problem::warning("dns", what),
-        lookup,
-        client,
-        listening,
-        config,
-    )
-    .await;
+    let problem = remedied(Problem::warning("dns", what), lookup, client, agent, config).await;
     // Where some containers find the names, the others probably do not need them.
     Some(match names.len() == results.len() {
         true => problem.into(),
@@ -98,19 +96,16 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
     })
 }
 
-/// Adds cause and remedy for one container. The agent's server is `listening` at this address.
+/// Adds cause and remedy for one container. Containers find the agent's `server` at this address.
 async fn remedied(
     problem: Problem,
     lookup: &Lookup,
     client: &ClientContainer,
-    listening: SocketAddr,
+    server: SocketAddr,
     config: &Config,
 ) -> Problem {
-    let agent = Some(listening.ip())
-        .filter(|ip| !ip.is_unspecified())
-        .unwrap_or(config.bind_ip);
-    let name = &client.name;
-    if lookup.servers.first() == Some(&agent) && lookup.answers.first() == Some(&Answer::None) {
+    let (agent, name) = (server.ip(), &client.name);
+    if lookup.is_agent_silent {
         return problem
             .because(format!("{name} gets no answer from {agent}"))
             .fix("let the firewall pass the packets of containers (docs/docker.md)");
@@ -122,8 +117,7 @@ async fn remedied(
         _ => format!("the name servers of {name} do not forward the zone sidecar"),
     });
     let others = other_servers(&lookup.servers, agent);
-    let is_usable = listening.port() == DNS_PORT && !agent.is_loopback() && !agent.is_unspecified();
-    if !is_usable || others.is_empty() {
+    if !is_usable(server) || others.is_empty() {
         return problem.fix("give containers a name server that forwards the zone (docs/dns.md)");
     }
     let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
@@ -144,6 +138,11 @@ async fn remedied(
     problem
         .fix(format!("{remedy}; files outside of volumes are lost"))
         .run(creation.unwrap_or_default() + &line)
+}
+
+/// Whether `--dns` can name this server.
+fn is_usable(server: SocketAddr) -> bool {
+    server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
 /// The servers for all other names: those of the container, or else those of the host that it can reach.
@@ -169,20 +168,18 @@ fn name_servers(file: &Path) -> Option<Vec<IpAddr>> {
     Some(servers.take(SERVERS_MAX).collect())
 }
 
-/// Asks the name servers of a container; `None` if this process cannot enter its network. Blocks.
-fn look_up(client: &ClientContainer) -> Option<Lookup> {
+/// Asks the name servers of a container, and the `agent`; `None` if this process cannot enter its network. Blocks.
+fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
     let servers = name_servers(&client.resolv_conf)?;
     let mut answers = Vec::new();
     for server in &servers {
-        let any = match server {
-            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-            IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
-        };
-        let socket = net::namespace::inside(process, inode, || UdpSocket::bind((any, 0))).ok()?;
-        answers.push(ask(&socket, *server).unwrap_or(Answer::None));
+        answers.push(ask_inside(process, inode, *server)?);
     }
+    let is_agent_silent = !answers.contains(&Answer::Found)
+        && is_usable(agent)
+        && ask_inside(process, inode, agent.ip())? == Answer::None;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
@@ -191,7 +188,18 @@ fn look_up(client: &ClientContainer) -> Option<Lookup> {
         servers,
         answers,
         has_musl: fs::symlink_metadata(loader).is_ok(),
+        is_agent_silent,
     })
+}
+
+/// Asks one server from the network of a process; `None` if this process cannot enter it.
+fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<Answer> {
+    let any = match server {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let socket = net::namespace::inside(process, inode, || UdpSocket::bind((any, 0))).ok()?;
+    Some(ask(&socket, server).unwrap_or(Answer::None))
 }
 
 fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<Answer> {
@@ -224,6 +232,7 @@ mod tests {
                 servers: Vec::new(),
                 answers: answers.to_vec(),
                 has_musl,
+                is_agent_silent: false,
             });
             assert_eq!(
                 lookups.map(|lookup| lookup.succeeds()),
