@@ -15,7 +15,6 @@ use std::{
     time::Duration,
 };
 
-pub(super) use self::port::inner_port;
 use self::target::Misdirection;
 use super::{
     arguments::{self, Evaluated},

@@ -10,14 +10,13 @@ use std::{
     time::Duration,
 };
 
-use catalog::Protocol;
+use catalog::{Port, Protocol};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
-use crate::check::inner_port;
 use discovery::{Instance, docker::find_process};
 use host::backoff::Backoff;
 use net::{half_open, port_owner};
@@ -75,7 +74,7 @@ impl Container {
         let ports = instance.service.port_list().iter();
         let ports = ports
             .filter(|port| port.service_port != 0 && port.protocol() == Some(Protocol::Tcp))
-            .map(|port| inner_port(instance, port));
+            .map(|port| container_port(instance, port));
         let ports: Vec<u16> = ports.take(PORTS_MAX).collect();
         let id = instance.service.id.clone();
         (!ports.is_empty()).then_some(Self { id, ip, ports })
@@ -131,6 +130,15 @@ impl Container {
     }
 }
 
+/// The port inside the container. The address of a binding does not matter: it may be one that other hosts cannot use.
+fn container_port(instance: &Instance, port: &Port) -> u16 {
+    let mut bindings = instance.bindings.iter();
+    match bindings.find(|binding| binding.port == port.port) {
+        Some(binding) if !port.is_private() => binding.container_port,
+        _ => port.port,
+    }
+}
+
 /// A process of the container, and the listening sockets of its network.
 fn find_listeners(id: &str, known: Option<u32>) -> Option<(u32, Vec<SocketAddr>)> {
     let process = find_process(id, known)?;
@@ -166,16 +174,16 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     others.sort_unstable();
     others.dedup();
     others.truncate(PORTS_MAX);
-    if others.is_empty() {
+    let Some(other) = others.first() else {
         return PortState::Awaited;
-    }
+    };
     PortState::Faulty(Fault {
         cause: format!(
             "its program listens on port {}, not on {port}",
             others.join(", ")
         ),
         remedy: format!(
-            "make it listen on {port}, or name its port in the label ServicePort_{port}"
+            "make it listen on {port}, or replace {port} by {other} in its labels and options, as in ServicePort_{other}"
         ),
         is_certain: false,
     })
@@ -227,6 +235,7 @@ mod tests {
                 "no IPv4 address: make the program listen on [::]:80",
             ),
             (ipv4, "0.0.0.0:8080 [::]:8080", "on port 8080, not on 80"),
+            (ipv4, "0.0.0.0:8080", "as in ServicePort_8080"),
         ] {
             let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
             let state = match judge(endpoint.parse().unwrap(), &sockets) {

@@ -80,7 +80,7 @@ pub(super) fn is_known_not_http(instance: &Instance) -> bool {
 }
 
 /// The number of a port inside its container.
-pub(crate) fn inner_port(instance: &Instance, port: &Port) -> u16 {
+pub(super) fn inner_port(instance: &Instance, port: &Port) -> u16 {
     binding_of(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
