@@ -133,6 +133,12 @@ impl ServiceSettings {
             let problem = Problem::warning(PART, format!("{place} has no effect"));
             return self.mistakes.push(problem.because(warning));
         }
+        if is_setting(&name) && value.starts_with('$') {
+            let problem = Problem::warning(PART, format!("{place}: {name} begins with `$`"))
+                .because("systemd expands no variables or commands in this file")
+                .fix("write the value itself, and restart the service");
+            self.mistakes.push(problem);
+        }
         self.places.insert(name.clone(), place);
         self.variables.insert(name, value);
     }
@@ -270,7 +276,10 @@ pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
 }
 
 fn misspelt_key(name: &str) -> Option<&'static str> {
-    Vocabulary::from_iter(KEYS).closest(name)
+    // Among all names: SIDECAR_ZOEN is near to SIDECAR_JOIN, but nearer to SIDECAR_ZONE.
+    let names = VARIABLES.iter().flat_map(|variable| variable.names());
+    let closest = Vocabulary::from_iter(names).closest(name);
+    closest.filter(|closest| KEYS.contains(closest))
 }
 
 /// Returns the variable that the author of a line wanted to set, as a reader would see it.

@@ -141,3 +141,20 @@ fn changes_since_the_start_include_secrets_and_removed_lines() {
         ["SIDECAR_REGION (removed)", token]
     );
 }
+
+#[test]
+fn shell_variables_and_misspelt_settings_are_no_join_lines() {
+    for (line, expected) in [
+        ("SIDECAR_NODE_NAME=$HOSTNAME", "expands no variables"),
+        ("SIDECAR_ZOEN=c", "SIDECAR_ZONE"),
+    ] {
+        let settings = settings(line.as_bytes());
+        let problems = settings.problems(&[]);
+        assert_eq!(
+            (problems.len(), settings.written_key()),
+            (1, None),
+            "{problems:?}"
+        );
+        assert!(problems[0].cause.contains(expected), "{problems:?}");
+    }
+}
