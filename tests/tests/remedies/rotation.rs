@@ -42,7 +42,9 @@ fn rotation_is_never_finished() {
     wait("the host has left", || {
         agents[0].expect_members(&["web-01", "web-02"])
     });
-    shells[0].types("sidecar join-token --rotate");
+    let alive = Run::of(shells[0].run("sidecar join-token --rotate --without web-02"));
+    let warning = "web-02 is not locked out";
+    assert!(alive.stderr.contains(warning), "{alive:?}");
     let mistyped = Run::of(shells[0].run("sidecar join-token --finish --without db-1"));
     mistyped.fails(
         1,

@@ -223,6 +223,16 @@ impl Options {
         for HostProblem { name, problem } in &report.hosts {
             tell(&format!("{name} {problem}"));
         }
+        for name in &self.without {
+            let is_alive = running.hosts.iter().any(|host| host.name == *name);
+            let has_followed = report.hosts.iter().all(|host| host.name != *name);
+            if is_alive && has_followed && !self.open {
+                tell(&format!(
+                    "{name} is not locked out: it is a live member, and gets each new key; stop its agent, and then \
+                     change the key again"
+                ));
+            }
+        }
         if !report.done {
             tell(
                 "the change is not complete, and no host has lost contact: solve this and repeat the command, or accept \
