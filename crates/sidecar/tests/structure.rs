@@ -1,5 +1,8 @@
-//! Checks of the sources: no import cycles between the top-level modules of a crate, and no variables named after
-//! nothing. Cargo prevents cycles between crates.
+//! Checks of the sources: no unexplained import cycles between modules, and no variables named after nothing.
+//!
+//! Each folder is a graph of its direct children, and a child includes everything below it. The folder's own file only
+//! assembles the children, so it is no node. A name that it re-exports counts for the child that defines the name.
+//! Cargo prevents cycles between crates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +10,70 @@ use std::{
     path::{Path, PathBuf},
 };
 
-type Imports = BTreeMap<String, BTreeSet<String>>;
+/// The accepted cycles, as `folder: children`, each with its reason.
+const ACCEPTED_CYCLES: &[(&str, &str)] = &[
+    ("api/explain: plane port", NOT_EXAMINED),
+    (
+        "api/http: access commands documents forget handlers host_drain key_commands profile query response router v2 watch",
+        NOT_EXAMINED,
+    ),
+    (
+        "catalog: departed entry host_digest json member_kind snapshot state",
+        NOT_EXAMINED,
+    ),
+    ("discovery/docker: bridges client", NOT_EXAMINED),
+    ("discovery/docker: stop types", NOT_EXAMINED),
+    ("discovery/docker/labels: ports remedy", NOT_EXAMINED),
+    (
+        "discovery/docker/watcher: crash isolation problems tracked",
+        NOT_EXAMINED,
+    ),
+    (
+        "discovery/kubernetes: access exec_auth kubeconfig",
+        NOT_EXAMINED,
+    ),
+    ("memberlist/driver: core streams", NOT_EXAMINED),
+    ("memberlist/driver/streams: budget reading", NOT_EXAMINED),
+    ("memberlist/node: gossip lazy_push", NOT_EXAMINED),
+    (
+        "memberlist/sim: fault_scenarios options scenario",
+        NOT_EXAMINED,
+    ),
+    ("net/interfaces: next_hop rtnetlink", NOT_EXAMINED),
+    (
+        "proxy/builtin: balance call connection copy datagrams http link listener meters splice tunnel upstream",
+        NOT_EXAMINED,
+    ),
+    (
+        "proxy/builtin/http: error exchange h1 h2 retry upload",
+        NOT_EXAMINED,
+    ),
+    ("proxy/builtin/http/h2: client endpoint", NOT_EXAMINED),
+    ("proxy/envoy: calls outcomes", NOT_EXAMINED),
+    ("proxy/envoy: draining encode resources", NOT_EXAMINED),
+    (
+        "proxy/haproxy: config_file config_mode counters error plane process runtime template",
+        NOT_EXAMINED,
+    ),
+    ("proxy/plane: report status", NOT_EXAMINED),
+    ("sidecar/agent: gossip writer", NOT_EXAMINED),
+];
+const NOT_EXAMINED: &str = "It is older than this test, and has not been examined.";
+
+/// The segments of a path. Absolute paths begin with the directory of their crate.
+type Segments = Vec<String>;
+
+/// The children of one folder, each with the siblings that it imports.
+type Graph = BTreeMap<String, BTreeSet<String>>;
+
+/// One source file, without its tests and comments.
+struct Module {
+    code: String,
+    /// The absolute paths that it names.
+    paths: Vec<Segments>,
+}
+
+type Modules = BTreeMap<Segments, Module>;
 
 /// Collects the Rust files below `dir`, except in files and directories with these stems.
 fn sources(dir: &Path, skipped: &[&str], files: &mut Vec<PathBuf>) {
@@ -32,103 +98,256 @@ fn word(text: &str) -> &str {
     &text[..end.unwrap_or(text.len())]
 }
 
-/// Returns the first path segment after each `prefix`, including those in a group `{a::b, c}`.
-fn named<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
-    let mut names = Vec::new();
-    for (at, _) in code.match_indices(prefix) {
-        let before = code[..at].chars().next_back();
-        if before.is_some_and(|char| char.is_alphanumeric() || "_:".contains(char)) {
-            continue;
-        }
-        let Some(group) = code[at + prefix.len()..].strip_prefix('{') else {
-            names.push(word(&code[at + prefix.len()..]));
-            continue;
-        };
-        let (mut depth, mut is_start) = (1, true);
-        for (at, char) in group.char_indices() {
-            if std::mem::take(&mut is_start) {
-                names.push(word(&group[at..]));
+/// Parses the path or `use` tree at the start of `text` into `paths`, and returns the text after it.
+fn parse_tree<'a>(text: &'a str, prefix: &[String], paths: &mut Vec<Segments>) -> &'a str {
+    let text = text.trim_start();
+    if let Some(mut rest) = text.strip_prefix('{') {
+        loop {
+            rest = parse_tree(rest, prefix, paths);
+            let end = rest.find([',', '}']).expect("a closed group");
+            if rest[end..].starts_with('}') {
+                return &rest[end + 1..];
             }
-            match char {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                ',' => is_start = depth == 1,
-                _ => {}
-            }
-            if depth == 0 {
-                break;
-            }
+            rest = &rest[end + 1..];
         }
     }
-    names
+    let segment = if text.starts_with('*') {
+        "*"
+    } else {
+        word(text)
+    };
+    if segment.is_empty() {
+        return text;
+    }
+    let path = [prefix, &[segment.to_owned()]].concat();
+    let rest = &text[segment.len()..];
+    match rest.strip_prefix("::") {
+        Some(tail) if !tail.starts_with('<') => parse_tree(tail, &path, paths),
+        _ => {
+            paths.push(path);
+            rest
+        }
+    }
 }
 
-/// Returns the imports between top-level modules.
-fn imports(crate_sources: &Path) -> Imports {
+/// Returns the paths in `use` declarations, and those elsewhere that begin with `crate` or `super`.
+fn named_paths(code: &str) -> Vec<Segments> {
+    let mut paths = Vec::new();
+    for start in ["use ", "crate::", "super::"] {
+        for (at, _) in code.match_indices(start) {
+            let before = &code[..at];
+            let is_inside =
+                before.ends_with(|char: char| char.is_alphanumeric() || "_:".contains(char));
+            if is_inside || before.ends_with("use ") || before.ends_with("(in ") {
+                continue;
+            }
+            parse_tree(code[at..].trim_start_matches("use "), &[], &mut paths);
+        }
+    }
+    paths
+}
+
+/// Makes a path absolute that `module` names. A path into another crate ends up below `module`, where it is no import.
+fn absolute(module: &[String], path: Segments) -> Segments {
+    let mut absolute = module.to_vec();
+    for segment in path {
+        match segment.as_str() {
+            "crate" => absolute.truncate(1),
+            "super" => absolute.truncate((absolute.len() - 1).max(1)),
+            "self" => {}
+            _ => absolute.push(segment),
+        }
+    }
+    absolute
+}
+
+fn without_tests_and_comments(text: &str) -> String {
+    let is_test_module = |line: &&str| line.ends_with("mod tests {");
+    let lines = text.lines().take_while(|line| !is_test_module(line));
+    let code: Vec<&str> = lines
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .collect();
+    code.join("\n")
+}
+
+fn read_modules(crates: &Path) -> Modules {
     let mut files = Vec::new();
-    sources(crate_sources, &["tests"], &mut files);
-    let mut imports = Imports::new();
+    for entry in fs::read_dir(crates).expect("the crates").flatten() {
+        sources(&entry.path().join("src"), &["tests", "fuzz"], &mut files);
+    }
+    let mut modules = Modules::new();
     for file in files {
-        let inside = file.strip_prefix(crate_sources).expect("it is inside");
-        let parts: Vec<String> = inside
+        let inside = file.strip_prefix(crates).expect("it is inside");
+        let name: Segments = inside
+            .with_extension("")
             .iter()
-            .map(|part| part.to_string_lossy().trim_end_matches(".rs").to_owned())
+            .map(|part| part.to_string_lossy().into_owned())
+            .filter(|part| !["src", "lib", "mod"].contains(&part.as_str()))
             .collect();
         let text = fs::read_to_string(&file).expect("a readable source");
-        let code = text.split("#[cfg(test)]\nmod tests {").next();
-        let code = code.unwrap_or_default();
-        let code = code.split("#[cfg(all(test").next().unwrap_or_default();
-        let code: Vec<&str> = code
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"))
-            .collect();
-        let code = code.join("\n");
-        let depth = parts.len() - usize::from(parts.last().is_some_and(|part| part == "mod"));
-        let mut names = named(&code, "crate::");
-        names.extend(named(&code, &"super::".repeat(depth)));
-        let own = imports.entry(parts[0].clone()).or_default();
-        let others = names.into_iter().filter(|name| *name != parts[0]);
-        own.extend(others.map(str::to_owned));
+        let code = without_tests_and_comments(&text);
+        let paths = named_paths(&code).into_iter();
+        let paths = paths.map(|path| absolute(&name, path)).collect();
+        modules.insert(name, Module { code, paths });
     }
-    // The root assembles the modules.
-    imports.remove("lib");
-    imports.remove("main");
-    imports
+    modules
 }
 
-/// Removes modules that import none of the others, until only cycles are left, and the modules that import them.
-fn cycles(mut imports: Imports) -> Imports {
-    loop {
-        let names: BTreeSet<String> = imports.keys().cloned().collect();
-        imports
-            .values_mut()
-            .for_each(|imported| imported.retain(|name| names.contains(name)));
-        let before = imports.len();
-        imports.retain(|_, imported| !imported.is_empty());
-        if imports.len() == before {
-            return imports;
+fn defines(module: &Module, name: &str) -> bool {
+    let keywords = [
+        "struct ", "enum ", "trait ", "type ", "const ", "static ", "fn ",
+    ];
+    // Items of the module itself are not indented.
+    let mut items = module.code.lines().filter(|line| !line.starts_with(' '));
+    items.any(|line| {
+        let mut rests = keywords
+            .iter()
+            .filter_map(|keyword| line.split_once(keyword));
+        rests.any(|(_, rest)| word(rest) == name)
+    })
+}
+
+/// Returns the module that defines the item at `path`. It follows re-exports, unless they rename the item.
+fn definer<'a>(modules: &'a Modules, path: &[String]) -> &'a Segments {
+    let mut prefixes = (1..=path.len()).rev().map(|length| &path[..length]);
+    let (name, module) = prefixes
+        .find_map(|prefix| modules.get_key_value(prefix))
+        .expect("the root of a crate");
+    let Some(item) = path.get(name.len()).filter(|item| *item != "*") else {
+        return name;
+    };
+    if defines(module, item) {
+        return name;
+    }
+    for import in &module.paths {
+        let (last, source) = import.split_last().expect("a path has segments");
+        let Some(source_module) = modules.get(source).filter(|_| source != name) else {
+            continue;
+        };
+        if last == item || (last == "*" && defines(source_module, item)) {
+            return definer(modules, &[source, &path[name.len()..]].concat());
         }
     }
+    name
+}
+
+/// Returns the graph of each folder.
+fn graphs(modules: &Modules) -> BTreeMap<String, Graph> {
+    let mut graphs = BTreeMap::<String, Graph>::new();
+    for (importer, module) in modules {
+        for path in &module.paths {
+            let imported = definer(modules, path);
+            // The paths do not differ if one module contains the other.
+            let Some(fork) = importer.iter().zip(imported).position(|(a, b)| a != b) else {
+                continue;
+            };
+            let graph = graphs.entry(importer[..fork].join("/")).or_default();
+            let siblings = graph.entry(importer[fork].clone()).or_default();
+            siblings.insert(imported[fork].clone());
+        }
+    }
+    graphs
+}
+
+/// Returns the children that `child` imports, directly or through others.
+fn reachable<'a>(graph: &'a Graph, child: &'a str) -> BTreeSet<&'a str> {
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![child];
+    while let Some(next) = pending.pop() {
+        for sibling in graph.get(next).into_iter().flatten() {
+            if reached.insert(sibling.as_str()) {
+                pending.push(sibling);
+            }
+        }
+    }
+    reached
+}
+
+/// Returns the strongly connected components of more than one child.
+fn cycles(graph: &Graph) -> BTreeSet<Vec<&str>> {
+    let mut cycles = BTreeSet::new();
+    for child in graph.keys() {
+        let mut members = Vec::from_iter(reachable(graph, child));
+        members.retain(|member| reachable(graph, member).contains(child.as_str()));
+        if !members.is_empty() {
+            cycles.insert(members);
+        }
+    }
+    cycles
+}
+
+/// Returns the imports within a cycle, one line for each member.
+fn describe(graph: &Graph, members: &[&str]) -> String {
+    let mut text = String::new();
+    for member in members {
+        let mut siblings: Vec<&str> = graph[*member].iter().map(String::as_str).collect();
+        siblings.retain(|sibling| members.contains(sibling));
+        text += &format!("  {member} imports {}\n", siblings.join(", "));
+    }
+    text
 }
 
 #[test]
-fn modules_have_no_import_cycles() {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut seen = 0;
-    for entry in fs::read_dir(crates).expect("the crates").flatten() {
-        let imports = imports(&entry.path().join("src"));
-        seen += imports.len();
-        let cycles = cycles(imports);
-        assert!(cycles.is_empty(), "{:?}: {cycles:#?}", entry.file_name());
+fn import_cycles_are_the_accepted_ones() {
+    let modules = read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    assert!(modules.len() > 400, "{} modules", modules.len());
+    let mut unseen: BTreeSet<&str> = ACCEPTED_CYCLES.iter().map(|(cycle, _)| *cycle).collect();
+    let mut faults = Vec::new();
+    for (folder, graph) in graphs(&modules) {
+        for members in cycles(&graph) {
+            let cycle = format!("{folder}: {}", members.join(" "));
+            if !unseen.remove(cycle.as_str()) {
+                let imports = describe(&graph, &members);
+                faults.push(format!(
+                    "New cycle:\n{imports}Remove it, or add to ACCEPTED_CYCLES:\n    ({cycle:?}, \"REASON\"),"
+                ));
+            }
+        }
     }
-    assert!(seen > 100, "{seen} modules");
+    for cycle in unseen {
+        faults.push(format!(
+            "No longer a cycle; remove from ACCEPTED_CYCLES: {cycle:?}"
+        ));
+    }
+    assert!(faults.is_empty(), "\n{}", faults.join("\n\n"));
 }
 
 #[test]
 fn grouped_and_parent_imports_are_parsed() {
-    let code = "use crate::{a::{b, c}, d};\nuse super::super::e;\nlet x = crate::f::g();";
-    assert_eq!(named(code, "crate::"), ["a", "d", "f"]);
-    assert_eq!(named(code, "super::super::"), ["e"]);
+    let code = "use crate::{a::{self, b as c}, d,};\nuse super::super::e::*;\nlet x = crate::f::g::<u8>();";
+    let module = ["root", "parent", "child"].map(str::to_owned);
+    let paths = named_paths(code).into_iter();
+    let paths: Vec<String> = paths
+        .map(|path| absolute(&module, path).join("/"))
+        .collect();
+    assert_eq!(
+        paths,
+        ["root/a", "root/a/b", "root/d", "root/e/*", "root/f/g"]
+    );
+}
+
+#[test]
+fn nested_cycles_are_found_through_re_exports() {
+    let mut modules = Modules::new();
+    for (name, code) in [
+        ("root", ""),
+        (
+            "root/folder",
+            "pub use a::A;\npub use b::*;\npub struct Shared;",
+        ),
+        ("root/folder/a", "pub struct A;"),
+        ("root/folder/a/inner", "use crate::folder::B;"),
+        ("root/folder/b", "use super::{A, Shared};\npub struct B;"),
+        ("root/folder/c", "use super::{A, Shared};"),
+    ] {
+        let name: Segments = name.split('/').map(str::to_owned).collect();
+        let paths = named_paths(code).into_iter();
+        let paths = paths.map(|path| absolute(&name, path)).collect();
+        let code = code.to_owned();
+        modules.insert(name, Module { code, paths });
+    }
+    let graphs = graphs(&modules);
+    assert_eq!(Vec::from_iter(cycles(&graphs["root/folder"])), [["a", "b"]]);
 }
 
 /// Clippy's `disallowed_names` skips tests.
