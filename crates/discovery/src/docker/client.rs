@@ -23,11 +23,10 @@ use tokio::{
 };
 
 use super::{
-    bridges::Network,
     endpoint::{Encryption, Endpoint},
     old_mount::is_old_mount,
     tls,
-    types::{self, EngineEvent, EventAction, Inspected, Listing, short_id},
+    types::{self, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
 };
 use crate::lines::{Line, LineBuffer};
 use net::{

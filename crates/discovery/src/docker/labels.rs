@@ -15,7 +15,7 @@ mod tests;
 
 use std::net::IpAddr;
 
-use catalog::{LocalityPolicy, Port, ProxyMode, Service, Status, Timestamp};
+use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{has_unpublished_label, private_ports, unpublishable_ports};
@@ -149,6 +149,16 @@ pub(super) fn follows_networks(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
 
+/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
+fn is_unpublished(container: &Container, port: u16) -> bool {
+    let is_published = |listed: &PublishedPort| {
+        listed.private() == port
+            && listed.public().is_some()
+            && Protocol::parse(listed.kind()).is_some()
+    };
+    !follows_networks(container) && !container.ports().iter().any(is_published)
+}
+
 /// Whether the container is no instance: its owner hides it, or it is a one-off container of Compose.
 pub(super) fn is_hidden(container: &Container) -> bool {
     container.label(DISCOVER).and_then(parse_discover) == Some(false)
@@ -162,6 +172,13 @@ pub(super) fn is_unlabelled(container: &Container, naming: &Naming) -> bool {
     };
     naming.name(container) == container.image()
         && !container.labels().any(|(label, _)| is_ours(label))
+}
+
+/// Whether its owner has given an instance a name or a service port. Without either it may be a command that was run once.
+pub(super) fn is_named(instance: &Instance) -> bool {
+    let service = &instance.service;
+    let mut ports = service.port_list().iter();
+    service.name != service.image || ports.any(|port| port.service_port != 0)
 }
 
 /// Maps one container as `context` announces it.

@@ -30,6 +30,7 @@ mod outage;
 mod published;
 mod run_line;
 mod shared_network;
+mod signal;
 mod stop;
 mod summary;
 mod tls;

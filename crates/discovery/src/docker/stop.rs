@@ -1,8 +1,8 @@
-//! Signals that end a container, and the time that it may take to end. Pure.
+//! Time that a container may take to end after its stop signal. Pure.
 //!
 //! The engine reports a signal before anything else happens: `docker stop` sends the container's stop
 //! signal, waits for its grace period, then kills. From then on the container only serves its
-//! established connections. Signals have the numbers of Linux, where engines run.
+//! established connections.
 
 use std::time::Duration;
 
@@ -15,61 +15,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Time that the engine needs to end a container after the grace period.
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
-
-const INT: u8 = 2;
-const QUIT: u8 = 3;
-const ABRT: u8 = 6;
-const KILL: u8 = 9;
-const TERM: u8 = 15;
-/// The first real-time signal that libraries leave to programs.
-const RTMIN: u8 = 34;
-const RTMAX: u8 = 64;
-
-const SIGNAL_NUMBERS: &[(&str, u8)] = &[
-    ("HUP", 1),
-    ("INT", INT),
-    ("QUIT", QUIT),
-    ("ABRT", ABRT),
-    ("KILL", KILL),
-    ("USR1", 10),
-    ("USR2", 12),
-    ("PIPE", 13),
-    ("ALRM", 14),
-    ("TERM", TERM),
-    ("CHLD", 17),
-    ("CONT", 18),
-    ("STOP", 19),
-    ("WINCH", 28),
-    ("PWR", 30),
-];
-
-/// Parses a signal as engines and images write it: `15`, `SIGTERM`, `TERM`, `SIGRTMIN+3`.
-pub(super) fn parse_signal(text: &str) -> Option<u8> {
-    let text = text.trim().to_ascii_uppercase();
-    if let Ok(number) = text.parse::<u8>() {
-        return (1..=RTMAX).contains(&number).then_some(number);
-    }
-    let name = text.strip_prefix("SIG").unwrap_or(&text);
-    if let Some((_, number)) = SIGNAL_NUMBERS.iter().find(|(signal, _)| *signal == name) {
-        return Some(*number);
-    }
-    let number = |text: &str, default| match text {
-        "" => Some(default),
-        text => text.get(1..)?.parse::<u8>().ok(),
-    };
-    let real_time = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
-        (Some(plus), _) => RTMIN.checked_add(number(plus, 0)?)?,
-        (_, Some(minus)) => RTMAX.checked_sub(number(minus, 0)?)?,
-        _ => return None,
-    };
-    (RTMIN..=RTMAX).contains(&real_time).then_some(real_time)
-}
-
-/// Whether a signal is meant to end any program. Other signals end a container only if they are its
-/// stop signal: `WINCH` for one, `RTMIN+3` for another.
-pub(super) fn is_stop_signal(signal: u8) -> bool {
-    matches!(signal, INT | QUIT | ABRT | KILL | TERM)
-}
 
 /// Time for which a container may go on after its stop signal.
 pub(super) fn grace(container: &Inspected) -> Duration {
@@ -90,40 +35,6 @@ pub(super) fn default_grace() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_signals_by_number_and_name() {
-        for (signal, number) in [
-            ("15", Some(15)),
-            ("SIGTERM", Some(15)),
-            ("term", Some(15)),
-            ("SIGWINCH", Some(28)),
-            ("SIGRTMIN+3", Some(37)),
-            ("RTMIN", Some(34)),
-            ("RTMAX-1", Some(63)),
-            ("RTMAX", Some(64)),
-            ("", None),
-            ("0", None),
-            ("65", None),
-            ("SIG", None),
-            ("RTMIN+99", None),
-            ("RTMAX-99", None),
-            ("RTMIN+é", None),
-            ("nonsense", None),
-        ] {
-            assert_eq!(parse_signal(signal), number, "{signal}");
-        }
-    }
-
-    #[test]
-    fn reload_and_log_signals_are_no_stop_signals() {
-        for signal in ["HUP", "USR1", "USR2", "WINCH", "CONT", "STOP", "RTMIN+3"] {
-            assert!(!is_stop_signal(parse_signal(signal).unwrap()), "{signal}");
-        }
-        for signal in ["TERM", "INT", "QUIT", "KILL"] {
-            assert!(is_stop_signal(parse_signal(signal).unwrap()), "{signal}");
-        }
-    }
 
     #[test]
     fn grace_period_follows_stop_timeout_within_bounds() {

@@ -1,4 +1,4 @@
-//! JSON types of the engine's API, as far as they are used: containers, one by one and listed, and events.
+//! JSON types of the engine's API, as far as they are used: containers, one by one and listed, events and networks.
 //!
 //! Not the engine's schema: only the fields read here are declared, each may be absent or `null`, enumerations
 //! are kept as text, and one unreadable container does not hide the others. Shapes are those of the Docker
@@ -7,6 +7,7 @@
 mod container;
 mod event;
 mod inspection;
+mod network;
 #[cfg(test)]
 mod tests;
 
@@ -14,4 +15,5 @@ pub(super) use self::{
     container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
     event::{EngineEvent, EventAction, event},
     inspection::{Inspected, PortBinding, inspected},
+    network::Network,
 };

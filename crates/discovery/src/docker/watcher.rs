@@ -24,11 +24,11 @@ use self::{
 };
 use super::{
     DockerConfig,
-    bridges::Network,
     client::{DockerClient, EngineError},
     looks::Rechecks,
+    signal::is_stop_signal,
     stop, summary,
-    types::{Container, EngineEvent, EventAction, Listing, Unreadable, short_id},
+    types::{Container, EngineEvent, EventAction, Listing, Network, Unreadable, short_id},
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 use host::backoff::{Backoff, jittered};
@@ -373,7 +373,7 @@ impl DockerWatcher {
             return Ok(());
         }
         let now = Instant::now();
-        if stop::is_stop_signal(signal) {
+        if is_stop_signal(signal) {
             self.tracked
                 .entry(id)
                 .set_stopping(now + stop::default_grace());
@@ -383,7 +383,7 @@ impl DockerWatcher {
         let Some(container) = self.client.try_inspect(id).await else {
             return Ok(());
         };
-        if !stop::is_stop_signal(signal) && container.stop_signal != Some(signal) {
+        if !is_stop_signal(signal) && container.stop_signal != Some(signal) {
             return Ok(());
         }
         self.tracked

@@ -11,28 +11,19 @@ use std::{
     time::Duration,
 };
 
-use hyper::{
-    HeaderMap,
-    header::{AUTHORIZATION, HeaderValue},
-};
-use rustls::{
-    ClientConfig,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
-};
+use hyper::header::AUTHORIZATION;
+use rustls::pki_types::CertificateDer;
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use zeroize::Zeroizing;
 
-use super::{exec_auth::PluginRunner, kubeconfig};
-use host::{secret_file, user_file};
-use net::{
-    connector::Address,
-    pem,
-    trusted_certs::{self, ValidNames},
+use super::{
+    credentials::{ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
+    exec_auth::PluginRunner,
+    kubeconfig,
 };
+use host::{secret_file, user_file};
+use net::{connector::Address, pem, trusted_certs};
 
-/// Maximum size of a kubeconfig or a certificate file, in bytes.
-pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum time for which data from files is used.
 const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -61,23 +52,6 @@ impl fmt::Display for Access {
             Self::Kubeconfig(path) => write!(f, "{}", path.display()),
         }
     }
-}
-
-/// Data from the files, as last read.
-pub(super) struct ClusterCredentials {
-    pub(super) server: Address,
-    /// Prefix of all paths, without a slash at its end.
-    pub(super) path: String,
-    /// `None` is plain text.
-    pub(super) tls: Option<Tls>,
-    /// Credentials, as headers of each request.
-    pub(super) headers: HeaderMap,
-}
-
-/// Trusted certificates, and the name for which the server's certificate must be valid.
-pub(super) struct Tls {
-    pub(super) config: Arc<ClientConfig>,
-    pub(super) name: ServerName<'static>,
 }
 
 /// The credentials of one cluster, shared by all its clients.
@@ -192,19 +166,6 @@ async fn account(
     })
 }
 
-/// The header for a token from `source`.
-pub(super) fn bearer(source: &dyn fmt::Display, token: &str) -> Result<HeaderValue, String> {
-    if token.trim().is_empty() {
-        return Err(format!("{source}: the token is empty"));
-    }
-    let text = Zeroizing::new(format!("Bearer {}", token.trim()));
-    // The error must not contain any part of the token.
-    let mut value = HeaderValue::from_str(&text)
-        .map_err(|_| format!("{source} contains more than one token"))?;
-    value.set_sensitive(true);
-    Ok(value)
-}
-
 /// The system's certificates, and the cluster's own authority where there is one.
 fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = trusted_certs::system().unwrap_or_default();
@@ -220,28 +181,4 @@ fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>
         Err(_) => {}
     }
     Ok(certificates)
-}
-
-/// A client's certificates and key.
-pub(super) type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-/// TLS settings for a server with this name.
-pub(super) fn tls(
-    trusted: Vec<CertificateDer<'static>>,
-    identity: Option<ClientCertificate>,
-    name: &str,
-) -> Result<Tls, String> {
-    let config = trusted_certs::client_config(trusted, ValidNames::Alternative);
-    let config = config.map_err(|error| format!("certificate authority: {error}"))?;
-    let config = match identity {
-        None => config.with_no_client_auth(),
-        Some((chain, key)) => config
-            .with_client_auth_cert(chain, key)
-            .map_err(|error| format!("client-certificate: {error}"))?,
-    };
-    Ok(Tls {
-        config: Arc::new(config),
-        name: ServerName::try_from(name.to_owned())
-            .map_err(|_| "server: its host, or tls-server-name, is not a valid name")?,
-    })
 }

@@ -15,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::kubeconfig::parse;
+use super::yaml::parse;
 use host::{command::Group, reaper::ProcessReaper};
 
 /// Timeout of a program: some query a distant server.

@@ -8,17 +8,14 @@ use hyper::{
     HeaderMap, Uri,
     header::{AUTHORIZATION, HeaderName, HeaderValue},
 };
-use serde::{
-    Deserialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
-use yaml_serde::Location;
 use zeroize::Zeroizing;
 
 use super::{
-    access::{ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
+    credentials::{ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
     exec_auth::{Plugin, PluginRunner},
+    yaml::parse,
 };
 use host::{invisible, user_file};
 use net::{connector::Address, pem, trusted_certs};
@@ -309,30 +306,6 @@ async fn content(
     // The error has no path, which may be the secret itself.
     let content = content.map_err(|error| format!("{key}: {error}"))?;
     Ok(Some(Zeroizing::new(content.as_bytes().to_owned())))
-}
-
-/// Parses YAML, of which JSON is a subset.
-///
-/// # Errors
-/// Returns the position and the kind of the mistake.
-pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
-    yaml_serde::from_slice(text).map_err(|error| {
-        let message = user_file::without_value(&error.to_string());
-        // The parser omits the start of the text, and gives only the offset of a character that YAML forbids.
-        let (problem, offset) = match message.rsplit_once(" at position ") {
-            Some((problem, offset)) => (problem, offset.parse().unwrap_or_default()),
-            None => (&*message, 0),
-        };
-        let is_at_start = |at: Location| (at.line(), at.column()) == (1, 1);
-        if !error.location().is_some_and(is_at_start) {
-            return message;
-        }
-        let before = text.get(..offset).unwrap_or_default();
-        let before = String::from_utf8_lossy(before);
-        let line = before.split('\n').count();
-        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        format!("{problem} at line {line} column {column}")
-    })
 }
 
 #[cfg(test)]

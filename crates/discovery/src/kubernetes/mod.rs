@@ -12,6 +12,7 @@
 //! agents that announce one pod write one record. Such a host is no member, so its records are refreshed.
 
 mod access;
+mod credentials;
 mod exec_auth;
 mod kubeconfig;
 mod objects;
@@ -19,6 +20,7 @@ mod reflector;
 mod store;
 mod transport;
 mod watch;
+mod yaml;
 
 #[cfg(test)]
 mod test_recordings;

@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::{
-    access::{ClusterCredentials, CredentialCache},
+    access::CredentialCache,
+    credentials::ClusterCredentials,
     watch::{ApiRequest, WATCH_SECONDS},
 };
 use net::{

@@ -17,7 +17,7 @@ use catalog::{Access, Port, Protocol, Service};
 
 use super::{
     HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, follows_networks, ignored,
-    remedy,
+    is_unpublished, remedy,
 };
 use crate::{
     Remark,
@@ -119,16 +119,6 @@ pub(in crate::docker) fn unpublishable_ports(
     let mut ports = BTreeSet::from_iter(closed.into_iter().map(PublishedPort::private));
     ports.retain(|number| open.iter().all(|port| port.private() != *number));
     ports.into_iter().collect()
-}
-
-/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
-pub(super) fn is_unpublished(container: &Container, port: u16) -> bool {
-    let is_published = |listed: &PublishedPort| {
-        listed.private() == port
-            && listed.public().is_some()
-            && Protocol::parse(listed.kind()).is_some()
-    };
-    !follows_networks(container) && !container.ports().iter().any(is_published)
 }
 
 impl Ports {

@@ -7,7 +7,7 @@ use problem::shell_word;
 
 use super::{
     HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored,
-    ports::is_unpublished,
+    is_unpublished,
 };
 use crate::{
     Edit, Remark,

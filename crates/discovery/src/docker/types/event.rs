@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::SERVICE_PORT;
-use crate::docker::stop;
+use crate::docker::signal::parse_signal;
 
 /// An event of the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,7 +150,7 @@ fn event_action(event: RawEvent) -> EventAction {
         (_, "rename") => EventAction::Renamed(id),
         (_, "oom") => EventAction::OutOfMemory(id),
         (_, "kill") => {
-            let signal = actor.attribute("signal").and_then(stop::parse_signal);
+            let signal = actor.attribute("signal").and_then(parse_signal);
             EventAction::Signalled { id, signal }
         }
         (_, action) if action.starts_with("health_status") => EventAction::Health(id),

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{PublishedPort, container::NetworkSettings};
-use crate::{EngineHealth, binding::HostAddress, docker::stop};
+use crate::{EngineHealth, binding::HostAddress, docker::signal::parse_signal};
 
 /// Maximum length of the output of the engine's check that is kept, in characters.
 const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
@@ -191,8 +191,8 @@ pub(crate) fn inspected(bytes: &[u8]) -> Result<Inspected, serde_json::Error> {
         is_out_of_memory: state.is_out_of_memory == Some(true),
         running_since: nanos(state.started_at).filter(|_| state.running == Some(true)),
         stop_signal: config.stop_signal.and_then(|signal| match signal {
-            Value::String(text) => stop::parse_signal(&text),
-            other => stop::parse_signal(&other.to_string()),
+            Value::String(text) => parse_signal(&text),
+            other => parse_signal(&other.to_string()),
         }),
         stop_timeout: config.stop_timeout,
         image: config.image,

@@ -38,7 +38,7 @@ impl DockerWatcher {
             return None;
         }
         let announced = self.announced.get(short);
-        announced.filter(|instance| is_named(instance))?;
+        announced.filter(|instance| labels::is_named(instance))?;
         Some(Crash {
             exit_code,
             container: name.unwrap_or_else(|| short.to_owned()),
@@ -125,13 +125,6 @@ pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
     instance.crash = Some(crash);
     instance.is_leaving = false;
     instance.listener = None;
-}
-
-/// Whether its owner has given it a name or a service port. Without either it may be a command that was run once.
-pub(super) fn is_named(instance: &Instance) -> bool {
-    let service = &instance.service;
-    let mut ports = service.port_list().iter();
-    service.name != service.image || ports.any(|port| port.service_port != 0)
 }
 
 /// `at` in nanoseconds since the epoch; now if it is unknown.

@@ -23,10 +23,9 @@ use self::way::{Target, bridge_addresses};
 pub(super) use self::way::{Way, is_process_of};
 use super::{
     super::{
-        bridges::Network,
         client::EngineError,
         labels,
-        types::{Container, Inspected, SERVICE_PORT, short_id},
+        types::{Container, Inspected, Network, SERVICE_PORT, short_id},
     },
     DockerWatcher, problems,
 };

@@ -15,7 +15,6 @@ use super::{
         types::{Container, Listing, short_id},
     },
     DockerWatcher,
-    crash::is_named,
 };
 use crate::Remark;
 
@@ -24,9 +23,6 @@ const LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of mistakes in the problem of a container, and their maximum length in characters.
 const MISTAKES_MAX: usize = 8;
 const MISTAKE_CHARS_MAX: usize = 400;
-
-/// Subject and changes of a container, and remedy and command for them.
-pub(super) type KnownAdvice = ((String, String), (String, String));
 
 impl DockerWatcher {
     /// Remedy and command for the mistakes of a container. `has_users` is whether others use its network.
@@ -165,7 +161,7 @@ impl DockerWatcher {
     pub(super) fn publish_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances
-            .filter(|instance| instance.crash.is_none() && is_named(instance))
+            .filter(|instance| instance.crash.is_none() && labels::is_named(instance))
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
         self.projects.set(compose::shared_services(containers));
     }

@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use super::{
     super::{labels::variables::Variables, types::short_id},
     isolation::PrivatePorts,
-    problems::KnownAdvice,
 };
 use crate::EngineHealth;
 
@@ -57,6 +56,9 @@ pub(super) struct Tracked {
     /// Way to the private ports of its present run.
     pub(super) private: Option<PrivatePorts>,
 }
+
+/// Subject and changes of a container, and remedy and command for them.
+pub(super) type KnownAdvice = ((String, String), (String, String));
 
 /// State of a container, as an event reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,72 @@
+//! Address, TLS settings and headers for the API server, from a service account or a kubeconfig.
+
+use std::{fmt, sync::Arc};
+
+use hyper::{HeaderMap, header::HeaderValue};
+use rustls::{
+    ClientConfig,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
+};
+use zeroize::Zeroizing;
+
+use net::{
+    connector::Address,
+    trusted_certs::{self, ValidNames},
+};
+
+/// Maximum size of a kubeconfig or a certificate file, in bytes.
+pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Data from the files, as last read.
+pub(super) struct ClusterCredentials {
+    pub(super) server: Address,
+    /// Prefix of all paths, without a slash at its end.
+    pub(super) path: String,
+    /// `None` is plain text.
+    pub(super) tls: Option<Tls>,
+    /// Credentials, as headers of each request.
+    pub(super) headers: HeaderMap,
+}
+
+/// Trusted certificates, and the name for which the server's certificate must be valid.
+pub(super) struct Tls {
+    pub(super) config: Arc<ClientConfig>,
+    pub(super) name: ServerName<'static>,
+}
+
+/// The header for a token from `source`.
+pub(super) fn bearer(source: &dyn fmt::Display, token: &str) -> Result<HeaderValue, String> {
+    if token.trim().is_empty() {
+        return Err(format!("{source}: the token is empty"));
+    }
+    let text = Zeroizing::new(format!("Bearer {}", token.trim()));
+    // The error must not contain any part of the token.
+    let mut value = HeaderValue::from_str(&text)
+        .map_err(|_| format!("{source} contains more than one token"))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// A client's certificates and key.
+pub(super) type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+/// TLS settings for a server with this name.
+pub(super) fn tls(
+    trusted: Vec<CertificateDer<'static>>,
+    identity: Option<ClientCertificate>,
+    name: &str,
+) -> Result<Tls, String> {
+    let config = trusted_certs::client_config(trusted, ValidNames::Alternative);
+    let config = config.map_err(|error| format!("certificate authority: {error}"))?;
+    let config = match identity {
+        None => config.with_no_client_auth(),
+        Some((chain, key)) => config
+            .with_client_auth_cert(chain, key)
+            .map_err(|error| format!("client-certificate: {error}"))?,
+    };
+    Ok(Tls {
+        config: Arc::new(config),
+        name: ServerName::try_from(name.to_owned())
+            .map_err(|_| "server: its host, or tls-server-name, is not a valid name")?,
+    })
+}

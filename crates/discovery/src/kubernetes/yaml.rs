@@ -1,0 +1,30 @@
+//! Parser for the YAML or JSON of kubeconfigs and credential plug-ins. Its errors repeat no value.
+
+use serde::de::DeserializeOwned;
+use yaml_serde::Location;
+
+use host::user_file;
+
+/// Parses YAML, of which JSON is a subset.
+///
+/// # Errors
+/// Returns the position and the kind of the mistake.
+pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
+    yaml_serde::from_slice(text).map_err(|error| {
+        let message = user_file::without_value(&error.to_string());
+        // The parser omits the start of the text, and gives only the offset of a character that YAML forbids.
+        let (problem, offset) = match message.rsplit_once(" at position ") {
+            Some((problem, offset)) => (problem, offset.parse().unwrap_or_default()),
+            None => (&*message, 0),
+        };
+        let is_at_start = |at: Location| (at.line(), at.column()) == (1, 1);
+        if !error.location().is_some_and(is_at_start) {
+            return message;
+        }
+        let before = text.get(..offset).unwrap_or_default();
+        let before = String::from_utf8_lossy(before);
+        let line = before.split('\n').count();
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        format!("{problem} at line {line} column {column}")
+    })
+}
