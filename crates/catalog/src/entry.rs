@@ -5,9 +5,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    DRAINING_LIFESPAN, LIFESPAN, Service, Status, TOMBSTONE_LIFESPAN, Upkeep, digest::IdentityHash,
-};
+use crate::{Service, Status, Upkeep, digest::IdentityHash};
+
+/// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a tombstone (Go Sidecar:
+/// 80 s).
+pub const LIFESPAN: Duration = Duration::from_secs(80);
+/// Lifespan of draining records (Go Sidecar: 10 min).
+pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
+/// Retention time of tombstones, and of records of hosts that are down, so that older records of dead instances
+/// cannot return (Go Sidecar: 3 h).
+pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 
 /// Membership state of a host, as known from gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,7 @@
 //! shows its services as they were, and only the origin's clock is trusted.
 #![warn(missing_docs)]
 
+mod change;
 mod claims;
 mod departed;
 mod digest;
@@ -30,24 +31,25 @@ pub mod template_context;
 mod timestamp;
 mod tunnel;
 
+pub use change::Change;
 pub use claims::PortClaim;
 pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
 pub use digest::{
     BUCKETS, BUCKETS_BYTES, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash, decode_buckets,
     encode_buckets,
 };
+pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
 pub use locality::{Locality, LocalityPolicy};
-pub use member_kind::MemberKind;
+pub use member_kind::{MemberKind, Upkeep};
 pub use port::{Access, Port, Protocol, Standing};
 pub use residence::{BridgePort, Namespace, PrivateContainer, Residence};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
 pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
 pub use state::{
-    Applied, Author, Change, DRAINING_LIFESPAN, FUTURE_STAMP_MAX, LIFESPAN, Now, Rejected,
-    STALE_AFTER, State, TOMBSTONE_LIFESPAN, TOMBSTONES_MAX, Upkeep,
+    Applied, Author, FUTURE_STAMP_MAX, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
 };
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use tunnel::{TunnelHost, TunnelKey};

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Upkeep;
-
 /// Program that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -14,6 +12,16 @@ pub enum MemberKind {
     Go,
     /// Another program, for example Serf: it has no records and accepts none.
     Foreign,
+}
+
+/// Rule that keeps the records of a host valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Upkeep {
+    /// Membership: records are valid as long as their host is a member. Applies to agents of this implementation.
+    Membership,
+    /// Refreshes: each record must be refreshed within its lifespan. Applies to Go Sidecar, and to records under a
+    /// name that is not a member's.
+    Refresh,
 }
 
 impl MemberKind {

@@ -23,19 +23,12 @@ use std::{
 
 use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
-    HostRecords, Locality, PortClaim, Service, Snapshot, Status, Timestamp, TunnelHost,
+    Change, HostRecords, Locality, PortClaim, Service, Snapshot, Status, TOMBSTONE_LIFESPAN,
+    Timestamp, TunnelHost, Upkeep,
     claims::ClaimIndex,
     entry::{Presence, RecordEntry, Validity, lifespan},
 };
 
-/// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a tombstone (Go Sidecar:
-/// 80 s).
-pub const LIFESPAN: Duration = Duration::from_secs(80);
-/// Lifespan of draining records (Go Sidecar: 10 min).
-pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
-/// Retention time of tombstones, and of records of hosts that are down, so that older records of dead instances
-/// cannot return (Go Sidecar: 3 h).
-pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 /// Maximum tombstones of one host. Those with the oldest stamps are dropped first, and their newest stamp is kept: a
 /// peer's record that is not newer, of an unknown instance, is valid only if its host confirms it.
 pub const TOMBSTONES_MAX: usize = 256;
@@ -66,30 +59,6 @@ pub enum Author {
     Peer,
     /// The host of the instance, which sends its own record. Like a peer, but it knows which of its instances exist.
     Origin,
-}
-
-/// Rule that keeps the records of a host valid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Upkeep {
-    /// Membership: records are valid as long as their host is a member. Applies to agents of this implementation.
-    Membership,
-    /// Refreshes: each record must be refreshed within its lifespan. Applies to Go Sidecar, and to records under a
-    /// name that is not a member's.
-    Refresh,
-}
-
-/// Material change of an instance, which is more than a refresh.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// The instance after the change, as snapshots show it.
-    pub service: Arc<Service>,
-    /// Previous status; [`Status::Unknown`] for an instance never seen.
-    pub previous: Status,
-    /// The state's `LastChanged` at the change.
-    pub time: Timestamp,
-    /// Whether this host derived the change from a membership change or from the passing of time, rather than from a
-    /// received record. The record's stamp is then not the time of the change.
-    pub derived: bool,
 }
 
 /// Result of applying a record.

@@ -15,9 +15,9 @@ of these from one address | memberlist/src/driver/streams/admission.rs INBOUND_P
 encrypted gossip message | memberlist/src/wire/limits.rs SEALED_STREAM_BYTES_MAX
 state sent by a Go Sidecar | memberlist/src/wire/limits.rs USER_STATE_BYTES_MAX
 a record's time, ahead of the cluster's | catalog/src/state.rs FUTURE_STAMP_MAX
-age of a Go Sidecar's record | catalog/src/state.rs LIFESPAN
-the same while it drains | catalog/src/state.rs DRAINING_LIFESPAN
-age of a tombstone | catalog/src/state.rs TOMBSTONE_LIFESPAN
+age of a Go Sidecar's record | catalog/src/entry.rs LIFESPAN
+the same while it drains | catalog/src/entry.rs DRAINING_LIFESPAN
+age of a tombstone | catalog/src/entry.rs TOMBSTONE_LIFESPAN
 tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
 age of a host's death or leave | catalog/src/departed.rs DEPARTED_LIFESPAN
 dead and left hosts | catalog/src/departed.rs DEPARTED_MAX
