@@ -17,6 +17,7 @@ mod instance_lock;
 mod route_acks;
 mod services;
 mod startup_log;
+mod stored_state;
 #[cfg(target_os = "linux")]
 mod systemd;
 mod traffic;

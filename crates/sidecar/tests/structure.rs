@@ -12,11 +12,6 @@ use std::{
 
 /// The accepted cycles, as `folder: children`, each with its reason.
 const ACCEPTED_CYCLES: &[(&str, &str)] = &[
-    ("api/explain: plane port", NOT_EXAMINED),
-    (
-        "api/http: access commands documents forget handlers host_drain key_commands profile query response router v2 watch",
-        NOT_EXAMINED,
-    ),
     (
         "catalog: departed entry host_digest json member_kind snapshot state",
         NOT_EXAMINED,
@@ -56,7 +51,6 @@ const ACCEPTED_CYCLES: &[(&str, &str)] = &[
         NOT_EXAMINED,
     ),
     ("proxy/plane: report status", NOT_EXAMINED),
-    ("sidecar/agent: gossip writer", NOT_EXAMINED),
 ];
 const NOT_EXAMINED: &str = "It is older than this test, and has not been examined.";
 

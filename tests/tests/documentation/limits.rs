@@ -77,7 +77,7 @@ tokens | api/src/api_tokens.rs TOKENS_MAX
 `timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
 instances in a wait | api/src/http/v2/wait.rs INSTANCES_MAX
 simultaneous requests for confirmation | cluster/src/route_ack.rs INQUIRIES_MAX
-simultaneous explanations | api/src/http/handlers.rs EXPLANATIONS_MAX
+simultaneous explanations | api/src/http/request_handler.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX
 endpoints of the built-in proxy in `/metrics` | api/src/metrics/plane.rs ENDPOINTS_MAX

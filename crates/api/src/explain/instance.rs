@@ -4,8 +4,9 @@ use catalog::Status;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
-    DOCTOR, World, has_failed, part, plane,
-    port::{rivals, title, way},
+    DOCTOR, World, has_failed, part,
+    plane::{self, way},
+    port::{rivals, title},
     refusals, unknown,
 };
 use crate::{

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use problem::{Finding, Mark, Problem, shell_word};
 use proxy::{builtin::Intake, kernel::KernelState};
 
-use super::{DOCTOR, World, port::way};
+use super::{DOCTOR, World};
 use crate::schema::{Endpoint, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
@@ -140,4 +140,12 @@ pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option
         .because(cause)
         .fix("to test, on this host");
     Some(avoided.run(format!("nc -vz {host} {port}")).into())
+}
+
+/// Names the address of an endpoint, and the tunnel to it.
+pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
+    match via {
+        Some(via) => format!("{address} through a tunnel to {via}"),
+        None => address.clone(),
+    }
 }

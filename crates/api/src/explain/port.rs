@@ -2,7 +2,11 @@
 
 use problem::{Finding, Mark, Problem, shell_word};
 
-use super::{LISTED_MAX, World, part, plane, refusals};
+use super::{
+    LISTED_MAX, World, part,
+    plane::{self, way},
+    refusals,
+};
 use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route};
 
 /// Maximum number of endpoints to name.
@@ -98,14 +102,6 @@ fn details(id: &str) -> String {
 /// Names an instance.
 pub(super) fn title(instance: &Instance) -> String {
     format!("{} {} at {}", instance.name, instance.id, instance.hostname)
-}
-
-/// Names the address of an endpoint, and the tunnel to it.
-pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
-    match via {
-        Some(via) => format!("{address} through a tunnel to {via}"),
-        None => address.clone(),
-    }
 }
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.

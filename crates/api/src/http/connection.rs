@@ -19,7 +19,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{access::ClientAddresses, handlers::RequestHandler, response::StreamingResponse};
+use super::{
+    access::ClientAddresses, request_handler::RequestHandler, response::StreamingResponse,
+};
 
 /// Timeout for a request head, and for an idle connection between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,27 +1,24 @@
 //! Request handlers: status, headers and body, as recorded from Go Sidecar where there is a recording.
 
-use std::{sync::Arc, time::SystemTime};
+use std::time::SystemTime;
 
 use axum::{
     http::{StatusCode, header, request::Parts},
     response::Response,
 };
 use catalog::Timestamp;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use super::{
-    Api, commands,
-    documents::{DocumentCache, DocumentKind, ServiceDocument},
+    commands,
+    documents::{DocumentKind, ServiceDocument},
     envoy_v1, forget, host_drain, key_commands, profile,
+    request_handler::RequestHandler,
     response::{
-        self, JSON, Outcome, PLAIN, Rejection, StreamingResponse, allow_any_origin, body, empty,
-        error, json, redirect, reject, with_header,
+        self, JSON, Outcome, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
+        redirect, with_header,
     },
     router::{ApiEndpoint, RouteError, resolve},
-    servers_page,
-    streaming::{self, Reader},
-    ui,
+    servers_page, ui,
     watch::Watcher,
 };
 use crate::schema::{Ready, encode};
@@ -29,36 +26,8 @@ use crate::schema::{Ready, encode};
 /// Paths with this prefix have errors in JSON.
 const V2: &str = "/api/v2/";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
-const EXPLANATIONS_MAX: usize = 2;
-
-/// Answers requests. Shared by all connections.
-#[derive(Debug)]
-pub(super) struct RequestHandler {
-    pub(super) api: Api,
-    pub(super) document_cache: Arc<DocumentCache>,
-    watchers: Arc<Semaphore>,
-    watchers_max: usize,
-    pub(super) explanations: Arc<Semaphore>,
-    pub(super) summaries: super::v2::Summaries,
-    shutdown: CancellationToken,
-}
 
 impl RequestHandler {
-    /// `watchers_max` limits the concurrent watchers; other requests are not counted.
-    pub(super) fn new(api: Api, watchers_max: usize, shutdown: CancellationToken) -> Self {
-        let document_cache = Arc::new(DocumentCache::new(api.views_rx.clone()));
-        Self {
-            api,
-            document_cache,
-            watchers: Arc::new(Semaphore::new(watchers_max)),
-            watchers_max,
-            explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
-            summaries: super::v2::Summaries::default(),
-            shutdown,
-        }
-    }
-
     /// Answers one request from its head; request bodies are ignored.
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
@@ -156,23 +125,6 @@ impl RequestHandler {
             )
         };
         document.map_or_else(missing, json)
-    }
-
-    /// Returns an endless response of this media type, or an error if there are too many watchers.
-    pub(super) fn stream<R: Reader>(
-        &self,
-        kind: &'static str,
-        reader: impl FnOnce() -> R,
-    ) -> Outcome {
-        let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            let watchers = self.watchers_max;
-            let message = format!("{watchers} clients are watching already; try again later");
-            return reject(StatusCode::SERVICE_UNAVAILABLE, message);
-        };
-        let parts = streaming::body(reader(), self.shutdown.clone(), permit);
-        let mut response = body(StatusCode::OK, kind, parts);
-        response.extensions_mut().insert(StreamingResponse);
-        Ok(response)
     }
 
     fn ready(&self) -> Response {

@@ -7,9 +7,11 @@
 //! and `/api/v2/` are additions.
 //!
 //! - `router`: router, from method and path to a request
+//! - `request_handler`: state that all requests share
 //! - `handlers`: request handlers; `query`: their parameters; `response`: response helpers
 //! - `v2`: the documents and events of `/api/v2`
-//! - `documents`: cache of the large documents, encoded once per snapshot
+//! - `documents`: cache of the large documents, encoded once per snapshot; `service_documents`: those of `/api/v2`
+//! - `traffic_cache`: cache of the traffic summaries; `encoded`: the forms of a document in both caches
 //! - `watch`: the streaming answer of Go Sidecar; `streaming`: streaming bodies
 //! - `limits`: connection limits
 //! - `connection`: limits and timeouts of one connection
@@ -21,6 +23,7 @@ mod access;
 mod commands;
 mod connection;
 mod documents;
+mod encoded;
 mod envoy_v1;
 mod forget;
 mod handlers;
@@ -30,12 +33,15 @@ mod limits;
 mod profile;
 mod proxy_document;
 mod query;
+mod request_handler;
 mod response;
 mod router;
 pub mod routes_document;
 mod servers_page;
+mod service_documents;
 mod streaming;
 mod tls;
+mod traffic_cache;
 mod ui;
 mod v2;
 mod watch;
@@ -68,10 +74,10 @@ use crate::{
 pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
-use handlers::RequestHandler;
 use host::repeated_failure::RepeatedFailure;
 use limits::Limits;
 pub use profile::Profiler;
+use request_handler::RequestHandler;
 use routes::View;
 pub use tls::{Follower, Tls, TlsFiles};
 pub use ui::Page;

@@ -8,7 +8,7 @@ use axum::{
 use bytes::Bytes;
 use catalog::json;
 
-use super::documents::Content;
+use super::encoded::Content;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";

@@ -31,7 +31,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{handlers::RequestHandler, *};
+use super::{request_handler::RequestHandler, *};
 use cluster::{
     drains_file::Written,
     registry::{DrainOrder, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},

@@ -24,7 +24,7 @@ use super::{
     Agent,
     address::{self, AddressSelector},
     startup_log,
-    writer::StoredState,
+    stored_state::StoredState,
 };
 use keys::{
     key_file::{self, GossipKeys},

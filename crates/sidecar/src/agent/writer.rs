@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use catalog::{Change, DepartedHost};
+use catalog::Change;
 use cluster::{
-    claims_file::{self, StoredTenures},
+    claims_file,
     departures::Departures,
-    departures_file,
     drains_file::{self, Kept, Written},
-    known_members::KnownMembers,
     query::Topic,
     registry::{
         self, Command, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
@@ -17,24 +15,13 @@ use cluster::{
     route_ack::RoutedState,
     state_machine::{Core, Counters, MemberChange},
 };
-use discovery::{SourceName, containers_file};
+use discovery::SourceName;
 use health::LocalUpdate;
-use host::{journal::SharedJournal, state_file::StateDirectory, task::blocking};
-use keys::key_file::GossipKeys;
+use host::journal::SharedJournal;
 use routes::{RouteDeriver, View};
 use tokio::sync::{mpsc, watch};
 
-use super::{Agent, gossip::Gossip};
-use crate::config::{Origin, variables::STATE_DIR};
-
-/// State that the previous agent has left.
-pub(super) struct StoredState {
-    pub(super) directory: StateDirectory,
-    pub(super) members: KnownMembers,
-    departed: Vec<DepartedHost>,
-    drains: Option<Kept>,
-    tenures: StoredTenures,
-}
+use super::{Agent, gossip::Gossip, stored_state::StoredState};
 
 /// Receivers of views, changes of instances, and changes of members.
 type WriterOutputs = (
@@ -57,50 +44,6 @@ pub(super) struct Writer {
 }
 
 impl Agent {
-    /// Opens the state directory.
-    pub(super) async fn load_state(&self) -> StoredState {
-        let wanted = self.config.state_dir.clone();
-        let setting = self.config.setting(STATE_DIR.name());
-        let is_chosen = setting.is_some_and(|setting| setting.origin != Origin::Default);
-        let config = &self.config;
-        let mut members = KnownMembers::new(
-            &config.cluster_name,
-            &config.seeds,
-            &config.node_name,
-            self.advertised(),
-        );
-        let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
-        let stored = blocking(move || {
-            let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
-            let directory = directory.unwrap_or_default();
-            let drains = drains_file::load(&directory);
-            let tenures = claims_file::load(&directory);
-            members.load(&directory);
-            let departed = departures_file::load(&directory, &members, registry::now().wall);
-            let containers = containers_file::load(&directory);
-            let stored = StoredState {
-                directory,
-                members,
-                departed,
-                drains,
-                tenures,
-            };
-            (stored, containers)
-        });
-        let (stored, containers) = stored.await;
-        self.host_tx
-            .send_modify(|host| host.containers.clone_from(&containers));
-        let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
-        self.tasks.spawn(containers_file::keep(
-            directory,
-            containers,
-            self.host_tx.subscribe(),
-            shutdown,
-        ));
-        self.spawn(stored.directory.clone().retry());
-        stored
-    }
-
     /// Starts the only task that changes the catalog.
     pub(super) fn start_writer(
         &self,

@@ -7,8 +7,8 @@ use axum::http::{Method, StatusCode, request::Parts};
 use super::{AGENT_VERSION, event_log::Topic, uncached_json};
 use crate::{
     http::{
-        handlers::RequestHandler,
         query::{Query, invalid},
+        request_handler::RequestHandler,
         response::{self, Outcome},
     },
     schema::{Hello, encode},

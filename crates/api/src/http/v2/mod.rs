@@ -1,7 +1,7 @@
 //! `/api/v2`: documents and events in a format of this project. Contract: keys are added, never changed; `crate::schema`
 //! has their types.
 //!
-//! - `documents`, `hosts`, `instance`, `overview`: the documents
+//! - `hosts`, `instance`, `overview`: the documents, apart from those in `super::service_documents`
 //! - `event_log`: journals of events, and their clients
 //! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and traffic
 //! - `explain`: why a service is routed or not
@@ -9,7 +9,6 @@
 //! - `history`: events of the last day on all hosts; `traffic`: their calls
 //! - `wait`: waits until all hosts route to instances
 
-pub(super) mod documents;
 mod event_log;
 mod events;
 mod explain;
@@ -32,7 +31,6 @@ use axum::{
 use bytes::Bytes;
 use catalog::{Service, Status};
 
-pub(super) use self::traffic::Summaries;
 pub use self::{
     event_log::{CHANGES_MAX, EventLog},
     hosts::Hosts,
@@ -40,11 +38,11 @@ pub use self::{
 };
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
-    handlers::RequestHandler,
     proxy_document,
     query::{Query, invalid},
+    request_handler::RequestHandler,
     response::{self, Outcome, json, reject},
-    routes_document,
+    routes_document, service_documents,
 };
 use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
 
@@ -219,7 +217,11 @@ impl RequestHandler {
         };
         Ok(response::conditional(head, &self.tag(&documents), || {
             let services = documents.snapshot.listed().filter(is_wanted);
-            json(documents::instances(&documents.snapshot, None, services))
+            json(service_documents::instances(
+                &documents.snapshot,
+                None,
+                services,
+            ))
         }))
     }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::uncached_json;
 use crate::{
-    http::{handlers::RequestHandler, response::Outcome},
+    http::{request_handler::RequestHandler, response::Outcome},
     schema::{Container, Named, encode},
 };
 

@@ -4,7 +4,8 @@ use std::time::SystemTime;
 
 use catalog::{Snapshot, Timestamp};
 
-use super::{AGENT_VERSION, documents::Totals};
+use super::AGENT_VERSION;
+use crate::http::service_documents::Totals;
 use crate::{
     http::Api,
     schema::{AgentStatus, Overview},

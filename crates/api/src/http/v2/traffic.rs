@@ -1,30 +1,19 @@
 //! `/api/v2/traffic`: calls to the services over all hosts.
-//!
-//! All readers of a window share one summary until it is due, so many pages cost the cluster as much as one.
 
 use std::{sync::Arc, time::Duration};
 
 use axum::http::request::Parts;
 use tokio::{sync::Mutex, time::Instant};
-use traffic::{Question, TrafficSummary, WINDOWS};
+use traffic::{Question, WINDOWS};
 
 use crate::http::{
-    documents::Encoded,
-    handlers::RequestHandler,
+    encoded::Encoded,
     query::{Query, invalid},
+    request_handler::RequestHandler,
     response::{self, Outcome},
+    traffic_cache::Cached,
 };
 use crate::schema::encode;
-
-/// The latest summary of each window.
-pub(in crate::http) type Summaries = [Mutex<Option<Arc<Cached>>>; WINDOWS.len()];
-
-#[derive(Debug)]
-pub(in crate::http) struct Cached {
-    summary: TrafficSummary,
-    encoded: Encoded,
-    due: Instant,
-}
 
 impl RequestHandler {
     pub(super) async fn traffic(&self, head: &Parts) -> Outcome {

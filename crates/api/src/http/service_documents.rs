@@ -1,4 +1,4 @@
-//! Documents about services and their instances. Pure functions of a snapshot.
+//! Documents of `/api/v2` about services and their instances. Pure functions of a snapshot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,14 +12,14 @@ use crate::schema::{Counts, Instance, Instances, ServiceSummary, Services, encod
 
 /// Number of instances and services in a snapshot.
 #[derive(Debug)]
-pub(in crate::http) struct Totals {
+pub(super) struct Totals {
     pub(super) instances: Counts,
     /// Services with an instance that is not removed.
     pub(super) services: usize,
 }
 
 impl Totals {
-    pub(in crate::http) fn of(snapshot: &Snapshot) -> Self {
+    pub(super) fn of(snapshot: &Snapshot) -> Self {
         let existing = snapshot
             .listed()
             .filter(|record| !is_removed(snapshot, record));
@@ -36,7 +36,7 @@ fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
 }
 
 /// `/api/v2/services`: one summary per service.
-pub(in crate::http) fn summaries(snapshot: &Snapshot) -> String {
+pub(super) fn summaries(snapshot: &Snapshot) -> String {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
     for service in snapshot.listed() {
         by_name.entry(&service.name).or_default().push(service);
@@ -89,7 +89,7 @@ impl Serialize for Converted<'_> {
 }
 
 /// A list of instances, which are those of one service if it has a name.
-pub(in crate::http) fn instances<'a>(
+pub(super) fn instances<'a>(
     snapshot: &Snapshot,
     name: Option<&str>,
     instances: impl Iterator<Item = &'a Arc<Service>>,

@@ -1,0 +1,63 @@
+//! State that all requests share: caches and permits. `handlers` and `v2` add the methods that answer requests.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Api,
+    documents::DocumentCache,
+    response::{Outcome, StreamingResponse, body, reject},
+    streaming::{self, Reader},
+    traffic_cache::Summaries,
+};
+
+/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
+const EXPLANATIONS_MAX: usize = 2;
+
+/// Answers requests. Shared by all connections.
+#[derive(Debug)]
+pub(super) struct RequestHandler {
+    pub(super) api: Api,
+    pub(super) document_cache: Arc<DocumentCache>,
+    watchers: Arc<Semaphore>,
+    watchers_max: usize,
+    pub(super) explanations: Arc<Semaphore>,
+    pub(super) summaries: Summaries,
+    shutdown: CancellationToken,
+}
+
+impl RequestHandler {
+    /// `watchers_max` limits the concurrent watchers; other requests are not counted.
+    pub(super) fn new(api: Api, watchers_max: usize, shutdown: CancellationToken) -> Self {
+        let document_cache = Arc::new(DocumentCache::new(api.views_rx.clone()));
+        Self {
+            api,
+            document_cache,
+            watchers: Arc::new(Semaphore::new(watchers_max)),
+            watchers_max,
+            explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
+            summaries: Summaries::default(),
+            shutdown,
+        }
+    }
+
+    /// Returns an endless response of this media type, or an error if there are too many watchers.
+    pub(super) fn stream<R: Reader>(
+        &self,
+        kind: &'static str,
+        reader: impl FnOnce() -> R,
+    ) -> Outcome {
+        let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
+            let watchers = self.watchers_max;
+            let message = format!("{watchers} clients are watching already; try again later");
+            return reject(StatusCode::SERVICE_UNAVAILABLE, message);
+        };
+        let parts = streaming::body(reader(), self.shutdown.clone(), permit);
+        let mut response = body(StatusCode::OK, kind, parts);
+        response.extensions_mut().insert(StreamingResponse);
+        Ok(response)
+    }
+}

@@ -1,0 +1,71 @@
+//! The state directory, and the files that the previous agent has left in it.
+
+use catalog::DepartedHost;
+use cluster::{
+    claims_file::{self, StoredTenures},
+    departures_file,
+    drains_file::{self, Kept},
+    known_members::KnownMembers,
+    registry,
+};
+use discovery::containers_file;
+use host::{state_file::StateDirectory, task::blocking};
+use keys::key_file::GossipKeys;
+
+use super::Agent;
+use crate::config::{Origin, variables::STATE_DIR};
+
+/// State that the previous agent has left.
+pub(super) struct StoredState {
+    pub(super) directory: StateDirectory,
+    pub(super) members: KnownMembers,
+    pub(super) departed: Vec<DepartedHost>,
+    pub(super) drains: Option<Kept>,
+    pub(super) tenures: StoredTenures,
+}
+
+impl Agent {
+    /// Opens the state directory.
+    pub(super) async fn load_state(&self) -> StoredState {
+        let wanted = self.config.state_dir.clone();
+        let setting = self.config.setting(STATE_DIR.name());
+        let is_chosen = setting.is_some_and(|setting| setting.origin != Origin::Default);
+        let config = &self.config;
+        let mut members = KnownMembers::new(
+            &config.cluster_name,
+            &config.seeds,
+            &config.node_name,
+            self.advertised(),
+        );
+        let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
+        let stored = blocking(move || {
+            let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
+            let directory = directory.unwrap_or_default();
+            let drains = drains_file::load(&directory);
+            let tenures = claims_file::load(&directory);
+            members.load(&directory);
+            let departed = departures_file::load(&directory, &members, registry::now().wall);
+            let containers = containers_file::load(&directory);
+            let stored = StoredState {
+                directory,
+                members,
+                departed,
+                drains,
+                tenures,
+            };
+            (stored, containers)
+        });
+        let (stored, containers) = stored.await;
+        self.host_tx
+            .send_modify(|host| host.containers.clone_from(&containers));
+        let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
+        self.tasks.spawn(containers_file::keep(
+            directory,
+            containers,
+            self.host_tx.subscribe(),
+            shutdown,
+        ));
+        self.spawn(stored.directory.clone().retry());
+        stored
+    }
+}
