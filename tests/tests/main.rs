@@ -78,6 +78,7 @@ mod restart_without_outage;
 mod schedulers;
 mod serf_cluster;
 mod service_ports;
+mod settings;
 mod simulate;
 mod source_fixtures;
 mod static_file;

@@ -32,11 +32,11 @@ const PACKET_BYTES_MAX: usize = 1400;
 
 /// All reported values: totals since the start, and current gauges.
 #[derive(Debug, Default)]
-struct Reading {
-    counters: Vec<(&'static str, u64)>,
+pub(super) struct Reading {
+    pub(super) counters: Vec<(&'static str, u64)>,
     /// Number of values, and their sum in microseconds.
-    timers: Vec<(&'static str, (u64, u64))>,
-    gauges: Vec<(&'static str, u64)>,
+    pub(super) timers: Vec<(&'static str, (u64, u64))>,
+    pub(super) gauges: Vec<(&'static str, u64)>,
 }
 
 /// Sends reports to `receiver`, a host and a port.
@@ -148,7 +148,7 @@ async fn open(receiver: SocketAddr) -> io::Result<UdpSocket> {
 
 impl Metrics {
     /// Reads the current values.
-    fn reading(&self) -> Reading {
+    pub(super) fn reading(&self) -> Reading {
         let stats = self.gossip.stats();
         let node = &stats.node;
         let steps = &self.counters.timings;

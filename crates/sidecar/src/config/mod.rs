@@ -404,4 +404,6 @@ fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 #[cfg(test)]
+mod released;
+#[cfg(test)]
 pub(crate) mod tests;

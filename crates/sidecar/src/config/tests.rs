@@ -58,6 +58,17 @@ fn empty_environment_yields_the_defaults() {
 }
 
 #[test]
+fn limits_of_gossip_are_read() {
+    for (text, messages) in [("40", 40), ("0", 3)] {
+        let config = config(&[("SIDECAR_GOSSIP_MESSAGES", text)]);
+        assert_eq!(config.gossip_messages, messages);
+    }
+    let depth = "SIDECAR_HANDOFF_QUEUE_DEPTH";
+    assert_eq!(config(&[(depth, "7")]).handoff_queue_depth, 7);
+    assert_eq!(error(&[(depth, "0")]).name, depth);
+}
+
+#[test]
 fn invalid_value_is_named_with_the_expected_format() {
     let long = &"c".repeat(256);
     for (name, values, expected) in [

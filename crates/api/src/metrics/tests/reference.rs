@@ -1,6 +1,7 @@
-//! Tests that `docs/metrics.md` lists exactly the metrics that an agent exports.
+//! Tests that `docs/metrics.md` lists exactly the metrics that an agent exports, and that those of every released version
+//! are among them.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};
@@ -132,8 +133,8 @@ fn table(text: &str) -> String {
     table
 }
 
-#[tokio::test]
-async fn every_metric_is_documented_with_its_type() {
+/// Returns a scrape in which every family has a sample, unless it is retired.
+async fn full_scrape() -> String {
     let (mut metrics, _events_rx) = metrics(status()).await;
     // The families of calls have a sample for each route.
     let mut view = View::clone(&metrics.views_rx.borrow());
@@ -146,19 +147,79 @@ async fn every_metric_is_documented_with_its_type() {
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     datagrams.send_to(b"\xff", address).await.unwrap();
     scraped(&metrics, "sidecar_gossip_malformed_total{").await;
-    let text = metrics.render();
+    metrics.render()
+}
+
+/// Returns the lines of a list in `tests/vectors/released`, of all releases.
+fn released(list: &str) -> BTreeSet<String> {
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/vectors/released");
+    let releases = fs::read_dir(root)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut lines = BTreeSet::new();
+    for release in releases.filter(|path| path.is_dir()) {
+        let text = fs::read_to_string(release.join(list)).unwrap();
+        lines.extend(text.lines().map(str::to_owned));
+    }
+    assert!(!lines.is_empty(), "{list}");
+    lines
+}
+
+/// Splits `name{label,label}` into the name and the labels.
+fn name_and_labels(family: &str) -> (&str, BTreeSet<&str>) {
+    let mut parts = family
+        .split(['{', ',', '}'])
+        .filter(|part| !part.is_empty());
+    (parts.next().unwrap(), parts.collect())
+}
+
+#[tokio::test]
+async fn released_metrics_are_exported_with_their_types_and_labels() {
+    // Direct connections are not counted by packet, so these families have no samples, and thus no labels.
+    let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
+    let table = table(&full_scrape().await);
+    for line in released("metrics") {
+        let (family, kind) = line.split_once(' ').unwrap();
+        let (name, labels) = name_and_labels(family);
+        let is_exported = table.lines().skip(2).any(|row| {
+            let cells = Vec::from_iter(row.split('|').map(|cell| cell.trim_matches([' ', '`'])));
+            let (exported, exported_labels) = name_and_labels(cells[1]);
+            let has_labels = labels.is_subset(&exported_labels) || retired.contains(&name);
+            exported == name && cells[2] == kind && has_labels
+        });
+        assert!(is_exported, "{line}");
+    }
+}
+
+/// Only Linux has the gauges of memory.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn released_statsd_metrics_are_read() {
+    let (metrics, _events_rx) = metrics(status()).await;
+    let reading = metrics.reading();
+    let values = reading.counters.iter().chain(&reading.gauges);
+    let mut names = Vec::from_iter(values.map(|(name, _)| *name));
+    names.extend(reading.timers.iter().map(|(name, _)| *name));
+    for name in released("statsd") {
+        assert!(names.contains(&name.as_str()), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn every_metric_is_documented_with_its_type() {
+    let text = full_scrape().await;
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let value = line.rsplit_once(' ').unwrap().1;
         assert!(value.parse::<f64>().is_ok(), "{line}");
     }
     let table = table(&text);
-    let page = std::fs::read_to_string(PATH).unwrap();
+    let page = fs::read_to_string(PATH).unwrap();
     let begin = page.find("<!-- metrics:").unwrap();
     let begin = begin + page[begin..].find("-->\n").unwrap() + "-->\n".len();
     let end = page.find("<!-- end of metrics -->").unwrap();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         let updated = format!("{}{table}{}", &page[..begin], &page[end..]);
-        std::fs::write(PATH, updated).unwrap();
+        fs::write(PATH, updated).unwrap();
         return;
     }
     assert_eq!(&page[begin..end], table, "run with UPDATE_EXPECT=1");
