@@ -13,7 +13,7 @@ use host::{state_file::StateDirectory, task::blocking};
 use keys::key_file::GossipKeys;
 
 use super::Agent;
-use crate::config::{Origin, variables::STATE_DIR};
+use crate::config::{ValueOrigin, variables::STATE_DIR};
 
 /// State that the previous agent has left.
 pub(super) struct StoredState {
@@ -29,7 +29,7 @@ impl Agent {
     pub(super) async fn load_state(&self) -> StoredState {
         let wanted = self.config.state_dir.clone();
         let setting = self.config.setting(STATE_DIR.name());
-        let is_chosen = setting.is_some_and(|setting| setting.origin != Origin::Default);
+        let is_chosen = setting.is_some_and(|setting| setting.origin != ValueOrigin::Default);
         let config = &self.config;
         let mut members = KnownMembers::new(
             &config.cluster_name,

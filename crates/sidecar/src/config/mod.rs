@@ -155,12 +155,12 @@ pub struct Setting {
     /// Effective value.
     pub value: String,
     /// Origin of the value.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
 }
 
 /// Origin of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum ValueOrigin {
     /// The built-in default.
     Default,
     /// A variable, by its name.

@@ -6,7 +6,7 @@ use api::schema;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Config, ConfigError, HIDDEN, Origin, Setting, variables::find};
+use super::{Config, ConfigError, HIDDEN, Setting, ValueOrigin, variables::find};
 use problem::{Finding, shell_word};
 
 /// Width of the title and of the closing line, in characters.
@@ -21,7 +21,7 @@ impl Config {
     /// Returns the settings that differ from their defaults.
     pub(super) fn changed(&self) -> impl Iterator<Item = &Setting> {
         let settings = self.settings.iter();
-        settings.filter(|setting| setting.origin != Origin::Default && !setting.is_default())
+        settings.filter(|setting| setting.origin != ValueOrigin::Default && !setting.is_default())
     }
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
@@ -76,11 +76,11 @@ impl Setting {
 
 fn origin(setting: &Setting) -> String {
     match &setting.origin {
-        Origin::Default => "default".to_owned(),
-        Origin::Variable(name) if *name == setting.name => "environment".to_owned(),
-        Origin::Variable(name) => format!("environment, {name}"),
-        Origin::Flag(flag) => format!("--{flag}"),
-        Origin::Service(place) => place.clone(),
+        ValueOrigin::Default => "default".to_owned(),
+        ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
+        ValueOrigin::Variable(name) => format!("environment, {name}"),
+        ValueOrigin::Flag(flag) => format!("--{flag}"),
+        ValueOrigin::Service(place) => place.clone(),
     }
 }
 

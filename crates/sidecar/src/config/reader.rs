@@ -7,7 +7,7 @@ use keys::token;
 use net::http_client::without_credentials;
 
 use super::{
-    ConfigError, Flags, HIDDEN, Origin, Setting,
+    ConfigError, Flags, HIDDEN, Setting, ValueOrigin,
     parse::Parsed,
     row::{Row, Variable},
 };
@@ -70,7 +70,10 @@ impl<'a> Reader<'a> {
             rejection.quoted = None;
         }
         // The shell that runs a command ignores its comment.
-        if matches!(origin, Origin::Variable(_)) && !row.variable.is_command && has_comment(&text) {
+        if matches!(origin, ValueOrigin::Variable(_))
+            && !row.variable.is_command
+            && has_comment(&text)
+        {
             self.report_comment(&given_as, &mut parsed);
         }
         let parsed = self.accept(&given_as, &value, parsed);
@@ -94,20 +97,28 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
-    fn find(&self, variable: &Variable) -> (String, String, Origin) {
+    fn find(&self, variable: &Variable) -> (String, String, ValueOrigin) {
         let flag = variable.flag_name();
         if let Some(values) = self.flags.get(flag) {
-            return (values.join(","), format!("--{flag}"), Origin::Flag(flag));
+            return (
+                values.join(","),
+                format!("--{flag}"),
+                ValueOrigin::Flag(flag),
+            );
         }
         for name in variable.names() {
             if let Some(text) = self.environment.get(name)
                 && !(text.is_empty() && variable.is_unset_if_empty && name == variable.name)
             {
-                return (text.clone(), name.into(), Origin::Variable(name.into()));
+                return (
+                    text.clone(),
+                    name.into(),
+                    ValueOrigin::Variable(name.into()),
+                );
             }
         }
         let (default, name) = (variable.default.into(), variable.name.into());
-        (default, name, Origin::Default)
+        (default, name, ValueOrigin::Default)
     }
 
     /// Returns a parsed value, or records why `text` is invalid.
@@ -133,7 +144,7 @@ impl<'a> Reader<'a> {
 
     /// Returns whether neither a flag nor a variable gives a setting that has been read.
     pub(super) fn is_unset<T>(&mut self, row: &Row<T>) -> bool {
-        self.setting(row).origin == Origin::Default
+        self.setting(row).origin == ValueOrigin::Default
     }
 
     /// Returns whether a setting that has been read has any text, even an invalid one.
@@ -146,7 +157,7 @@ impl<'a> Reader<'a> {
     pub(super) fn imply<T>(&mut self, row: &Row<T>, text: &str, source: &str) -> Option<T> {
         self.is_unset(row).then_some(())?;
         let setting = self.setting(row);
-        (setting.value, setting.origin) = (text.into(), Origin::Variable(source.into()));
+        (setting.value, setting.origin) = (text.into(), ValueOrigin::Variable(source.into()));
         (row.parse)(text).ok()
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs};
 use clap::CommandFactory as _;
 
 use super::{
-    Origin,
+    ValueOrigin,
     tests::{environment, resolve},
     variables::COMMAND_ADDRESS,
 };
@@ -34,7 +34,7 @@ fn agent_reads(name: &str) -> bool {
     let Ok(config) = resolve(&[(name, "x")]) else {
         return true;
     };
-    let origin = Origin::Variable(name.to_owned());
+    let origin = ValueOrigin::Variable(name.to_owned());
     let warning = format!("{name} of Go Sidecar has no effect; remove it");
     config
         .settings

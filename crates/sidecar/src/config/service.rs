@@ -10,7 +10,7 @@ use keys::token::{self, JoinToken};
 use problem::{Problem, shell_word};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, Origin, Purpose,
+    Config, ConfigError, Flags, HIDDEN, Purpose, ValueOrigin,
     environment_file::{Content, Entry, is_name, parse},
     flags::normalised,
     variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
@@ -187,8 +187,8 @@ impl ServiceSettings {
             HIDDEN.clone_into(&mut error.value);
         }
         for setting in outcome.iter_mut().flat_map(|config| &mut config.settings) {
-            if let Origin::Variable(name) = &setting.origin {
-                setting.origin = Origin::Service(self.place_of(name).to_owned());
+            if let ValueOrigin::Variable(name) = &setting.origin {
+                setting.origin = ValueOrigin::Service(self.place_of(name).to_owned());
             }
         }
         outcome
