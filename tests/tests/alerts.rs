@@ -8,10 +8,9 @@ use blackbox::{
 };
 
 use crate::{
+    agent_fixtures::{stop_for_restart, write_services},
     check::{Check, SETTLED, equals, serves, wait},
-    cluster_fixtures::{
-        PORT, checked_service, on_all, run, run_until, service, set_services, steadily, stop,
-    },
+    cluster_fixtures::{PORT, checked_service, on_all, run, run_until, service, steadily},
     dock::{PAGE, SERVE_UNTIL_EXIT},
 };
 
@@ -73,7 +72,7 @@ fn dead_host_and_services_that_are_down_raise_one_alert_each_until_they_are_remo
         "SidecarServiceDown sick",
     ];
     eventually("the alerts fire", FIRES, || fire(&prometheus, &expected));
-    set_services(&lab, 1, &[]);
+    write_services(&lab, lab.host(1), &[]);
     run(lab.host(1), "members --forget gamma").prints(0, &[]);
     wait("only the target is left to remove", || {
         fire(&prometheus, &expected[..1])
@@ -122,7 +121,7 @@ fn deploy_and_upgrade_raise_no_alert_unlike_a_crash() {
         engine.docker(&["stop", "-t", "0", "old"]);
         for agent in &mut agents {
             agent.replace_program(&sidecar());
-            stop(agent);
+            stop_for_restart(agent);
             // Otherwise a short restart may pass between two scrapes.
             let failed_scrape = format!(r#"up{{instance="{}"}} == 0"#, agent.host.name);
             eventually("Prometheus misses the agent", SETTLED, || {

@@ -13,8 +13,9 @@ use blackbox::{
 use serde_json::json;
 
 use crate::{
+    agent_fixtures::v2_document,
     check::{SETTLED, equals},
-    cluster_fixtures::{assert_contains, contains, document, own_id, run, run_until, service},
+    cluster_fixtures::{assert_contains, contains, own_id, run, run_until, service},
     join_token::{join_token, private},
 };
 
@@ -186,7 +187,7 @@ fn read_token_is_required_and_hidden_from_checks() {
     let statuses = ["", TOKEN].map(|token| send_remote(&lab, "GET /api/state.json", token).status);
     assert_eq!(statuses, [403, 200]);
     let local = eventually("the API has the environment of the check", SETTLED, || {
-        let local = document(&agent, "local")?.to_string();
+        let local = v2_document(&agent, "local")?.to_string();
         contains(&local, &["SIDECAR_CLUSTER_NAME=lab"]).map(|()| local)
     });
     assert!(!(local + &agent.log()).contains("secret-"));

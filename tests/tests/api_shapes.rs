@@ -7,8 +7,9 @@ use blackbox::{Agent, AgentBuilder, Answer, Json, Lab, Request, Responder, Respo
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::v2_document,
     check::{SETTLED, equals},
-    cluster_fixtures::{document, items, on_all},
+    cluster_fixtures::{items, on_all},
 };
 
 const NAMES: [&str; 3] = ["web-01", "web-02", "web-03"];
@@ -34,7 +35,7 @@ fn recorded_cluster(lab: &Lab) -> (Vec<Responder>, [Agent; 3]) {
     let total: usize = services.iter().map(|services| services.len()).sum();
     on_all("the cluster is in the recorded state", &agents, |agent| {
         agent.expect_members(&NAMES)?;
-        let counts = &document(agent, "overview")?["instances"];
+        let counts = &v2_document(agent, "overview")?["instances"];
         let counts = json!([counts["alive"], counts["unhealthy"]]);
         equals(counts, json!([total - 1, 1]))
     });

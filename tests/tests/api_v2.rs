@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use blackbox::{Agent, AgentBuilder, EventStream, Lab, Status};
 use serde_json::json;
 
-use crate::cluster_fixtures::{document, items, on_all, own_id, post, service};
+use crate::agent_fixtures::v2_document;
+use crate::cluster_fixtures::{items, on_all, own_id, post, service};
 
 const NAMES: [&str; 2] = ["a", "b"];
 const AT_ONCE: Duration = Duration::from_secs(2);
@@ -56,7 +57,7 @@ fn documents_have_gossip_checks_and_routes_of_every_host() {
     let agents = cluster(&lab);
     let instance_of_b = format!("instances/b/{}", own_id(&agents[1], "web"));
     for (agent, check) in agents.iter().zip([None, Some("AlwaysSuccessful")]) {
-        let get = |path: &str| document(agent, path).unwrap();
+        let get = |path: &str| v2_document(agent, path).unwrap();
         let hosts = get("hosts");
         let hosts = items(&hosts["hosts"]);
         let hosts =
@@ -88,7 +89,7 @@ fn remote_change_is_streamed_with_its_latency() {
     let latency_ms = change["latency_ms"].as_f64().expect("a latency");
     assert!((0.0..2_000.0).contains(&latency_ms), "{change}");
     // The documents include the change already.
-    let draining = document(&agents[0], "instances?status=Draining").unwrap();
+    let draining = v2_document(&agents[0], "instances?status=Draining").unwrap();
     assert_eq!(draining["instances"][0]["id"], id);
 }
 

@@ -10,10 +10,9 @@ use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, Status, eventually, r
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::{stop_for_restart, v2_document},
     check::{SETTLED, ensure, metric},
-    cluster_fixtures::{
-        PORT, assert_contains, document, expect_endpoints, on_all, run, service, steadily, stop,
-    },
+    cluster_fixtures::{PORT, assert_contains, expect_endpoints, on_all, run, service, steadily},
 };
 
 const SERVICE_PORT: u16 = 9500;
@@ -32,7 +31,7 @@ fn expect_cluster(agents: &[Agent]) -> Result<String, String> {
     for agent in agents {
         agent.expect_members(&names)?;
         expect_endpoints(agent, "web", &names)?;
-        identities.push(document(agent, "local")?["cluster"]["identity"].take());
+        identities.push(v2_document(agent, "local")?["cluster"]["identity"].take());
     }
     identities.dedup();
     match &identities[..] {
@@ -59,7 +58,7 @@ fn wrong_seed_moves_one_host_until_it_is_corrected() {
     let identities = eventually("two clusters form", SETTLED, || split(&agents, 2));
     assert_ne!(identities.0, identities.1);
     for (seed, at) in [(0, 3), (2, 2)] {
-        stop(&mut agents[2]);
+        stop_for_restart(&mut agents[2]);
         agents[2].set("SIDECAR_SEEDS", &lab.host(seed).ip.to_string());
         agents[2].restart();
         let moved = eventually("the host follows its seed", SETTLED, || split(&agents, at));

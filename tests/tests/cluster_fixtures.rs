@@ -8,11 +8,11 @@ use std::{
 };
 
 use blackbox::{
-    Agent, Exit, GOSSIP_PORT, Host, Lab, LegacyPeer, Request, Response, Timing, eventually, sidecar,
+    Agent, GOSSIP_PORT, Host, Lab, LegacyPeer, Request, Response, Timing, eventually, sidecar,
 };
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::agent_fixtures::v2_document;
 use crate::check::{Check, SETTLED, ensure, metric};
 
 /// Port of the instances.
@@ -63,12 +63,6 @@ pub(crate) fn checked_service(name: &str, service_port: u16) -> Value {
     entry
 }
 
-/// Replaces the static file of a host's agent.
-pub(crate) fn set_services(lab: &Lab, host: usize, services: &[Value]) {
-    let file = format!("static-{}.json", lab.host(host).name);
-    lab.write(&file, &json!(services).to_string());
-}
-
 /// Starts a Go Sidecar on a host, and joins it to the agent of the host `seed`.
 pub(crate) fn go_sidecar(lab: &Lab, host: usize, seed: usize, timing: Timing) -> LegacyPeer {
     let peer = LegacyPeer::start(lab.host(host).clone(), "lab", timing);
@@ -79,20 +73,6 @@ pub(crate) fn go_sidecar(lab: &Lab, host: usize, seed: usize, timing: Timing) ->
 pub(crate) fn join(peer: &LegacyPeer, seed: &Host) {
     let seed = (seed.ip, GOSSIP_PORT).into();
     eventually("Go Sidecar joins", SETTLED, || peer.join(seed));
-}
-
-/// Ends an agent as for a restart: its instances stay announced.
-pub(crate) fn stop(agent: &mut Agent) {
-    agent.signal(Signal::USR1);
-    assert_eq!(agent.ends(Duration::from_secs(8)).0, Exit::Code(0));
-}
-
-/// Requests a document below `/api/v2`.
-pub(crate) fn document(agent: &Agent, path: &str) -> Result<Value, String> {
-    let response = agent.api(&format!("/api/v2/{path}"));
-    let response = response.map_err(|error| error.to_string())?;
-    ensure(response.status == 200, &response)?;
-    serde_json::from_str(&response.body).map_err(|error| error.to_string())
 }
 
 /// Elements of a JSON array; none for any other value.
@@ -117,7 +97,7 @@ pub(crate) fn own_id(agent: &Agent, service: &str) -> String {
 
 /// Checks that the agent routes a service to exactly these hosts.
 pub(crate) fn expect_endpoints(agent: &Agent, service: &str, hosts: &[&str]) -> Check {
-    let routes = document(agent, "routes")?;
+    let routes = v2_document(agent, "routes")?;
     let routes = items(&routes["routes"]).filter(|route| route["service"] == service);
     let endpoints = routes.flat_map(|route| items(&route["endpoints"]));
     let routed = Vec::from_iter(endpoints.map(|endpoint| &endpoint["hostname"]));
@@ -188,7 +168,7 @@ pub(crate) fn command(line: &str) -> Vec<String> {
     command
 }
 
-/// Runs the program on a host; see [`command`].
+/// Runs the program on a host, without the environment of the test; see [`command`].
 pub(crate) fn run(host: &Host, line: &str) -> Run {
     Run::of(host.run(&Vec::from_iter(command(line).iter().map(String::as_str))))
 }

@@ -9,8 +9,9 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::{stop_for_restart, v2_document},
     check::{ensure, equals, serves, wait},
-    cluster_fixtures::{PORT, assert_contains, document, go_sidecar, items, run, service, stop},
+    cluster_fixtures::{PORT, assert_contains, go_sidecar, items, run, service},
 };
 
 const PROGRAMS: [&str; 2] = [
@@ -96,7 +97,7 @@ fn lists_idle_callers_and_hosts_without_figures() {
     eventually("the instances listen and are routed", SETTLED, || {
         let direct = host.connect((server.host.ip, Protocol::Database.port()).into());
         direct.map_err(|error| error.to_string())?;
-        let proxy = document(&client, "proxy")?.to_string();
+        let proxy = v2_document(&client, "proxy")?.to_string();
         let ready = [r#""listening":true"#, r#""avoided""#].map(|key| proxy.matches(key).count());
         ensure(ready == [3, 3], proxy)
     });
@@ -121,7 +122,7 @@ fn lists_idle_callers_and_hosts_without_figures() {
     );
 
     // The hour of a restarted agent is empty, but its proxy knows the open connections.
-    stop(&mut client);
+    stop_for_restart(&mut client);
     client.restart();
     eventually("the pool is a caller", SETTLED, || {
         let explanation = run_json(&server, "explain db")?;

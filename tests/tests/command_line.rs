@@ -11,10 +11,11 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
+    agent_fixtures::write_services,
     check::{SETTLED, equals},
     cluster_fixtures::{
         PORT, Run, assert_contains, checked_service, command, contains, items, on_all, own_id, run,
-        run_until, service, set_services,
+        run_until, service,
     },
     plane_fixtures::{NO_BPF, without_capabilities},
 };
@@ -434,7 +435,7 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
     assert_eq!(run(host, "doctor --json").json(0)["ok"], true);
 
     let _other_program = host.listen((Ipv4Addr::UNSPECIFIED, 10444).into());
-    set_services(&lab, 0, &[service("late", 10444)]);
+    write_services(&lab, lab.host(0), &[service("late", 10444)]);
     let in_use = "✗ services late: cannot listen on 192.168.168.168:10444";
     run_until(host, "doctor", 1, &[in_use, "(pid "]);
 }

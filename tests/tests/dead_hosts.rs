@@ -7,15 +7,14 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::{stop_for_restart, v2_document, write_services},
     check::{Check, ensure, equals, wait},
-    cluster_fixtures::{
-        document, go_sidecar, items, on_all, run, run_until, service, set_services, stop,
-    },
+    cluster_fixtures::{go_sidecar, items, on_all, run, run_until, service},
 };
 
 /// The entry of a host in an agent's list; null if there is none.
 fn host(agent: &Agent, name: &str) -> Check<Value> {
-    let hosts = document(agent, "hosts")?;
+    let hosts = v2_document(agent, "hosts")?;
     let host = items(&hosts["hosts"]).find(|host| host["name"] == name);
     Ok(host.cloned().unwrap_or_default())
 }
@@ -50,7 +49,7 @@ fn shows_the_loss(agent: &Agent) -> Check {
 }
 
 fn missing_traffic(agent: &Agent, name: &str) -> Check<Value> {
-    let traffic = document(agent, "traffic?window=10m")?;
+    let traffic = v2_document(agent, "traffic?window=10m")?;
     let host = items(&traffic["hosts"]).find(|host| host["name"] == name);
     Ok(host.ok_or(format!("{traffic}"))?["missing"].clone())
 }
@@ -65,7 +64,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
     on_all("both services are known", &agents, |agent| {
         row(agent, "services", "old").map(drop)
     });
-    set_services(&lab, 2, &services[..1]);
+    write_services(&lab, lab.host(2), &services[..1]);
     on_all("one is removed", &agents, |agent| {
         equals(&host(agent, "gamma")?["instances"]["tombstone"], &json!(1))
     });
@@ -95,7 +94,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
     });
 
     // No agent has the records of the dead host any more.
-    agents.iter_mut().for_each(stop);
+    agents.iter_mut().for_each(stop_for_restart);
     agents.iter_mut().for_each(Agent::restart);
     agents.push(AgentBuilder::new(&lab, 3).start());
     on_all("restarted and new agents show it", &agents, |agent| {
@@ -105,7 +104,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
 
     run(lab.host(0), "members --forget beta").fails(1, &["\"beta\" is a member"]);
     run(lab.host(0), "members --forget gama").fails(1, &["\"gama\" is no former member"]);
-    stop(&mut agents[1]);
+    stop_for_restart(&mut agents[1]);
     run(lab.host(0), "members --forget gamma")
         .prints(0, &["gamma and its instances are forgotten"]);
     agents[1].restart();
@@ -115,7 +114,7 @@ fn dead_host_stays_listed_with_its_services_until_it_is_forgotten() {
         |agent| {
             agent.expect_members(&["alpha", "beta", "late"])?;
             equals(host(agent, "gamma")?, Value::Null)?;
-            equals(&document(agent, "services")?["services"], &json!([]))
+            equals(&v2_document(agent, "services")?["services"], &json!([]))
         },
     );
 }

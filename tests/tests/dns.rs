@@ -7,7 +7,11 @@ use blackbox::{Agent, AgentBuilder, Answer, Host, Lab, require, sidecar};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{document, stop, succeeds},
+    check::*,
+    plane_fixtures::*,
+};
 
 /// Port of the services in the tests.
 const REAL_PORT: u16 = 8300;

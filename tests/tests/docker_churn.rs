@@ -7,9 +7,10 @@ use blackbox::{Status, eventually};
 use rustix::process::Signal;
 
 use crate::{
+    agent_fixtures::output_of,
     check::{SETTLED, ensure},
     dock::{Dock, SERVE_UNTIL_EXIT, WEB},
-    source_fixtures::{eventually_by_command, has_parts, output_of},
+    source_fixtures::{eventually_by_command, has_parts},
 };
 
 /// Containers that start, and end, at the same time.

@@ -4,9 +4,10 @@ use blackbox::{IMAGE, Status, eventually};
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::document,
     check::{SETTLED, ensure},
     dock::{Dock, HTTP_CHECK, WEB},
-    source_fixtures::{assert_parts, document, has_parts, local, record},
+    source_fixtures::{assert_parts, has_parts, local, record},
 };
 
 /// Waits for the record of a service, and returns its ports as `IP:PORT/TYPE <- ServicePort`, sorted.
@@ -78,7 +79,7 @@ fn labels_and_published_ports_become_records_and_routes() {
     // The container listens on only one of its ports.
     dock.await_served(9501);
 
-    let routes = document(agent, "/api/v2/routes");
+    let routes = document(agent, "/api/v2/routes").unwrap();
     let service_ports = |protocol: &str| {
         let routes = routes[protocol].as_array().expect("a list").iter();
         Vec::from_iter(routes.map(|route| route["service_port"].clone()))
@@ -165,7 +166,7 @@ fn containers_without_labels_are_left_alone() {
         !problems.contains(IMAGE) && !problems.contains("paused"),
         "{problems}"
     );
-    let unhealthy = document(agent, "/api/v2/instances?status=Unhealthy");
+    let unhealthy = document(agent, "/api/v2/instances?status=Unhealthy").unwrap();
     assert_eq!(unhealthy["instances"], json!([]));
 }
 

@@ -15,10 +15,11 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::v2_document,
     check::{Check, SETTLED, ensure, equals},
     cluster_fixtures::{
-        PORT, assert_contains, checked_service, document, expect_endpoints, go_sidecar, on_all,
-        own_id, post, steadily,
+        PORT, assert_contains, checked_service, expect_endpoints, go_sidecar, on_all, own_id, post,
+        steadily,
     },
 };
 
@@ -99,7 +100,10 @@ fn drain_is_applied_everywhere_and_survives_checks() {
     for (status, result) in [(500, "Unhealthy"), (200, "Alive")] {
         cluster.services[0].set("/health", Answer::status(status));
         eventually("the check has the result", SETTLED, || {
-            equals(&document(alpha, "local")?["checks"][web]["status"], result)
+            equals(
+                &v2_document(alpha, "local")?["checks"][web]["status"],
+                result,
+            )
         });
         steadily("the drain lasts", SPREAD, || {
             cluster.expect(Status::Draining)

@@ -12,7 +12,11 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{cli, write_services},
+    check::*,
+    plane_fixtures::*,
+};
 
 const HOST: &str = "solo";
 const WEB: u16 = 10001;

@@ -5,7 +5,7 @@ use std::{io::ErrorKind, net::Shutdown, thread, time::Duration};
 use blackbox::{Agent, AgentBuilder, Answer, Host, Lab, Responder};
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::document, check::*, plane_fixtures::*};
 
 /// Ports of the instances.
 const OLD: u16 = 8300;

@@ -7,8 +7,9 @@ use blackbox::{
 };
 
 use crate::{
+    agent_fixtures::output_of,
     check::{SETTLED, serves},
-    source_fixtures::{await_lines, has_lines, output_of},
+    source_fixtures::{await_lines, has_lines},
 };
 
 /// Maximum length of the start-up log, so that users read it.

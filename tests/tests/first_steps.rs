@@ -19,9 +19,10 @@ use blackbox::{
 use crate::plane_fixtures::{NO_BPF, without_capabilities};
 
 use crate::{
+    agent_fixtures::output_of,
     check::SETTLED,
     config_errors::run,
-    source_fixtures::{await_lines, has_lines, output_of, with_variables},
+    source_fixtures::{await_lines, has_lines, with_variables},
 };
 
 /// Checks that an agent with these arguments and variables exits at once, with this line.

@@ -8,8 +8,9 @@ use blackbox::{
 };
 
 use crate::{
+    agent_fixtures::stop_for_restart,
     check::SETTLED,
-    cluster_fixtures::{PORT, checked_service, go_sidecar, join, own_id, stop},
+    cluster_fixtures::{PORT, checked_service, go_sidecar, join, own_id},
 };
 
 /// The host that migrates. `alpha` runs an agent, `gamma` Go Sidecar.
@@ -59,7 +60,7 @@ fn host_returns_to_go_sidecar_without_outage() {
     let [config, pids] =
         [haproxy.config(), haproxy.pid_file()].map(|path| path.display().to_string());
     under_load(&alpha.host, &[SERVICE_PORT], || {
-        stop(&mut agent);
+        stop_for_restart(&mut agent);
         agent.set("SIDECAR_PROXY", "haproxy");
         agent.set("SIDECAR_HAPROXY_MODE", "classic");
         agent.set("HAPROXY_CONFIG_FILE", &config);
@@ -70,7 +71,7 @@ fn host_returns_to_go_sidecar_without_outage() {
             beta.expect_route(SERVICE_PORT, &served)
         });
         under_load(beta, &[SERVICE_PORT], || {
-            stop(&mut agent);
+            stop_for_restart(&mut agent);
             go.replace_agent();
             // Both programs use Docker's container IDs.
             go.offer_routed(&web, "web", PORT, SERVICE_PORT);

@@ -14,7 +14,7 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::stop, check::*, plane_fixtures::*};
 
 const API: u16 = 7778;
 const PORT: u16 = 10_000;

@@ -18,7 +18,7 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::stop, check::*, plane_fixtures::*};
 
 const WEB: u16 = 9701;
 const ECHO: u16 = 9702;

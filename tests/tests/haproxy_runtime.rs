@@ -16,7 +16,11 @@ use blackbox::{
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{stop, write_services},
+    check::*,
+    plane_fixtures::*,
+};
 
 const WEB: u16 = 10001;
 const OTHER: u16 = 10002;

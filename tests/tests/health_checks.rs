@@ -17,8 +17,9 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::output_of,
     check::{SETTLED, ensure},
-    source_fixtures::{assert_parts, has_parts, local, output_of, served_by},
+    source_fixtures::{assert_parts, has_parts, local, served_by},
 };
 
 const HOST: &str = "one";

@@ -9,8 +9,9 @@ use blackbox::{
 use rustix::process::Signal;
 
 use crate::{
+    agent_fixtures::v2_document,
     check::{Check, SETTLED, ensure, metric},
-    cluster_fixtures::{PORT, checked_service, contains, document, service},
+    cluster_fixtures::{PORT, checked_service, contains, service},
 };
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
@@ -81,7 +82,7 @@ fn silent_host_of_three_leaves_before_the_suspicion_timeout() {
     let (_responders, agents) = cluster(&lab);
     lab.cable(1, false);
     eventually("beta is suspect", SUSPICION, || {
-        let hosts = document(&agents[0], "hosts")?.to_string();
+        let hosts = v2_document(&agents[0], "hosts")?.to_string();
         contains(&hosts, &["suspect"]).or_else(|_| contains(&hosts, &["dead"]))
     });
     // 1.9 s on an idle machine. A stopped agent has 5 s.

@@ -9,10 +9,11 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::{stop_for_restart, v2_document},
     check::{Check, SETTLED, equals},
     cluster_fixtures::{
-        PORT, Run, assert_contains, checked_service, contains, document, go_sidecar, on_all, post,
-        run, service, stop,
+        PORT, Run, assert_contains, checked_service, contains, go_sidecar, on_all, post, run,
+        service,
     },
 };
 
@@ -100,7 +101,7 @@ pub(crate) fn private<'lab>(lab: &'lab Lab, host: usize, token: &str) -> AgentBu
 
 /// Restarts an agent with a token, or without for an empty one, while its services keep running.
 fn restart_with(agent: &mut Agent, token: &str) {
-    stop(agent);
+    stop_for_restart(agent);
     agent.set("SIDECAR_JOIN", token);
     agent.restart();
 }
@@ -112,7 +113,7 @@ fn await_members(agents: &[Agent], names: &[&str]) {
 }
 
 fn expect_encrypted(agent: &Agent, expected: bool) -> Check {
-    equals(&document(agent, "overview")?["encrypted"], expected)
+    equals(&v2_document(agent, "overview")?["encrypted"], expected)
 }
 
 #[test]
@@ -130,7 +131,7 @@ fn one_line_joins_all_hosts_privately_and_stays_secret() {
         agent.expect_members(&["one", "two", "three"])?;
         expect_encrypted(agent, true)?;
         // The API has the environment of the check.
-        contains(&document(agent, "local")?.to_string(), &["PATH="])
+        contains(&v2_document(agent, "local")?.to_string(), &["PATH="])
     });
     assert_eq!(plain.expect_members(&["plain"]), Ok(()));
     assert_eq!(plain.mentions("sidecar join-token"), 1, "{}", plain.log());
@@ -150,7 +151,7 @@ fn one_line_joins_all_hosts_privately_and_stays_secret() {
     assert_contains(&outputs, &["truncated or mistyped"]);
     for agent in &agents {
         for path in ["settings", "local", "overview", "history", "instances"] {
-            outputs += &document(agent, path).unwrap().to_string();
+            outputs += &v2_document(agent, path).unwrap().to_string();
         }
         outputs += &agent.log();
         outputs += &fs::read_to_string(format!("/proc/{}/cmdline", agent.pid())).unwrap();
@@ -255,7 +256,7 @@ fn cluster_turns_private_and_back_without_failed_request() {
         await_whole(&agents);
         assert_encrypted(&agents, true);
         // A host that starts anew with the first line joins, too.
-        stop(&mut agents[2]);
+        stop_for_restart(&mut agents[2]);
         fs::remove_file(lab.dir().join("state-h3/gossip-keys.json")).unwrap();
         agents[2].restart();
         await_whole(&agents);

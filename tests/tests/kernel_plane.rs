@@ -20,7 +20,11 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{document, stop, succeeds},
+    check::*,
+    plane_fixtures::*,
+};
 
 const WEB: u16 = 9800;
 const PAGE: u16 = 9801;

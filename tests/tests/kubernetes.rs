@@ -11,8 +11,9 @@ use blackbox::{
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::output_of,
     check::{SETTLED, serves},
-    source_fixtures::{assert_parts, await_source, local, output_of, record, served_by},
+    source_fixtures::{assert_parts, await_source, local, record, served_by},
 };
 
 /// Port of the Service in the cluster, and on the nodes.

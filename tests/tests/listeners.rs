@@ -4,8 +4,9 @@ use blackbox::{Agent, AgentBuilder, Engine, Hook, IMAGE, Lab, Posted, Status, ev
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::{v2_document, write_services},
     check::{SETTLED, ensure, equals},
-    cluster_fixtures::{assert_contains, contains, document, service, set_services},
+    cluster_fixtures::{assert_contains, contains, service},
 };
 
 /// Whether an event reports this status of a service.
@@ -25,7 +26,7 @@ fn await_events(hook: &Hook, count: usize, service: &str, status: Status) -> Pos
 }
 
 fn listeners(agent: &Agent) -> Value {
-    document(agent, "local").expect("the API responds")["listeners"].take()
+    v2_document(agent, "local").expect("the API responds")["listeners"].take()
 }
 
 #[test]
@@ -45,10 +46,10 @@ fn listeners_urls_get_changes_and_latest_state_after_outage() {
     assert_eq!(event.body["State"]["Hostname"], "solo");
 
     hook.answer(500);
-    set_services(&lab, 0, &services[..2]);
+    write_services(&lab, lab.host(0), &services[..2]);
     let retried = await_events(&hook, 3, "second", Status::Alive);
     assert!(retried.body["State"]["Servers"]["solo"].is_object());
-    set_services(&lab, 0, &services[1..]);
+    write_services(&lab, lab.host(0), &services[1..]);
     eventually("the last service is announced", SETTLED, || {
         agent.expect_instances("third", &[("solo", Status::Alive)])
     });
@@ -92,7 +93,7 @@ fn instance_listeners_last_as_long_as_their_instances() {
         let names = ["Service(boxed-", "Service(listed-"];
         contains(&listeners(&agent).to_string(), &names)
     });
-    set_services(&lab, 0, &services[..2]);
+    write_services(&lab, lab.host(0), &services[..2]);
     for hook in [&boxed, &listed] {
         let event = await_events(hook, 1, "news", Status::Alive);
         assert_eq!(event.path, "/sidecar/update");
@@ -104,9 +105,9 @@ fn instance_listeners_last_as_long_as_their_instances() {
         let listeners = listeners(&agent).to_string();
         ensure(!listeners.contains("boxed"), listeners)
     });
-    set_services(&lab, 0, &services);
+    write_services(&lab, lab.host(0), &services);
     await_events(&listed, 1, "more", Status::Alive);
-    set_services(&lab, 0, &services[1..]);
+    write_services(&lab, lab.host(0), &services[1..]);
     eventually("none is left", SETTLED, || {
         equals(listeners(&agent), json!({}))
     });

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "fixtures fail like their tests")]
 
 mod acceptance;
+mod agent_fixtures;
 mod agents_meet_through_serf;
 mod alerts;
 mod api_access;

@@ -11,8 +11,9 @@ use blackbox::{AgentBuilder, Lab, POLL, Responder, eventually, sidecar};
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::write_services,
     check::{SETTLED, equals, metric, serves},
-    cluster_fixtures::{PORT, assert_contains, service, set_services},
+    cluster_fixtures::{PORT, assert_contains, service},
 };
 
 /// Timeout for a dead host in a cluster of two, including the probe before and the update after the suspicion.
@@ -103,7 +104,7 @@ fn statsd_receives_go_sidecar_metric_names() {
         "node-a.runtime.sys_bytes|g",
     ]);
     assert!(statsd.values["sidecar.node-a.runtime.sys_bytes|g"] > 1e6);
-    set_services(&lab, 0, &services[..1]);
+    write_services(&lab, lab.host(0), &services[..1]);
     peer.kill();
     statsd.expect(&[
         "services_state.BroadcastTombstones|ms",

@@ -3,7 +3,7 @@
 use blackbox::{Host, Lab, Responder, under_load};
 use serde_json::json;
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::document, check::*, plane_fixtures::*};
 
 const PORT: u16 = 8300;
 const SERVICE_PORT: u16 = 9500;

@@ -10,13 +10,14 @@ use std::{
 };
 
 use blackbox::{
-    Agent, AgentBuilder, Answer, Bootstrap, Envoy, Exit, Haproxy, Host, Lab, PROXY_IP, Process,
-    Request, Responder, Route, sidecar,
+    Agent, AgentBuilder, Answer, Bootstrap, Envoy, Haproxy, Host, Lab, PROXY_IP, Process, Request,
+    Responder, Route, sidecar,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::check::{Check, SETTLED, ensure, equals, serves, wait};
+use crate::agent_fixtures::write_services;
+use crate::check::{Check, ensure, equals, serves, wait};
 
 pub(crate) use blackbox::haproxy_target as target;
 
@@ -195,18 +196,6 @@ pub(crate) fn connect_websocket(host: &Host, at: SocketAddr) -> TcpStream {
     stream
 }
 
-/// A document of the agent's API.
-pub(crate) fn document(agent: &Agent, path: &str) -> Check<Value> {
-    let body = agent.api(path).map_err(describe)?.body;
-    serde_json::from_str(&body).map_err(|_| body)
-}
-
-/// Replaces the static file of a host. Its agent notices that within a second.
-pub(crate) fn write_services(lab: &Lab, host: &Host, services: &[Value]) {
-    let name = format!("static-{}.json", host.name);
-    lab.write(&name, &Value::from(services).to_string());
-}
-
 /// Replaces the services of a running agent at once.
 pub(crate) fn announce(lab: &Lab, agent: &mut Agent, services: &[Value]) {
     write_services(lab, &agent.host, services);
@@ -225,16 +214,6 @@ pub(crate) fn drain(agent: &Agent, service: &str) {
 
 pub(crate) fn wait_ready(agent: &Agent) {
     wait("the agent is ready", || agent.expect_ready());
-}
-
-/// Ends an agent by a signal and checks its exit status.
-pub(crate) fn stop(agent: &mut Agent, signal: Signal) {
-    agent.signal(signal);
-    let expected = match signal {
-        Signal::KILL => Exit::Signal(signal.as_raw()),
-        _ => Exit::Code(0),
-    };
-    assert_eq!(agent.ends(SETTLED).0, expected);
 }
 
 pub(crate) fn start_again(agent: &mut Agent) {
@@ -303,21 +282,6 @@ pub(crate) fn execute(host: &Host, command: &str) -> Check<String> {
 /// Starts a program whose arguments are separated by blanks.
 pub(crate) fn spawn(lab: &Lab, host: usize, title: &str, command: &str) -> Process {
     lab.program(host, title, &Vec::from_iter(command.split_whitespace()))
-}
-
-/// Runs `sidecar` with arguments that are separated by blanks. Returns whether it succeeded, and both of its outputs.
-pub(crate) fn cli(host: &Host, arguments: &str) -> (bool, String) {
-    let command = format!("{} {arguments}", sidecar().display());
-    let output = host.run(&Vec::from_iter(command.split_whitespace()));
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    (output.status.success(), printed)
-}
-
-/// Like [`cli`], for a command that must not fail.
-pub(crate) fn succeeds(host: &Host, arguments: &str) -> String {
-    let (is_success, output) = cli(host, arguments);
-    assert!(is_success, "{arguments}: {output}");
-    output
 }
 
 /// Runs `act` while another thread calls `probe` with this pause.

@@ -23,7 +23,11 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{cli, document},
+    check::*,
+    plane_fixtures::*,
+};
 use clients::*;
 use table::*;
 

@@ -7,10 +7,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::stop,
     check::{serves, wait},
     cluster_fixtures::{PORT, checked_service, on_all, run_until, service, steadily},
     dock::{Dock, HTTP_CHECK},
-    plane_fixtures::{announce, drain, respond, stop, wait_ready, with},
+    plane_fixtures::{announce, drain, respond, wait_ready, with},
 };
 
 const SERVICE_PORT: u16 = 10080;

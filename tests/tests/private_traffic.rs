@@ -24,7 +24,12 @@ use blackbox::{
 };
 use serde_json::Value;
 
-use crate::{check::*, join_token::join_token, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{cli, document, stop, succeeds},
+    check::*,
+    join_token::join_token,
+    plane_fixtures::*,
+};
 
 const SERVER: &str = env!("CARGO_BIN_EXE_lab-protocols");
 const IMAGE: &str = "lab/protocols:1";

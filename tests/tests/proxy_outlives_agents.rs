@@ -5,7 +5,11 @@ use std::{fs, time::Duration};
 use blackbox::{Agent, AgentBuilder, Lab, Responder, Route, echo, sidecar, throughout, under_load};
 use rustix::process::Signal;
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{cli, stop, succeeds},
+    check::*,
+    plane_fixtures::*,
+};
 
 const WEB: u16 = 9700;
 const ECHO: u16 = 9701;

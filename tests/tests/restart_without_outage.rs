@@ -7,7 +7,7 @@ use blackbox::{API_PORT, Agent, AgentBuilder, Host, Lab, Responder, throughout, 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::stop, check::*, plane_fixtures::*};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 /// ServicePort that all hosts offer.

@@ -12,8 +12,9 @@ use blackbox::{Agent, Lab, Serf, Status, eventually};
 use rustix::process::Signal;
 
 use crate::{
+    agent_fixtures::write_services,
     check::{Check, metric},
-    cluster_fixtures::{assert_clean_gossip, contains, service, set_services, steadily},
+    cluster_fixtures::{assert_clean_gossip, contains, service, steadily},
 };
 
 /// The agents come first. Each has a service of its own name.
@@ -153,7 +154,11 @@ impl Cluster {
         }
         for host in AGENTS {
             let names = [NAMES[host], &format!("late-{}", NAMES[host])];
-            set_services(&self.lab, host, &names.map(|name| service(name, 0)));
+            write_services(
+                &self.lab,
+                self.lab.host(host),
+                &names.map(|name| service(name, 0)),
+            );
         }
         steadily("no member is lost", LOSS, || self.expect_without(&[], &[]));
         assert_eq!(self.expect_services("late-"), Ok(()));

@@ -12,7 +12,11 @@ use blackbox::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{cli, document, stop, write_services},
+    check::*,
+    plane_fixtures::*,
+};
 
 const WEB: u16 = 10_000;
 const ECHO: u16 = 10_001;

@@ -5,8 +5,9 @@ use std::{fs, time::Duration};
 use blackbox::{AgentBuilder, Lab};
 
 use crate::{
+    agent_fixtures::document,
     check::{equals, wait},
-    plane_fixtures::{any, describe, document, proxied, target},
+    plane_fixtures::{any, describe, proxied, target},
 };
 
 #[test]

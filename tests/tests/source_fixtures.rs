@@ -2,9 +2,10 @@
 
 use std::{fmt::Display, time::Duration};
 
-use blackbox::{Agent, AgentBuilder, Host, eventually, sidecar};
+use blackbox::{Agent, AgentBuilder, Host, eventually};
 use serde_json::Value;
 
+use crate::agent_fixtures::document;
 use crate::check::{SETTLED, ensure};
 
 /// Adds environment variables to an agent.
@@ -16,22 +17,15 @@ pub(crate) fn with_variables<'lab>(
     variables.fold(agent, |agent, (name, value)| agent.env(name, value))
 }
 
-/// A JSON document of the API.
-#[track_caller]
-pub(crate) fn document(agent: &Agent, path: &str) -> Value {
-    let response = agent.api(path).expect("the API responds");
-    serde_json::from_str(&response.body).expect("the API returns JSON")
-}
-
 /// The status of an agent's sources, checks and problems.
 #[track_caller]
 pub(crate) fn local(agent: &Agent) -> Value {
-    document(agent, "/api/v2/local")
+    document(agent, "/api/v2/local").unwrap()
 }
 
 /// The first record of a service in Go Sidecar's format; null if there is none.
 pub(crate) fn record(agent: &Agent, service: &str) -> Value {
-    document(agent, "/api/services.json")["Services"][service][0].clone()
+    document(agent, "/api/services.json").unwrap()["Services"][service][0].clone()
 }
 
 /// Waits until a source has this state in the API and in the metrics, and returns its status.
@@ -87,13 +81,6 @@ pub(crate) fn served_by(host: &Host, port: u16, pages: &[&str]) -> Result<(), St
         is_spread,
         format!("{} is served by {counts:?}, not by {pages:?}", host.name),
     )
-}
-
-/// Standard output of a `sidecar` command on a host, with any exit code.
-pub(crate) fn output_of(host: &Host, arguments: &[&str]) -> String {
-    let program = sidecar().display().to_string();
-    let output = host.run(&[&[program.as_str()], arguments].concat());
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Polls a condition that starts programs, at a lower rate than [`eventually`] does: they need much processor time.

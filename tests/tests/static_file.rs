@@ -7,10 +7,11 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
+    agent_fixtures::document,
     check::{SETTLED, ensure},
     config_errors::run,
     dock::{PAGE, WEB},
-    source_fixtures::{assert_parts, await_source, document, record},
+    source_fixtures::{assert_parts, await_source, record},
 };
 
 /// Timeout for an edit. It is seen within a second; the machine may be busy.
@@ -158,7 +159,7 @@ fn docker_works_beside_an_invalid_or_valid_file_in_any_order() {
         let agent = agent.env("SIDECAR_PROXY", "none").start();
         assert_eq!(await_source(&agent, "static", "invalid")["instances"], 0);
         eventually("only the file is awaited", SETTLED, || {
-            let readiness = document(&agent, "/ready");
+            let readiness = document(&agent, "/ready").unwrap();
             ensure(readiness["awaited"] == json!(["static file"]), readiness)?;
             web_is_alive(&agent)
         });

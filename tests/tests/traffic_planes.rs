@@ -7,7 +7,7 @@ use blackbox::{
 };
 use serde_json::{Value, json};
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{agent_fixtures::document, check::*, plane_fixtures::*};
 
 /// Ports of the instances: one that answers, and one that refuses connections.
 const OPEN: u16 = 8300;

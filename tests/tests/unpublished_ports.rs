@@ -7,9 +7,10 @@ use blackbox::{Agent, Engine, Lab, Route, Status, eventually, sidecar, throughou
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::output_of,
     check::{SETTLED, ensure},
     dock::{Dock, HTTP_CHECK, PAGE},
-    source_fixtures::{eventually_by_command, has_parts, output_of, record},
+    source_fixtures::{eventually_by_command, has_parts, record},
 };
 
 /// Starts the service `name` with this ServicePort and an HTTP check.

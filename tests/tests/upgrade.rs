@@ -10,7 +10,11 @@ use blackbox::{Agent, AgentBuilder, Host, Lab, Process, Responder, Status, Traff
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{check::*, plane_fixtures::*};
+use crate::{
+    agent_fixtures::{stop, write_services},
+    check::*,
+    plane_fixtures::*,
+};
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 const PORT: u16 = 8300;

@@ -7,9 +7,8 @@ use blackbox::{Agent, AgentBuilder, Answer, Bootstrap, Envoy, Haproxy, Lab, Resp
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::cluster_fixtures::{
-    PORT, checked_service, on_all, run, run_until, service, set_services, stop,
-};
+use crate::agent_fixtures::{stop_for_restart, write_services};
+use crate::cluster_fixtures::{PORT, checked_service, on_all, run, run_until, service};
 
 /// HAProxy in runtime mode listens on these ports from the start.
 const FIRST_PORT: u16 = 10_000;
@@ -47,7 +46,7 @@ fn every_data_plane_routes_when_wait_returns() {
         // The kernel leaves HTTP to the built-in proxy.
         entry["Service"]["ProxyMode"] = ["http", "tcp"][usize::from(port % 2)].into();
         services.push(entry);
-        set_services(&lab, 0, &services);
+        write_services(&lab, lab.host(0), &services);
         let line = format!("wait web-{port} --version 1.2.3 --timeout 30s");
         let wait = run(lab.host(1), &line).prints(0, &[]);
         for host in &lab.hosts()[..5] {
@@ -86,7 +85,7 @@ fn data_plane_does_not_confirm_omitted_routes() {
     let other_programs = [1, 2].map(|host| lab.host(host).datagrams(udp.into()));
     let mut syslog = service("syslog", udp.1);
     syslog["Service"]["Ports"][0]["Type"] = "udp".into();
-    set_services(&lab, 0, &[syslog, service("web", FIRST_PORT)]);
+    write_services(&lab, lab.host(0), &[syslog, service("web", FIRST_PORT)]);
     let unconfirmed = "not confirmed to be routed by classic, envoy\n";
     run(host, "wait syslog --timeout 5s").prints(7, &[unconfirmed]);
     drop(other_programs);
@@ -98,7 +97,7 @@ fn data_plane_does_not_confirm_omitted_routes() {
     newer["Service"]["Image"] = "web:2.0".into();
     let port = json!({ "Type": "tcp", "Port": PORT, "ServicePort": FIRST_PORT + 1 });
     newer["Service"]["Ports"].as_array_mut().unwrap().push(port);
-    set_services(&lab, 2, &[newer]);
+    write_services(&lab, lab.host(2), &[newer]);
     let unconfirmed = "not confirmed to be routed by classic\n";
     run(host, "wait web --version 2.0 --timeout 5s").prints(7, &[unconfirmed]);
 }
@@ -138,7 +137,7 @@ fn wait_and_history_show_failures_of_other_hosts() {
     let events = ["host died", "Alive → Unhealthy", "no database", "1.2.3"];
     run_until(host, "history web", 0, &events);
     run_until(lab.host(1), "history web", 0, &events);
-    stop(&mut agents[0]);
+    stop_for_restart(&mut agents[0]);
     agents[1].kill();
     agents[0].restart();
     run_until(host, "history web", 0, &events[..2]);

@@ -4,8 +4,9 @@ use blackbox::{AgentBuilder, Answer, Key, Status, eventually};
 
 use super::{NAMES, Site, services};
 use crate::{
+    agent_fixtures::write_services,
     check::SETTLED,
-    cluster_fixtures::{checked_service, on_all, run, set_services},
+    cluster_fixtures::{checked_service, on_all, run},
 };
 
 /// Waits until the row of a host's instance of `shared` has this word.
@@ -19,7 +20,11 @@ fn await_row(site: &Site, host: &str, word: &str) {
 /// Adds a service on the third host.
 fn add_newcomer(site: &Site) {
     let newcomer = vec![checked_service("newcomer", 9700)];
-    set_services(&site.lab, 2, &[services(2), newcomer].concat());
+    write_services(
+        &site.lab,
+        site.lab.host(2),
+        &[services(2), newcomer].concat(),
+    );
 }
 
 #[test]

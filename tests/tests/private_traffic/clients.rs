@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::{document, stop, succeeds},
     check::*,
     join_token::{join_token, private},
     plane_fixtures::*,

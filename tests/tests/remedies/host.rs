@@ -9,8 +9,9 @@ use blackbox::{
 
 use super::{SETTLED, Shell, without_capabilities};
 use crate::{
+    agent_fixtures::document,
     plane_fixtures::{self, NO_BPF},
-    source_fixtures::{assert_parts, document, local},
+    source_fixtures::{assert_parts, local},
 };
 
 const PORT: u16 = 8300;
@@ -45,7 +46,7 @@ fn removed_bind_address_has_one_text_everywhere() {
         [&problem["what"], &problem["command"]],
         [&message, &command]
     );
-    let overview = document(&agent, "/api/v2/overview");
+    let overview = document(&agent, "/api/v2/overview").unwrap();
     assert_parts(&overview["trouble"], &format!("{message} … {command}"));
     assert_eq!([agent.mentions(&message), agent.mentions(&command)], [1, 1]);
     let samples = || agent.metrics("sidecar_problems").expect("the API responds");

@@ -7,10 +7,9 @@ use rustix::process::Signal;
 
 use super::Shell;
 use crate::{
+    agent_fixtures::{stop_for_restart, write_services},
     check::{SETTLED, ensure, serves, wait},
-    cluster_fixtures::{
-        PORT, expect_endpoints, on_all, run, run_until, service, set_services, stop,
-    },
+    cluster_fixtures::{PORT, expect_endpoints, on_all, run, run_until, service},
     dock::Dock,
 };
 
@@ -55,8 +54,8 @@ fn host_stays_drained_through_a_reboot_until_the_remedy_is_typed() {
     run(lab.host(1), "drain --host").fails(1, &["instance of web;"]);
     run(host, "undrain web").prints(0, &["is Draining", "sidecar undrain --host"]);
 
-    stop(&mut agents[0]);
-    set_services(&lab, 0, &[web, db, service("later", 9502)]);
+    stop_for_restart(&mut agents[0]);
+    write_services(&lab, lab.host(0), &[web, db, service("later", 9502)]);
     agents[0].restart();
     wait("a later instance is drained, too", || {
         agents[1].expect_instances("later", &[("a", Status::Draining)])

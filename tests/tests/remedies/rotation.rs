@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::Shell;
 use crate::{
+    agent_fixtures::stop_for_restart,
     check::{equals, metric, wait},
-    cluster_fixtures::{Run, on_all, stop},
+    cluster_fixtures::{Run, on_all},
     join_token::private,
 };
 
@@ -38,7 +39,7 @@ fn rotation_is_never_finished() {
     shells[1].corrects("doctor", OLD_KEY);
     shells[0].expect_gone("doctor", OLD_KEY);
 
-    stop(&mut agents[2]);
+    stop_for_restart(&mut agents[2]);
     wait("the host has left", || {
         agents[0].expect_members(&["web-01", "web-02"])
     });

@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 
 use super::{SETTLED, Shell, mentions};
 use crate::{
+    agent_fixtures::document,
     check::ensure,
     dock::{Dock, PAGE, SERVE_UNTIL_EXIT, WEB},
-    source_fixtures::{document, eventually_by_command, has_parts, local},
+    source_fixtures::{eventually_by_command, has_parts, local},
 };
 
 /// Options of containers with one mistake each, and a part of the problem. Placeholders:
@@ -71,7 +72,7 @@ const MISTAKES: [(&str, &str); 23] = [
 /// Waits until the service responds at its ServicePort.
 pub(super) fn await_service(dock: &Dock, service: &str) {
     eventually(&format!("{service} responds"), SETTLED, || {
-        let routes = document(dock.agent(), "/api/v2/routes");
+        let routes = document(dock.agent(), "/api/v2/routes").unwrap();
         let mut routes = routes["routes"].as_array().into_iter().flatten();
         let route = routes.find(|route| route["service"] == service);
         let port = route.and_then(|route| u16::try_from(route["service_port"].as_u64()?).ok());
