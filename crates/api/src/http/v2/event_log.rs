@@ -2,6 +2,10 @@
 //!
 //! The journal of changes keeps [`CHANGES_MAX`] events. The other topics describe a current state, so their journals keep
 //! only the newest event. A client is represented by one cursor per topic, so it may read at any speed.
+//!
+//! The writer has a journal of the same changes, from which this one is filled. That one has records, which the history
+//! and the webhooks read. This one has the finished events, with their IDs and their times of arrival, so that no client
+//! encodes a change, and a client that resumes gets the same bytes as the others.
 
 use std::{
     array,
