@@ -13,7 +13,7 @@ use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
+use crate::{HostTraffic, Question, TrafficSummary, follow_up::Peers, report::HostReport};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shortest time between two summaries, in all and for each host. A question takes less than 0.5 ms of processor time.
@@ -51,25 +51,26 @@ impl HostTraffic {
 impl ClusterTraffic {
     /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are listed as missing.
     pub async fn summary(&self, snapshot: &Snapshot, question: Question) -> TrafficSummary {
-        let (host, departed) = (snapshot.hostname.to_string(), snapshot.departed.clone());
+        let host = snapshot.hostname.to_string();
+        let departed = snapshot.departed.clone();
         let (hour, peers) = tokio::join!(self.own.hour(), self.ask(&host, &question));
         let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
         blocking(move || {
             let own = hour.report(&question);
-            let answered = peers.iter().flat_map(|(_, answer)| answer);
-            let bytes = answered.map(|answer| answer.get().len() + QUESTION_BYTES);
-            // The own report is part of the summary, which is sent to the page at the same rate.
-            let own_bytes = serde_json::to_vec(&own).map_or(0, |json| json.len());
-            let refresh = refresh(peers.len(), own_bytes + bytes.sum::<usize>());
-            let peers = peers.into_iter();
-            let peers = peers.map(|(member, answer)| (member.name, read(answer)));
-            let mut answers = Vec::from_iter(peers.chain([(host, Ok(own))]));
+            let refresh = refresh(peers.len(), transferred_bytes(&own, &peers));
+            let mut answers = Vec::with_capacity(peers.len() + 1);
+            for (member, answer) in peers {
+                answers.push((member.name, read(answer)));
+            }
+            answers.push((host, Ok(own)));
             let now = Timestamp::from(SystemTime::now());
             let window_start = now.minus(Duration::from_secs(question.window_seconds));
             for host in departed.values() {
                 // It may have returned since the snapshot.
-                let is_listed = answers.iter().any(|(name, _)| *name == host.name);
-                if let Some(reason) = absence(host, window_start).filter(|_| !is_listed) {
+                if answers.iter().any(|(name, _)| *name == host.name) {
+                    continue;
+                }
+                if let Some(reason) = absence(host, window_start) {
                     answers.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
@@ -78,11 +79,8 @@ impl ClusterTraffic {
         .await
     }
 
-    async fn ask(
-        &self,
-        from: &str,
-        question: &Question,
-    ) -> Vec<(Member, Result<Box<RawValue>, JoinError>)> {
+    /// Asks all other members, except those that are no Sidecar.
+    async fn ask(&self, from: &str, question: &Question) -> Peers {
         let mut members = self
             .gossip
             .as_ref()
@@ -93,12 +91,13 @@ impl ClusterTraffic {
         self.ask_members(from, question, members).await
     }
 
+    /// Returns the answer or the error of each member; nothing without gossip.
     pub(crate) async fn ask_members(
         &self,
         from: &str,
         question: &Question,
         members: Vec<Member>,
-    ) -> Vec<(Member, Result<Box<RawValue>, JoinError>)> {
+    ) -> Peers {
         let traffic = question.clone();
         let body = serde_json::to_vec(&PeerQuestion { traffic });
         let (Some(gossip), Ok(body)) = (&self.gossip, &body) else {
@@ -129,6 +128,16 @@ fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> 
         _ => error.reason,
     })?;
     serde_json::from_str(answer.get()).map_err(|_| "malformed response".to_owned())
+}
+
+/// Returns the bytes that one summary costs the network.
+fn transferred_bytes(own: &HostReport, peers: &Peers) -> usize {
+    let answers = peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let of_peers: usize = answers
+        .map(|answer| answer.get().len() + QUESTION_BYTES)
+        .sum();
+    // The own report is part of the summary, which is sent to the page at the same rate.
+    of_peers + serde_json::to_vec(own).map_or(0, |json| json.len())
 }
 
 /// Returns the time between two summaries at which they cost little, however large the cluster is.

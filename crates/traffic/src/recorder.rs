@@ -83,13 +83,12 @@ impl HostTraffic {
 
     /// Returns the last hour until now or, if the data planes are slow, until the last reading.
     pub(crate) async fn hour(&self) -> Hour {
-        let (requested, mut hour_rx) = (Instant::now(), self.hour_tx.subscribe());
+        let requested = Instant::now();
+        let mut hour_rx = self.hour_tx.subscribe();
         self.wanted.notify_one();
-        let _ = timeout(
-            READING_TIMEOUT,
-            hour_rx.wait_for(|hour| hour.end >= requested),
-        )
-        .await;
+        // A reading that began before the request does not have all calls until now.
+        let reading = hour_rx.wait_for(|hour| hour.end >= requested);
+        let _ = timeout(READING_TIMEOUT, reading).await;
         hour_rx.borrow().clone()
     }
 }
@@ -99,22 +98,20 @@ impl Recorder {
     pub async fn run(mut self, traffic: HostTraffic) {
         let mut unnamed = BTreeSet::new();
         loop {
-            let (began, view) = (Instant::now(), self.views_rx.borrow().clone());
+            let began = Instant::now();
+            let view = self.views_rx.borrow().clone();
             let has_host_network = self.sources_rx.borrow().containers.has_host_network();
             let reading = Reading {
                 routes: &view.routes,
                 has_host_network,
             };
             let (readout, trouble) = self.planes.take_calls(reading).await;
-            let (calls, took) = (readout.calls, began.elapsed());
+            let took = began.elapsed();
+            let calls = readout.calls;
+            // The view may have changed during the reading.
             let newest = self.views_rx.borrow().clone();
             lock(&traffic.totals).record(&calls, &newest.routes);
-            // Sources that had no name at the last reading are no new containers.
-            let is_named = |sources: &Sources| {
-                unnamed_sources(&calls, &sources.containers).is_subset(&unnamed)
-            };
-            let _ = timeout(DISCOVERY_TIMEOUT, self.sources_rx.wait_for(is_named)).await;
-            let containers = self.sources_rx.borrow().containers.clone();
+            let containers = self.wait_for_names(&calls, &unnamed).await;
             unnamed = unnamed_sources(&calls, &containers);
             let mut sample = Sample {
                 trouble,
@@ -126,20 +123,52 @@ impl Recorder {
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.record(began, sample));
+            // The pause may last a minute, and must not keep old views in memory.
             drop((calls, view, newest));
-            let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
-            let question = async {
-                sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
-                traffic.wanted.notified().await;
-            };
-            let has_changed =
-                |sources: &Sources| sources.containers.has_host_network() != has_host_network;
-            tokio::select! {
-                () = sleep_until(began + interval) => {}
-                () = question => {}
-                // The proxy learns of it with the reading.
-                true = async { self.sources_rx.wait_for(has_changed).await.is_ok() } => {}
-            }
+            self.pause(&traffic, began, took, has_host_network).await;
+        }
+    }
+
+    /// Gives discovery time to report the containers of new callers, and returns the containers. `unnamed` are the
+    /// sources that had no name at the last reading: they are no new containers, so they delay no further reading.
+    async fn wait_for_names(
+        &mut self,
+        calls: &[Calls],
+        unnamed: &BTreeSet<Origin>,
+    ) -> Arc<Containers> {
+        let named = self
+            .sources_rx
+            .wait_for(|sources| unnamed_sources(calls, &sources.containers).is_subset(unnamed));
+        // A caller that gets no name in time counts as this host.
+        let _ = timeout(DISCOVERY_TIMEOUT, named).await;
+        self.sources_rx.borrow().containers.clone()
+    }
+
+    /// Waits until the next reading is due. The other arguments describe the last one.
+    async fn pause(
+        &mut self,
+        traffic: &HostTraffic,
+        began: Instant,
+        took: Duration,
+        has_host_network: bool,
+    ) {
+        let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        let question = async {
+            // A question that arrives during this sleep is not lost: `Notify` keeps one permit.
+            sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
+            traffic.wanted.notified().await;
+        };
+        let host_network_changed = async {
+            let changed = self
+                .sources_rx
+                .wait_for(|sources| sources.containers.has_host_network() != has_host_network);
+            changed.await.is_ok()
+        };
+        tokio::select! {
+            () = sleep_until(began + interval) => {}
+            () = question => {}
+            // The proxy learns of this change only with a reading. `false` means that discovery has ended.
+            true = host_network_changed => {}
         }
     }
 }
@@ -163,6 +192,17 @@ fn unnamed_sources(calls: &[Calls], containers: &Containers) -> BTreeSet<Origin>
     origins.collect()
 }
 
+fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
+    CallerRow {
+        kind,
+        name: name.to_owned(),
+        total: 0,
+        errors: 0,
+        open: 0,
+    }
+}
+
+/// Sorts calls by service and caller: those since the last reading into `calls`, the current state into `open`.
 fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
     let mut sample = Sample::default();
     for calls in calls {
@@ -171,16 +211,12 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
             None if calls.source == Source::Unknown => (CallerKind::Unknown, host),
             None => (CallerKind::Host, host),
         };
-        let caller = |total, errors, open| CallerRow {
-            kind,
-            name: name.to_owned(),
-            total,
-            errors,
-            open,
-        };
         if calls.open > 0 {
             let row = sample.open.row(&calls.service, calls.unit);
-            row.add(&caller(0, 0, calls.open));
+            row.add(&CallerRow {
+                open: calls.open,
+                ..idle_caller(kind, name)
+            });
         }
         if calls.waiting.count() > 0 {
             let row = sample.open.row(&calls.service, calls.unit);
@@ -189,7 +225,11 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
         }
         if calls.total > 0 || calls.errors > 0 {
             let row = sample.calls.row(&calls.service, calls.unit);
-            row.add(&caller(calls.total, calls.errors, 0));
+            row.add(&CallerRow {
+                total: calls.total,
+                errors: calls.errors,
+                ..idle_caller(kind, name)
+            });
             row.unseen.add(calls.unseen);
             if calls.unseen == Unseen::KERNEL {
                 row.unobserved += calls.total;
@@ -208,7 +248,8 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
 }
 
 fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
-    let (name, unit) = (calls.name, Unit::default());
+    let name = calls.name;
+    let unit = Unit::default();
     // An instance that has gone keeps a record for hours.
     let record = catalog.service(&name.host, &name.id);
     let version = record.map_or("", |record| version_of(&record.image));
@@ -223,7 +264,9 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         sample.open.row(&name.service, unit).add_instance(&row);
     }
     if calls.total > 0 || calls.errors > 0 || calls.latency != Histogram::default() {
-        (row.total, row.errors, row.latency) = (calls.total, calls.errors, calls.latency);
+        row.total = calls.total;
+        row.errors = calls.errors;
+        row.latency = calls.latency;
         row.unobserved = if calls.is_unobserved { calls.total } else { 0 };
         sample.calls.row(&name.service, unit).add_instance(&row);
     }

@@ -21,12 +21,11 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
     };
     let query = Query::of(head, &["proof", "without"])?;
     let proof = query.get("proof").unwrap_or_default().to_owned();
-    // Hosts that may lose contact.
-    let without = query.all("without").join(",");
-    let without = without.split(',').filter(|name| !name.is_empty());
-    let without: BTreeSet<String> = without.map(str::to_owned).collect();
+    let without = hosts_that_may_lose_contact(&query);
     let store = keys.clone();
-    if !host::task::blocking(move || store.accepts(&proof)).await {
+    // The proof is a file in the state directory, so its check blocks.
+    let is_authorised = host::task::blocking(move || store.accepts(&proof)).await;
+    if !is_authorised {
         let message = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
     }
@@ -36,6 +35,15 @@ pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcom
         name: name.clone(),
         problem: problem.to_string(),
     });
-    let (done, hosts) = (report.is_done, hosts.collect());
-    Ok(json(encode(&ChangeReport { done, hosts })))
+    Ok(json(encode(&ChangeReport {
+        done: report.is_done,
+        hosts: hosts.collect(),
+    })))
+}
+
+/// Returns the names in the parameter `without`, which may be repeated and may have commas.
+fn hosts_that_may_lose_contact(query: &Query) -> BTreeSet<String> {
+    let list = query.all("without").join(",");
+    let names = list.split(',').filter(|name| !name.is_empty());
+    names.map(str::to_owned).collect()
 }

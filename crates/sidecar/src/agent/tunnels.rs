@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use catalog::LocalHost;
 use memberlist::{Config, Delegate, Event, Handle, StartError};
 use proxy::builtin::derive_key;
 use routes::View;
@@ -22,8 +23,10 @@ impl Agent {
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         #[cfg(target_os = "linux")]
         let (gossip, events_rx) = {
+            // The worker of an earlier agent may still hold the port.
             let (port, inherited) = proxy::worker::GossipPort::reclaim(config.bind).await;
             let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
+            // Tunnels derive their keys from those of gossip, so there are none without a keyring.
             let tls_tx = config.keyring.is_some().then_some(tls_tx);
             let shared = memberlist::SharedPort { inherited, tls_tx };
             let (gossip, events_rx, listener) =
@@ -33,27 +36,33 @@ impl Agent {
             (gossip, events_rx)
         };
         #[cfg(not(target_os = "linux"))]
-        let ((gossip, events_rx), _) = (memberlist::start(config, delegate).await?, views_rx);
+        let (gossip, events_rx) = {
+            let _ = views_rx;
+            memberlist::start(config, delegate).await?
+        };
         self.publish_tunnel_keys(gossip.clone());
         Ok((gossip, events_rx))
     }
 
     /// Publishes the keys now, so that the first routes have them, and after each change.
     fn publish_tunnel_keys(&self, gossip: Handle) {
-        let (mut changed_rx, host_tx) = (gossip.keys_changed(), self.host_tx.clone());
-        let publish = move || {
-            let keys = gossip
-                .keys()
-                .iter()
-                .map(|key| derive_key(key.secret_bytes()))
-                .collect();
-            host_tx.send_modify(|host| host.tunnel_keys = keys);
-        };
-        publish();
+        // Subscribe before the keys are read, so that no change is missed.
+        let mut changed_rx = gossip.keys_changed();
+        let host_tx = self.host_tx.clone();
+        publish_keys(&gossip, &host_tx);
         self.spawn(async move {
             while changed_rx.changed().await.is_ok() {
-                publish();
+                publish_keys(&gossip, &host_tx);
             }
         });
     }
+}
+
+fn publish_keys(gossip: &Handle, host_tx: &watch::Sender<LocalHost>) {
+    let keys = gossip
+        .keys()
+        .iter()
+        .map(|key| derive_key(key.secret_bytes()))
+        .collect();
+    host_tx.send_modify(|host| host.tunnel_keys = keys);
 }
