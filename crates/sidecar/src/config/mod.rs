@@ -404,6 +404,4 @@ fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod released;
-#[cfg(test)]
 pub(crate) mod tests;

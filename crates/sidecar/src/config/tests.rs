@@ -6,6 +6,8 @@ use proxy::haproxy::{HaproxyMode, HaproxyPools};
 
 use super::*;
 
+mod released;
+
 /// 32 bytes of 1, and 16 bytes of 3.
 const KEY_1: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 const KEY_3: &str = "AwMDAwMDAwMDAwMDAwMDAw==";

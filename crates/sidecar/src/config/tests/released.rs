@@ -4,13 +4,10 @@ use std::{collections::BTreeSet, fs};
 
 use clap::CommandFactory as _;
 
-use super::{
-    ValueOrigin,
-    tests::{environment, resolve},
-    variables::COMMAND_ADDRESS,
-};
+use super::{environment, resolve};
 use crate::{
     cli::Cli,
+    config::{ValueOrigin, variables::COMMAND_ADDRESS},
     haproxy_api::settings::{HaproxyApiFlags, Settings},
 };
 
