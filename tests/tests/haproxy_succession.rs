@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::stop,
     check::*,
     plane_fixtures::{Plane::*, *},
     upgrade::before,
