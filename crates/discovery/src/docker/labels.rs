@@ -15,7 +15,7 @@ mod tests;
 
 use std::net::IpAddr;
 
-use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
+use catalog::{LocalityPolicy, Protocol, ProxyMode, Service, Status, Timestamp};
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{has_unpublished_label, private_ports, unpublishable_ports};
@@ -167,11 +167,14 @@ pub(super) fn is_hidden(container: &Container) -> bool {
 
 /// Whether a container has no service name and none of our labels.
 pub(super) fn is_unlabelled(container: &Container, naming: &Naming) -> bool {
-    let is_ours = |label: &str| {
-        is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
-    };
     naming.name(container) == container.image()
-        && !container.labels().any(|(label, _)| is_ours(label))
+        && !container
+            .labels()
+            .any(|(label, _)| is_own_label(label, naming))
+}
+
+fn is_own_label(label: &str, naming: &Naming) -> bool {
+    is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
 }
 
 /// Whether its owner has given an instance a name or a service port. Without either it may be a command that was run once.
@@ -191,7 +194,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         };
     }
     let name = context.naming.name(container);
-    // The order is that of their correction: each may end the complaints after it.
+    // Warnings are collected in the order in which to correct them: each correction may end the warnings after it.
     warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
     let mut ports = ports::ports(container, context.advertise_ip, &mut warnings);
     if context.has_gossip_key {
@@ -212,17 +215,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         weight: weight(container, &mut warnings),
         locality: locality(container, &mut warnings),
     };
-    if let Some(label) = context.naming.label()
-        && let Some(value) = container.label(label)
-    {
-        if name.is_empty() {
-            let text = format!("label {label} is empty, so the service has no name");
-            warnings.push(Remark::new(text).set(label, container.display_name()));
-        } else if name != value {
-            let reason = "has blanks around the name, which are left out";
-            warnings.push(ignored(label, value, reason).set(label, name));
-        }
-    }
+    warnings.extend(name_remark(container, context.naming, name));
     let discover = container.label(DISCOVER);
     if let Some(value) = discover.filter(|value| parse_discover(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
@@ -259,6 +252,21 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     warnings.splice(0..0, refused);
     warnings.truncate(WARNINGS_MAX);
     MappedContainer { instance, warnings }
+}
+
+/// The remark about a name label that is empty, or differs from the service's `name`.
+fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Remark> {
+    let label = naming.label()?;
+    let value = container.label(label)?;
+    if name.is_empty() {
+        let text = format!("label {label} is empty, so the service has no name");
+        Some(Remark::new(text).set(label, container.display_name()))
+    } else if name != value {
+        let reason = "has blanks around the name, which are left out";
+        Some(ignored(label, value, reason).set(label, name))
+    } else {
+        None
+    }
 }
 
 /// Returns `None` for a container in the network of the host, or in that of an agent in a container.
@@ -321,39 +329,48 @@ fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
 }
 
 fn locality(container: &Container, warnings: &mut Vec<Remark>) -> Option<LocalityPolicy> {
-    let policy = LocalityPolicy::parse(container.label(LOCALITY)?);
-    policy.unwrap_or_else(|value| {
-        let reason = "is not one of any, host, zone and is ignored";
-        warnings.push(ignored(LOCALITY, value, reason));
-        None
-    })
+    match LocalityPolicy::parse(container.label(LOCALITY)?) {
+        Ok(policy) => policy,
+        Err(value) => {
+            let reason = "is not one of any, host, zone and is ignored";
+            warnings.push(ignored(LOCALITY, value, reason));
+            None
+        }
+    }
 }
 
 fn check(container: &Container, warnings: &mut Vec<Remark>) -> CheckSpec {
-    let headers = container.labels().filter_map(|(label, value)| {
-        let name = label.strip_prefix(CHECK_HEADER)?;
-        let value = check_value(label, value, warnings)?;
-        Some((name.to_owned(), value))
-    });
-    let headers = CheckHeaders(headers.collect());
-    let mut word = |label| check_value(label, container.label(label)?, warnings);
-    CheckSpec {
-        kind: word(CHECK_KIND).map(|kind| {
-            // The follower compares this value, to request the result from the engine.
-            let is_engines = kind.trim().eq_ignore_ascii_case(DOCKER_CHECK);
-            if is_engines {
-                DOCKER_CHECK.to_owned()
-            } else {
-                kind
-            }
-        }),
-        args: word(CHECK_ARGS),
-        headers,
-        interval: word(CHECK_INTERVAL),
-        timeout: word(CHECK_TIMEOUT),
-        rise: word(CHECK_RISE),
-        fall: word(CHECK_FALL),
+    let mut headers = Vec::new();
+    for (label, value) in container.labels() {
+        let Some(name) = label.strip_prefix(CHECK_HEADER) else {
+            continue;
+        };
+        if let Some(value) = check_value(label, value, warnings) {
+            headers.push((name.to_owned(), value));
+        }
     }
+    CheckSpec {
+        kind: check_label(container, CHECK_KIND, warnings).map(normalised_kind),
+        args: check_label(container, CHECK_ARGS, warnings),
+        headers: CheckHeaders(headers.into_iter().collect()),
+        interval: check_label(container, CHECK_INTERVAL, warnings),
+        timeout: check_label(container, CHECK_TIMEOUT, warnings),
+        rise: check_label(container, CHECK_RISE, warnings),
+        fall: check_label(container, CHECK_FALL, warnings),
+    }
+}
+
+/// Gives [`DOCKER_CHECK`] one spelling. The watcher compares this value, to request the result from the engine.
+fn normalised_kind(kind: String) -> String {
+    if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK) {
+        DOCKER_CHECK.to_owned()
+    } else {
+        kind
+    }
+}
+
+fn check_label(container: &Container, label: &str, warnings: &mut Vec<Remark>) -> Option<String> {
+    check_value(label, container.label(label)?, warnings)
 }
 
 /// The value of a label about checks; `None` if it is empty or unusable.
@@ -387,9 +404,9 @@ fn listener(
     let reason = match value.parse::<u16>() {
         Err(_) => "it is not a port from 1 to 65535",
         Ok(port) => {
-            let wanted =
-                |entry: &&Port| entry.service_port == port && entry.kind == "tcp" && port != 0;
-            if let Some(port) = ports.find(wanted) {
+            let served =
+                ports.find(|entry| entry.service_port == port && entry.kind == "tcp" && port != 0);
+            if let Some(port) = served {
                 return Some(listener_url(&port.ip, port.port));
             }
             "no ServicePort label of this container has this value for a TCP port"
@@ -405,9 +422,9 @@ fn misspelt_labels(
     context: MappingContext<'_>,
 ) -> impl Iterator<Item = Remark> {
     let open = remedy::unlabelled_ports(container);
-    let is_other =
-        |label: &str| !label.starts_with(CHECK_HEADER) && !label.starts_with(SERVICE_PORT);
-    let labels = container.labels().filter(move |(label, _)| is_other(label));
+    let labels = container
+        .labels()
+        .filter(|(label, _)| !label.starts_with(CHECK_HEADER) && !label.starts_with(SERVICE_PORT));
     labels.filter_map(move |(label, value)| {
         let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open)?;
         let remark = Remark::new(format!(

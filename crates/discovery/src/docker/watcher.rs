@@ -16,6 +16,7 @@ use problem::Reporter;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{
+    callers::ListingScope,
     crash::set_crash,
     instance::has_docker_check,
     isolation::WayTests,
@@ -138,50 +139,61 @@ impl DockerWatcher {
             let SessionEnd::Client(error) = end else {
                 return;
             };
-            if self.note_end(&error).await.is_err() || self.withdraw_ended().await.is_err() {
+            let Ok(pause) = self.handle_session_end(&error, &mut backoff).await else {
                 return;
-            }
-            let now = Instant::now();
-            let listed_at = self.listed_at.take();
-            if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_AFTER) {
-                backoff.reset();
-            }
-            let lost_at = *self.lost_at.get_or_insert(now);
-            // An engine behind an old mount runs, and its containers with it.
-            let is_old_mount = matches!(error, EngineError::OldMount);
-            let hold = self.config.hold.filter(|_| !is_old_mount);
-            let is_hanging = matches!(error, EngineError::Timeout(_));
-            // After the end of a stream, reconnect before any warning: engines restart, and filters
-            // in front of their sockets cut idle streams.
-            if listed_at.is_some() && !is_hanging {
-                tracing::debug!(endpoint = %self.config.endpoint, %error, "docker session ended");
-            } else {
-                let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
-                let problem = error.problem(&self.config.endpoint);
-                self.report
-                    .lost("unreachable", problem, self.announced.len(), left);
-            }
-            if hold.is_some_and(|hold| now - lost_at >= hold)
-                && self.expire_instances().await.is_err()
-            {
-                return;
-            }
-            let running_hold = hold.filter(|_| !self.is_expired);
-            let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
-            if self.retries_at_once(&error) {
-                backoff.reset();
-            }
-            // The pause does not exceed the end of the hold.
-            let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
-            sleep(jittered(backoff.next_pause()).min(longest)).await;
+            };
+            sleep(pause).await;
         }
+    }
+
+    /// Reports the loss of the engine, and withdraws the instances that do not outlast it. Returns the pause before the
+    /// next session.
+    async fn handle_session_end(
+        &mut self,
+        error: &EngineError,
+        backoff: &mut Backoff,
+    ) -> Result<Duration, SessionEnd> {
+        self.note_end(error).await?;
+        self.withdraw_ended().await?;
+        let now = Instant::now();
+        let listed_at = self.listed_at.take();
+        if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_AFTER) {
+            backoff.reset();
+        }
+        let lost_at = *self.lost_at.get_or_insert(now);
+        // An engine behind an old mount runs, and its containers with it.
+        let is_old_mount = matches!(error, EngineError::OldMount);
+        let hold = self.config.hold.filter(|_| !is_old_mount);
+        let is_hanging = matches!(error, EngineError::Timeout(_));
+        // After the end of a stream, reconnect before any warning: engines restart, and filters
+        // in front of their sockets cut idle streams.
+        if listed_at.is_some() && !is_hanging {
+            tracing::debug!(endpoint = %self.config.endpoint, %error, "docker session ended");
+        } else {
+            let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
+            let problem = error.problem(&self.config.endpoint);
+            self.report
+                .lost("unreachable", problem, self.announced.len(), left);
+        }
+        if hold.is_some_and(|hold| now - lost_at >= hold) {
+            self.expire_instances().await?;
+        }
+        let running_hold = hold.filter(|_| !self.is_expired);
+        let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
+        if self.retries_at_once(error) {
+            backoff.reset();
+        }
+        // The pause does not exceed the end of the hold.
+        let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
+        Ok(jittered(backoff.next_pause()).min(longest))
     }
 
     /// Removes the instances of an engine that was unreachable for too long.
     async fn expire_instances(&mut self) -> Result<(), SessionEnd> {
-        if std::mem::replace(&mut self.is_expired, true) {
+        if self.is_expired {
             return Ok(());
         }
+        self.is_expired = true;
         let instances = std::mem::take(&mut self.announced).len();
         self.report.expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish();
@@ -195,6 +207,8 @@ impl DockerWatcher {
         self.await_restart().await?;
         self.client.negotiate().await?;
 
+        // Subscribe before the listing, so that no change falls between the two. The engine replays the events since the
+        // previous session.
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;
@@ -212,7 +226,7 @@ impl DockerWatcher {
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
                 () = until(self.rechecks.next_deadline()) => self.run_rechecks().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
-                // This is no sign of life of the engine.
+                // A connection test is no sign of life of the engine, so it does not delay the ping.
                 step = self.way_tests.next_step() => {
                     self.follow_ways(step);
                     continue;
@@ -238,6 +252,7 @@ impl DockerWatcher {
         self.time_leases(&event);
         let now = Instant::now();
         match event.action {
+            // `note_start` comes first: it reads the end of the previous run, which `started` forgets.
             EventAction::Started(id) => {
                 self.note_start(&id).await;
                 self.tracked.entry(&id).started();
@@ -379,7 +394,8 @@ impl DockerWatcher {
                 .set_stopping(now + stop::default_grace());
             self.hold_back(short).await?;
         }
-        // The inspection takes time, so it comes later.
+        // Only an inspection shows the container's own stop signal and grace period. It takes time, so the common
+        // signals have taken effect before it.
         let Some(container) = self.client.try_inspect(id).await else {
             return Ok(());
         };
@@ -420,7 +436,8 @@ impl DockerWatcher {
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
-        self.note_callers(&containers, true).await;
+        self.note_callers(&containers, ListingScope::AllContainers)
+            .await;
         self.track_listing(&containers, &stopped, &unreadable);
         self.describe_until = self.latest_listing + DESCRIBE_WITHIN;
         self.networks.clear();
@@ -435,9 +452,12 @@ impl DockerWatcher {
             // The container still exists, so its last known instance stays.
             instances.extend(self.skip_unreadable(skipped));
         }
-        let by_id = |instance: Instance| (instance.service.id.clone(), instance);
-        let instances: BTreeMap<_, _> = instances.into_iter().map(by_id).collect();
-        if !std::mem::replace(&mut self.is_summary_logged, true) {
+        let instances: BTreeMap<_, _> = instances
+            .into_iter()
+            .map(|instance| (instance.service.id.clone(), instance))
+            .collect();
+        if !self.is_summary_logged {
+            self.is_summary_logged = true;
             let software = self.client.software();
             let summary = summary::describe_containers(&containers, &instances);
             tracing::info!(endpoint = %self.config.endpoint, "{software} runs {summary}");
@@ -508,7 +528,8 @@ impl DockerWatcher {
             // Its ports are listed with another container.
             return self.resync().await;
         }
-        self.note_callers(&listing.containers, false).await;
+        self.note_callers(&listing.containers, ListingScope::OneContainer)
+            .await;
         self.describe_until = Instant::now() + DESCRIBE_WITHIN;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,
@@ -526,9 +547,10 @@ impl DockerWatcher {
             }
             return self.delete(short).await;
         };
-        let announced = &mut self.announced;
-        let before = announced.insert(instance.service.id.clone(), instance.clone());
-        // An equal instance may have another residence.
+        let before = self
+            .announced
+            .insert(instance.service.id.clone(), instance.clone());
+        // Publish before the comparison: an equal instance may have another residence.
         self.publish();
         if before.as_ref() == Some(&instance) {
             return Ok(());
@@ -538,10 +560,12 @@ impl DockerWatcher {
 
     /// Announces that an instance is stopping or paused.
     async fn hold_back(&mut self, id: &str) -> Result<(), SessionEnd> {
-        let announced = self.announced.get_mut(id);
-        let Some(instance) = announced.filter(|instance| !instance.is_leaving) else {
+        let Some(instance) = self.announced.get_mut(id) else {
             return Ok(());
         };
+        if instance.is_leaving {
+            return Ok(());
+        }
         instance.is_leaving = true;
         let instance = instance.clone();
         self.send(SourceEvent::Apply(instance)).await

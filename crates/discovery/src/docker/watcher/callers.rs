@@ -23,6 +23,13 @@ use crate::containers::{Containers, Origin, Running};
 /// Maximum length of a caller's name, in bytes. The labels of hidden containers are not validated.
 const NAME_BYTES_MAX: usize = 255;
 
+/// The containers for which the engine was asked.
+pub(super) enum ListingScope {
+    /// All, so those that are not listed have ended.
+    AllContainers,
+    OneContainer,
+}
+
 impl DockerWatcher {
     /// Records the time at which a container gets or loses its addresses.
     pub(super) fn time_leases(&mut self, event: &EngineEvent) {
@@ -47,26 +54,34 @@ impl DockerWatcher {
         self.config.sources_tx.borrow().containers.is_running(id)
     }
 
-    /// Records the `listed` containers. If the listing `is_complete`, all others have ended.
-    pub(super) async fn note_callers(&mut self, listed: &[Container], is_complete: bool) {
-        let runs = |container: &&Container| {
-            let event_override = self.tracked.event_override(&container.id, Instant::now());
-            self.client.is_local()
-                && !container.is_restarting()
-                && event_override != Some(EventOverride::Ended)
-        };
-        let running: Vec<&Container> = listed.iter().filter(runs).collect();
+    /// Records the `listed` containers.
+    pub(super) async fn note_callers(&mut self, listed: &[Container], scope: ListingScope) {
+        let running: Vec<&Container> = listed
+            .iter()
+            .filter(|container| self.runs_here(container))
+            .collect();
         let ids = running.iter().map(|container| container.id.clone());
         let mut groups = find_groups(ids.collect()).await;
-        let running = running.into_iter().map(|container| {
+        let mut callers = Vec::new();
+        for container in running {
             let groups = groups.remove(&container.id).unwrap_or_default();
-            let caller = self.caller(container, listed, groups);
-            (container.id.as_str(), caller)
-        });
-        let running = running.collect();
+            callers.push((
+                container.id.as_str(),
+                self.caller(container, listed, groups),
+            ));
+        }
+        let running = callers.into_iter().collect();
+        let is_complete = matches!(scope, ListingScope::AllContainers);
         self.change_containers(|containers| {
             containers.update(&running, is_complete, SystemTime::now())
         });
+    }
+
+    fn runs_here(&self, container: &Container) -> bool {
+        let event_override = self.tracked.event_override(&container.id, Instant::now());
+        self.client.is_local()
+            && !container.is_restarting()
+            && event_override != Some(EventOverride::Ended)
     }
 
     /// A container in the network of another one has that one's address, and so its name as well.

@@ -2,6 +2,7 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
+use catalog::Port;
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
@@ -11,10 +12,12 @@ use super::{
         labels,
         types::{Container, Unreadable, short_id},
     },
-    DockerWatcher, problems,
+    DockerWatcher,
+    isolation::PrivatePorts,
+    problems,
     tracked::{EventOverride, KnownHealth, Tracked},
 };
-use crate::{EngineHealth, Guidance, Instance, Remark, wall_clock};
+use crate::{Edit, EngineHealth, Guidance, Instance, Remark, wall_clock};
 
 impl DockerWatcher {
     /// The instance for a container. Reports problems with it. If the container uses the network of another one,
@@ -29,6 +32,7 @@ impl DockerWatcher {
         if container.is_restarting() {
             self.note_restart(container, container.exit_code().unwrap_or_default());
         }
+        // An event takes precedence over the listing, which may be older.
         let resumed;
         let container = match event_override {
             Some(EventOverride::Resumed) => {
@@ -43,6 +47,8 @@ impl DockerWatcher {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,
         };
+        // `labels` reads only the listed container. So each of the next steps shadows it with a corrected copy, where the
+        // listing omits or misstates ports.
         let joined = owner.map(|owner| container.in_network_of(owner));
         let container = joined.as_ref().unwrap_or(container);
         let bound = self.client.binds_both_families();
@@ -67,47 +73,35 @@ impl DockerWatcher {
             ..self.config.context()
         };
         let mut mapped = labels::map_container(container, context);
-        if let Some(instance) = mapped
-            .instance
-            .as_mut()
-            .filter(|instance| has_docker_check(instance))
+        if let Some(instance) = &mut mapped.instance
+            && has_docker_check(instance)
         {
             let listed = instance.engine_health.take();
             instance.engine_health = self.health_result(&container.id, listed).await;
         }
-        let mut state = is_stopping.then(|| self.stopping_notice(id));
-        let isolation = self.isolation_notice(container).await;
-        let misplaced = self.misplaced_variables(container).await;
-        let publications = private
-            .iter()
-            .flat_map(|private| private.publications(container));
-        let required = isolation
-            .iter()
-            .chain(&misplaced)
-            .flat_map(|remark| remark.edits.clone())
-            .chain(publications)
-            .collect();
-        mapped.warnings.extend(misplaced);
-        match isolation {
-            Some(Remark { text, edits }) if edits.is_empty() => state = state.or(Some(text)),
-            isolation => mapped.warnings.extend(isolation),
-        }
+
+        let stopping = is_stopping.then(|| self.stopping_notice(id));
+        let (isolation, required) = self
+            .add_inspected_remarks(container, private.as_ref(), &mut mapped.warnings)
+            .await;
+        let state = stopping.or(isolation);
         let health = mapped
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
         let correction = Correction::find(container, self.config.context(), health, required);
-        let is_user = |other: &Container| other.network_owner() == Some(&container.id);
-        let has_users = self.has_users(&container.id) || listed.iter().any(is_user);
+        let has_users = self.has_users(&container.id)
+            || listed
+                .iter()
+                .any(|other| other.network_owner() == Some(&container.id));
         let (remedy, command) = self.advice(container, &correction, has_users).await;
         let mistakes = problems::mistakes(container, &mapped.warnings);
         let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
         let unreachable = private.and_then(|private| private.problem(container, &remedy, &command));
         let is_unreachable = unreachable.is_some();
         faults.extend(unreachable);
-        if let Some(port) = unpublishable
-            .first()
-            .filter(|_| !self.config.has_gossip_key)
+        if !self.config.has_gossip_key
+            && let Some(port) = unpublishable.first()
         {
             faults.push(problems::needs_tunnel(
                 container,
@@ -119,7 +113,9 @@ impl DockerWatcher {
             let command = format!("docker unpause {}", shell_word(container.display_name()));
             faults.push(problems::warning(container, PAUSED).run(command));
         }
+        // Report before the early return: the owner of a refused container needs the reason.
         self.report.remark(id, &container.subject(), state, faults);
+
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
         instance.guidance = Guidance {
@@ -134,6 +130,33 @@ impl DockerWatcher {
             keep_port_order(&mut instance, previous);
         }
         Some(instance)
+    }
+
+    /// Adds the mistakes that only further requests to the engine show to `warnings`. Returns the notice about an isolated
+    /// network that needs no correction, and the edits that a correction of the container has to include.
+    async fn add_inspected_remarks(
+        &mut self,
+        container: &Container,
+        private: Option<&PrivatePorts>,
+        warnings: &mut Vec<Remark>,
+    ) -> (Option<String>, Vec<Edit>) {
+        let isolation = self.isolation_notice(container).await;
+        let misplaced = self.misplaced_variables(container).await;
+        let mut required = Vec::new();
+        for remark in isolation.iter().chain(&misplaced) {
+            required.extend_from_slice(&remark.edits);
+        }
+        if let Some(private) = private {
+            required.extend(private.publications(container));
+        }
+        warnings.extend(misplaced);
+        match isolation {
+            Some(Remark { text, edits }) if edits.is_empty() => (Some(text), required),
+            isolation => {
+                warnings.extend(isolation);
+                (None, required)
+            }
+        }
     }
 
     fn stopping_notice(&self, id: &str) -> String {
@@ -210,14 +233,15 @@ const PAUSED: &str =
 /// Keeps the known order of ports. Engines list them in an order that may differ after each change of the container's
 /// state, which must not change the record.
 fn keep_port_order(instance: &mut Instance, previous: &Instance) {
-    let sorted = |instance: &Instance| {
-        let mut ports = instance.service.ports.clone();
-        ports.iter_mut().for_each(|ports| ports.sort());
-        ports
-    };
-    if sorted(instance) == sorted(previous) {
+    if sorted_ports(instance) == sorted_ports(previous) {
         instance.service.ports.clone_from(&previous.service.ports);
     }
+}
+
+fn sorted_ports(instance: &Instance) -> Option<Vec<Port>> {
+    let mut ports = instance.service.ports.clone()?;
+    ports.sort();
+    Some(ports)
 }
 
 #[cfg(test)]

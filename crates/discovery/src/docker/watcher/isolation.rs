@@ -19,8 +19,8 @@ use catalog::{PrivateContainer, Protocol, Residence};
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
-use self::way::{Target, bridge_addresses};
-pub(super) use self::way::{Way, is_process_of};
+pub(super) use self::way::{ContainerWay, is_process_of};
+use self::way::{WayTarget, bridge_addresses};
 use super::{
     super::{
         client::EngineError,
@@ -59,7 +59,7 @@ const PLACEHOLDER_COUNT: u32 = 1 << 27;
 /// The repeated tests of the ways to private ports.
 #[derive(Debug, Default)]
 pub(super) struct WayTests {
-    running: JoinSet<(Target, Way)>,
+    running: JoinSet<(WayTarget, ContainerWay)>,
     /// Start of the next round of tests; `None` if there is nothing to do.
     next_round: Option<Instant>,
 }
@@ -69,10 +69,10 @@ pub(super) struct WayTests {
 pub(super) struct PrivatePorts {
     /// Address in its record.
     pub(super) ip: IpAddr,
-    pub(super) way: Way,
+    pub(super) way: ContainerWay,
     pub(super) residence: Residence,
     pub(super) inspected: Inspected,
-    target: Target,
+    target: WayTarget,
     engine: EnginePlace,
 }
 
@@ -89,7 +89,7 @@ enum EnginePlace {
 /// Work for [`DockerWatcher::follow_ways`].
 pub(super) enum Step {
     Round,
-    Tested(Box<(Target, Way)>),
+    Tested(Box<(WayTarget, ContainerWay)>),
 }
 
 impl WayTests {
@@ -154,7 +154,7 @@ impl PrivatePorts {
         remedy: &str,
         command: &str,
     ) -> Option<Problem> {
-        let Way {
+        let ContainerWay {
             ip,
             unreachable,
             obstacle,
@@ -244,7 +244,7 @@ impl DockerWatcher {
 
     /// Address for the record of a container: its own, unless that may be one of another container, too. A placeholder
     /// follows from the ID, so that the next agent chooses the same.
-    fn record_ip(&self, id: &str, way: &Way) -> IpAddr {
+    fn record_ip(&self, id: &str, way: &ContainerWay) -> IpAddr {
         let Some(entrance) = way.entrance.filter(|_| !way.is_bridged) else {
             return way.ip;
         };
@@ -291,7 +291,7 @@ impl DockerWatcher {
             _ => self.client.inspect(&container.id).await.unwrap_or_default(),
         };
         let engine = self.engine_place().await.unwrap_or(EnginePlace::Unknown);
-        let mut target = Target {
+        let mut target = WayTarget {
             id: container.id.clone(),
             process: inspected.process,
             ports: Vec::new(),

@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use super::{
     super::{client::EngineError, types::Inspected},
     DockerWatcher, SessionEnd,
-    isolation::{Way, is_process_of},
+    isolation::{ContainerWay, is_process_of},
 };
 use net::{interfaces::bridge_port, residence::has_ended};
 
@@ -24,7 +24,7 @@ impl DockerWatcher {
         &self,
         id: &str,
         process: Option<u32>,
-        way: &Way,
+        way: &ContainerWay,
     ) -> Residence {
         let port = way.bridged_ip().and_then(bridge_port);
         let process = process.filter(|process| is_process_of(*process, id));

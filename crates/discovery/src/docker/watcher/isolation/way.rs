@@ -30,7 +30,7 @@ const CLOSED_PORT: u16 = 0;
 
 /// A container with private ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::docker::watcher) struct Target {
+pub(in crate::docker::watcher) struct WayTarget {
     /// Its full ID.
     pub(super) id: String,
     /// Its first process, in the engine's PID namespace.
@@ -45,7 +45,7 @@ pub(in crate::docker::watcher) struct Target {
 
 /// The way to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::docker::watcher) struct Way {
+pub(in crate::docker::watcher) struct ContainerWay {
     /// Address of the container; unspecified if it has none.
     pub(super) ip: IpAddr,
     /// Whether that address is on a bridge of this host.
@@ -79,7 +79,7 @@ enum Answer {
     Accepted,
 }
 
-impl Way {
+impl ContainerWay {
     /// Whether this host connects to all ports by itself.
     pub(super) fn is_direct(&self) -> bool {
         self.is_bridged && self.entrance.is_none() && self.unreachable.is_empty()
@@ -91,7 +91,7 @@ impl Way {
     }
 }
 
-impl Target {
+impl WayTarget {
     /// Finds the way. The `current` address stays unless another one is better. `bridges` are the [`bridge_addresses`], and
     /// `limit` is the timeout of each test.
     pub(super) async fn find_way(
@@ -99,13 +99,13 @@ impl Target {
         current: Option<IpAddr>,
         bridges: &[IpAddr],
         limit: Duration,
-    ) -> Way {
+    ) -> ContainerWay {
         let direct = self.best_direct(current, bridges, limit).await;
         let listed = current.filter(|ip| self.addresses.contains(ip));
         let listed = listed.or_else(|| self.addresses.first().copied());
         let ip = direct.as_ref().map(|(ip, _)| *ip).or(listed);
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut way = Way {
+        let mut way = ContainerWay {
             ip,
             is_bridged: direct.is_some(),
             is_ambiguous: direct.is_none()
@@ -291,7 +291,7 @@ mod tests {
     async fn unrelated_listener_and_process_are_not_the_container() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let target = Target {
+        let target = WayTarget {
             id: "a1b2c3d4".repeat(8),
             process: Some(std::process::id()),
             ports: vec![address.port()],
