@@ -167,10 +167,7 @@ impl<P: Probe> HealthChecker<P> {
             let release = self.damped_until.values().min().copied();
             let updates = tokio::select! {
                 event = events_rx.recv(), if has_sources => match event {
-                    Some((source, event)) => {
-                        let changes = self.inventory.apply(source, event);
-                        changes.into_iter().filter_map(|change| self.apply_change(change)).collect()
-                    }
+                    Some((source, event)) => self.handle_event(source, event),
                     // Known instances are still checked.
                     None => {
                         has_sources = false;
@@ -182,11 +179,7 @@ impl<P: Probe> HealthChecker<P> {
                     self.handle_examined(examined);
                     Vec::new()
                 }
-                Ok(()) = advertise_rx.changed() => {
-                    self.defaults = check_defaults(&self.config);
-                    let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
-                    instances.into_iter().filter_map(|instance| self.monitor(instance, None)).collect()
-                }
+                Ok(()) = advertise_rx.changed() => self.handle_new_address(),
                 () = until(release) => self.release_damped(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
@@ -196,6 +189,25 @@ impl<P: Probe> HealthChecker<P> {
                 }
             }
         }
+    }
+
+    fn handle_event(&mut self, source: SourceName, event: SourceEvent) -> Vec<LocalUpdate> {
+        let mut updates = Vec::new();
+        for change in self.inventory.apply(source, event) {
+            updates.extend(self.apply_change(change));
+        }
+        updates
+    }
+
+    /// Plans all checks again: their defaults contain the advertised address.
+    fn handle_new_address(&mut self) -> Vec<LocalUpdate> {
+        self.defaults = check_defaults(&self.config);
+        let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
+        let mut updates = Vec::new();
+        for instance in instances {
+            updates.extend(self.monitor(instance, None));
+        }
+        updates
     }
 
     fn apply_change(&mut self, change: InventoryChange) -> Option<LocalUpdate> {
@@ -213,9 +225,9 @@ impl<P: Probe> HealthChecker<P> {
             InventoryChange::Gone { id } => {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
-                self.config
-                    .status_tx
-                    .send_modify(|checks| drop(checks.by_instance.remove(&id)));
+                self.config.status_tx.send_modify(|checks| {
+                    checks.by_instance.remove(&id);
+                });
                 self.update_listener(&id, None);
                 tracing::debug!(service = %gone.service.name, instance = %id, "instance gone");
                 Some(LocalUpdate::Gone { id })
@@ -231,13 +243,18 @@ impl<P: Probe> HealthChecker<P> {
             self.listeners.insert(id.to_owned(), name.clone());
         }
         self.config.listeners_tx.send_if_modified(|all| {
-            let is_other = |name: &String| listener.as_ref().is_none_or(|new| new.0 != *name);
-            let gone = before.filter(is_other).and_then(|name| all.remove(&name));
-            let is_news = listener.is_some_and(|(name, url)| {
+            let mut is_modified = false;
+            if let Some(before) = before
+                && listener.as_ref().is_none_or(|(name, _)| *name != before)
+            {
+                let removed = all.remove(&before);
+                is_modified |= removed.is_some();
+            }
+            if let Some((name, url)) = listener {
                 let previous = all.insert(name, url.clone());
-                previous != Some(url)
-            });
-            gone.is_some() || is_news
+                is_modified |= previous != Some(url);
+            }
+            is_modified
         });
     }
 
@@ -247,7 +264,8 @@ impl<P: Probe> HealthChecker<P> {
     fn monitor(&mut self, instance: Instance, predecessor: Option<&str>) -> Option<LocalUpdate> {
         let mut plan = check::plan(&instance, &self.defaults);
         let container = listening::Container::of(&instance);
-        let (service, is_leaving) = (instance.service, instance.is_leaving);
+        let service = instance.service;
+        let is_leaving = instance.is_leaving;
         let previous = self.monitored.remove(&service.id);
         // A port that has shown to need the fallback gets no second request.
         if let (Some(trial), Some(previous)) = (&plan.trial, &previous)
@@ -259,7 +277,8 @@ impl<P: Probe> HealthChecker<P> {
         let previous = match previous {
             // The change does not affect the check.
             Some(mut previous) if previous.plan == plan && previous.service == service => {
-                let differs = std::mem::replace(&mut previous.is_leaving, is_leaving) != is_leaving;
+                let differs = previous.is_leaving != is_leaving;
+                previous.is_leaving = is_leaving;
                 let update = differs.then(|| previous.update());
                 previous.is_unlabelled = instance.is_unlabelled;
                 previous.guidance = instance.guidance;
@@ -271,16 +290,14 @@ impl<P: Probe> HealthChecker<P> {
             previous => previous
                 .filter(|previous| previous.plan.crash().is_some() == plan.crash().is_some()),
         };
-        let former = previous
+        let mut state = match &previous {
+            Some(previous) => previous.state.clone(),
+            None => self.inherited_state(predecessor),
+        };
+        let is_same_check = previous
             .as_ref()
-            .or_else(|| self.monitored.get(predecessor?));
-        let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
-        if previous.is_none() {
-            // The falls of the predecessor may be the reason for the change.
-            state.clear_penalty();
-        }
-        let is_same = |previous: &MonitoredInstance| previous.plan.is_same_check(&plan);
-        if !previous.as_ref().is_some_and(is_same) {
+            .is_some_and(|previous| previous.plan.is_same_check(&plan));
+        if !is_same_check {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
             tracing::debug!(service = %name, %instance, kind, %check, "checking instance");
@@ -290,6 +307,7 @@ impl<P: Probe> HealthChecker<P> {
             .as_ref()
             .filter(|previous| previous.plan.check == plan.check)
             .map_or_else(Findings::default, |previous| previous.findings.clone());
+        // Outcomes of the previous task may still be queued. The new generation makes `handle_outcome` drop them.
         self.generation += 1;
         let starting_until = match &previous {
             Some(previous) => previous.starting_until,
@@ -298,15 +316,17 @@ impl<P: Probe> HealthChecker<P> {
                 .is_new
                 .then(|| Instant::now() + START_PERIOD),
         };
+        // This drops the rest of the previous instance, which aborts its tasks before the new ones start.
         let (last, reporter, fault) = previous
             .map(|previous| (previous.last, previous.reporter, previous.fault))
             .unwrap_or_default();
-        let examination = container
-            .filter(|_| plan.crash().is_none())
-            .map(|container| {
+        let examination = match container {
+            Some(container) if plan.crash().is_none() => {
                 let watch = container.watch(self.generation, self.examined_tx.clone());
-                AbortOnDropHandle::new(tokio::spawn(watch))
-            });
+                Some(AbortOnDropHandle::new(tokio::spawn(watch)))
+            }
+            _ => None,
+        };
         let mut monitored = MonitoredInstance {
             task: self.start(&service.id, &plan),
             plan,
@@ -338,22 +358,38 @@ impl<P: Probe> HealthChecker<P> {
             checks.by_instance.insert(id.clone(), monitored.status());
         });
         self.monitored.insert(id, monitored);
+        let Some(crash) = crash else {
+            return Some(update);
+        };
         // A crash is known without a check, and takes effect at once.
-        let crashed = crash.and_then(|outcome| self.handle_outcome(outcome));
+        let crashed = self.handle_outcome(crash);
         Some(crashed.unwrap_or(update))
+    }
+
+    /// State of an instance without results of its own: that of its predecessor, if it has one.
+    fn inherited_state(&self, predecessor: Option<&str>) -> CheckState {
+        let former = predecessor.and_then(|id| self.monitored.get(id));
+        let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
+        // The falls of the predecessor may be the reason for the change.
+        state.clear_penalty();
+        state
     }
 
     /// The task of one instance: the first check at once, then by its schedule.
     fn start(&self, id: &str, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
         match &plan.check {
+            // The engine's check has no result yet. The source sends the instance again when it has one.
             Check::Docker { health } if health.healthy.is_none() => return None,
             Check::Crashed(_) => return None,
             _ => {}
         }
         let mut schedule = Schedule::new(plan.policy.interval, id);
-        let (id, generation) = (id.to_owned(), self.generation);
-        let (mut check, mut trial) = (plan.check.clone(), plan.trial.clone());
-        let (mut probe, outcomes_tx) = (self.probe.clone(), self.outcomes_tx.clone());
+        let id = id.to_owned();
+        let generation = self.generation;
+        let mut check = plan.check.clone();
+        let mut trial = plan.trial.clone();
+        let mut probe = self.probe.clone();
+        let outcomes_tx = self.outcomes_tx.clone();
         let limit = plan.policy.timeout;
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
@@ -365,9 +401,11 @@ impl<P: Probe> HealthChecker<P> {
                     None => (Verdict::Undecided, Box::pin(probe.run(&check, limit)).await),
                 };
                 let has_fallen_back = verdict == Verdict::Fallback;
-                let decided = trial.take_if(|_| verdict != Verdict::Undecided);
-                if let Some(trial) = decided.filter(|_| has_fallen_back) {
-                    check = trial.fallback;
+                if has_fallen_back && let Some(trial) = &trial {
+                    check = trial.fallback.clone();
+                }
+                if verdict != Verdict::Undecided {
+                    trial = None;
                 }
                 let ended = Instant::now();
                 let due = schedule.due(started, ended, result.is_ok());
@@ -378,7 +416,8 @@ impl<P: Probe> HealthChecker<P> {
                     took: ended - started,
                     has_fallen_back,
                 };
-                if outcomes_tx.send(outcome).await.is_err() || check.is_constant() {
+                let is_closed = outcomes_tx.send(outcome).await.is_err();
+                if is_closed || check.is_constant() {
                     return;
                 }
                 sleep_until(due).await;
@@ -401,18 +440,12 @@ impl<P: Probe> HealthChecker<P> {
                     .insert(outcome.id.clone(), monitored.status());
             });
         }
+        // The agent's own lack of descriptors says nothing about the instance, so the result does not count.
         if let Err(reason) = &outcome.result
             && reason.is_shortage()
         {
             if self.shortage.begins(now.into_std()) {
-                let summary =
-                    "no file descriptor is free for health checks: instances keep their status";
-                let remedy =
-                    "raise the limit of open files (LimitNOFILE=, docker run --ulimit nofile=)";
-                self.shortage_reporter
-                    .set([Problem::warning("check", summary)
-                        .because(reason)
-                        .fix(remedy)]);
+                self.shortage_reporter.set([shortage_problem(reason)]);
             }
             return None;
         }
@@ -426,20 +459,26 @@ impl<P: Probe> HealthChecker<P> {
         let was_damped = monitored.state.damped_until().is_some();
         let healthy = outcome.result.is_ok();
         let is_news = monitored.state.record(healthy, &monitored.plan.policy, now);
-        let can_serve = monitored.state.damped_until().is_some();
+        let is_damped = monitored.state.damped_until().is_some();
         let evidence = evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
-        let has_changed = is_news || can_serve != was_damped;
+        // Damping matters to the writer even without a new status: a damped instance serves if its service has no other.
+        let has_changed = is_news || is_damped != was_damped;
         let is_alive = monitored.state.status == Status::Alive;
-        let start_end = monitored
+        let has_start_ended = monitored
             .starting_until
-            .take_if(|until| is_alive || *until <= now);
+            .is_some_and(|until| is_alive || until <= now);
+        if has_start_ended {
+            monitored.starting_until = None;
+        }
         if healthy && monitored.plan.check.connects() {
-            (monitored.examination, monitored.fault) = (None, None);
+            // The container accepts connections, so there is no refusal to explain.
+            monitored.examination = None;
+            monitored.fault = None;
         }
         if has_changed
-            || start_end.is_some()
+            || has_start_ended
             || has_findings
             || before.is_none_or(|before| before.summary != evidence.summary)
         {
@@ -460,9 +499,9 @@ impl<P: Probe> HealthChecker<P> {
             checks.set_status(id, monitored.state.status, monitored.damped(now));
         });
         match monitored.state.damped_until() {
-            Some(until) => drop(self.damped_until.insert(outcome.id, until)),
-            None => drop(self.damped_until.remove(&outcome.id)),
-        }
+            Some(until) => self.damped_until.insert(outcome.id, until),
+            None => self.damped_until.remove(&outcome.id),
+        };
         has_changed.then(|| monitored.update())
     }
 
@@ -480,23 +519,20 @@ impl<P: Probe> HealthChecker<P> {
     /// Ends the delay of damped instances that work.
     fn release_damped(&mut self, now: Instant) -> Vec<LocalUpdate> {
         let mut updates = Vec::new();
-        self.damped_until.retain(|id, until| {
-            if *until > now {
-                return true;
-            }
-            let Some(monitored) = self.monitored.get_mut(id) else {
-                return false;
+        for (id, _) in self.damped_until.extract_if(.., |_, until| *until <= now) {
+            let Some(monitored) = self.monitored.get_mut(&id) else {
+                continue;
             };
-            if monitored.state.update_status(now) {
+            let has_changed = monitored.state.update_status(now);
+            if has_changed {
                 monitored.report();
                 updates.push(monitored.update());
             }
             let (status, damped) = (monitored.state.status, monitored.damped(now));
             self.config
                 .status_tx
-                .send_modify(|checks| checks.set_status(id, status, damped));
-            false
-        });
+                .send_modify(|checks| checks.set_status(&id, status, damped));
+        }
         updates
     }
 }
@@ -523,12 +559,20 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     monitored.status()
 }
 
+fn shortage_problem(reason: &ProbeFailure) -> Problem {
+    let summary = "no file descriptor is free for health checks: instances keep their status";
+    let remedy = "raise the limit of open files (LimitNOFILE=, docker run --ulimit nofile=)";
+    Problem::warning("check", summary)
+        .because(reason)
+        .fix(remedy)
+}
+
 fn check_defaults(config: &HealthConfig) -> CheckDefaults {
-    let (ip, endpoint) = (*config.advertise_rx.borrow(), &config.default_endpoint);
+    let ip = *config.advertise_rx.borrow();
     CheckDefaults::new(
         ip,
         config.bind_ip,
-        endpoint,
+        &config.default_endpoint,
         config.interval,
         config.timeout,
     )
@@ -578,7 +622,9 @@ impl MonitoredInstance {
                 has_answered: failure.is_answer(),
             },
         };
-        std::mem::replace(&mut self.findings, findings) != self.findings
+        let has_changed = findings != self.findings;
+        self.findings = findings;
+        has_changed
     }
 
     /// Status of the check, before the next result.
