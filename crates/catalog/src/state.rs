@@ -161,6 +161,7 @@ impl State {
             if !record.supersedes(stored) {
                 return Ok(Applied::Known);
             }
+            // Go owners never gossip that they drain, so their next refresh would end the drain.
             if author != Author::Own
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
@@ -169,6 +170,7 @@ impl State {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
         } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
+            // The instance is unknown, but a dropped tombstone may have ended it. Only its host knows whether it exists.
             if record.is_tombstone() {
                 return Ok(Applied::Known);
             }
@@ -198,7 +200,9 @@ impl State {
         let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
             update.put(record, Validity::Valid, now.monotonic);
         });
-        Ok(Applied::New(changes.pop().map(|change| Change {
+        // `update_host` marks all changes as derived, but this one comes from a record.
+        let change = changes.pop();
+        Ok(Applied::New(change.map(|change| Change {
             derived: false,
             ..change
         })))
@@ -393,9 +397,9 @@ impl State {
 
     /// Returns the stored copy of the name if there is one.
     fn shared_name(&self, name: &str) -> Arc<str> {
-        let host = || self.view.hosts.get(name).map(|host| &host.name);
         let member = self.view.members.get_key_value(name).map(|(name, _)| name);
-        member.or_else(host).map_or_else(|| name.into(), Arc::clone)
+        let stored = member.or_else(|| self.view.hosts.get(name).map(|host| &host.name));
+        stored.map_or_else(|| name.into(), Arc::clone)
     }
 
     /// Re-evaluates all records of a host after a change of its presence, as if they had just been received. Those
@@ -448,6 +452,7 @@ impl State {
         change(&mut update);
         let changed = update.changed;
         if !changed.is_empty() {
+            // Each change advances these times, even if its own time is older.
             host.last_changed = at.max(host.last_changed.next());
             view.last_changed = at.max(view.last_changed.next());
             view.changes += 1;

@@ -39,6 +39,18 @@ pub enum Topic {
     Keys,
 }
 
+impl Topic {
+    /// Whether the metadata of a member shows that it answers such questions.
+    fn is_supported_by(self, member: &Member) -> bool {
+        match self {
+            Self::Reach => metadata::tests_reach(&member.meta),
+            Self::Traffic => metadata::counts_traffic(&member.meta),
+            Self::Departures => metadata::lists_departures(&member.meta),
+            Self::History | Self::Keys => metadata::supports_queries(&member.meta),
+        }
+    }
+}
+
 /// A question to other agents.
 #[derive(Clone, Copy)]
 pub struct Question<'a> {
@@ -65,15 +77,10 @@ pub async fn ask<T: DeserializeOwned>(
     within: Duration,
 ) -> Vec<(Member, Result<T, JoinError>)> {
     let answers = stream::iter(members).map(|member| async move {
-        let is_supported = match question.topic {
-            Topic::Reach => metadata::tests_reach(&member.meta),
-            Topic::Traffic => metadata::counts_traffic(&member.meta),
-            Topic::Departures => metadata::lists_departures(&member.meta),
-            Topic::History | Topic::Keys => metadata::supports_queries(&member.meta),
-        };
-        let result = match is_supported {
-            true => ask_at(gossip, member.addr, question, within).await,
-            false => Err(failure(UNSUPPORTED, "it does not support the question")),
+        let result = if question.topic.is_supported_by(&member) {
+            ask_at(gossip, member.addr, question, within).await
+        } else {
+            Err(failure(UNSUPPORTED, "it does not support the question"))
         };
         if let Err(error) = &result {
             debug!(peer = member.name, ?question, %error, "no answer");
@@ -93,29 +100,36 @@ pub async fn ask_at<T: DeserializeOwned>(
     question: Question<'_>,
     within: Duration,
 ) -> Result<T, JoinError> {
-    let invalid = || failure("stream_unexpected", "malformed response");
     let exchange = async {
         let body = Bytes::copy_from_slice(question.body);
         let message = match question.topic {
+            // Keys never travel in plain text, even while gossip does.
             Topic::Keys => return gossip.ask_secret(address, body).await,
             Topic::Reach => Message::Reach,
             Topic::History | Topic::Traffic | Topic::Departures => {
                 Message::Query { question: body }
             }
         };
-        let (from, clock) = (question.from.to_owned(), now().wall);
-        let message = message.encode(&MessageHeader { from, clock });
-        match Message::decode(&gossip.ask(address, message).await?) {
+        let header = MessageHeader {
+            from: question.from.to_owned(),
+            clock: now().wall,
+        };
+        let reply = gossip.ask(address, message.encode(&header)).await?;
+        match Message::decode(&reply) {
             Ok((_, Message::Reached { report: answer } | Message::QueryAnswer { answer })) => {
                 Ok(answer)
             }
-            _ => Err(invalid()),
+            _ => Err(malformed()),
         }
     };
     let answer = timeout(within, exchange).await;
     let answer = answer.map_err(|_| failure("stream_timeout", "no answer in time"))??;
     // The parser's message is dropped: it may quote a secret.
-    serde_json::from_slice(&answer).map_err(|_| invalid())
+    serde_json::from_slice(&answer).map_err(|_| malformed())
+}
+
+fn malformed() -> JoinError {
+    failure("stream_unexpected", "malformed response")
 }
 
 fn failure(kind: &'static str, reason: &str) -> JoinError {
@@ -156,6 +170,7 @@ impl QueryResponder {
                 report: self.answer(Topic::Reach, &head.from.into())?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
+                // These topics share one message. Each answerer recognises its own questions.
                 answer: [Topic::History, Topic::Traffic, Topic::Departures]
                     .into_iter()
                     .find_map(|topic| self.answer(topic, &question))?,

@@ -194,7 +194,10 @@ impl Registry {
         while let Some(input) = inputs.next(self.next_deadline()).await {
             let until = Instant::now() + BATCH_TIME_MAX;
             self.take(input, &mut inputs);
-            for _ in (1..BATCH_MAX).take_while(|_| Instant::now() < until) {
+            for _ in 1..BATCH_MAX {
+                if Instant::now() >= until {
+                    break;
+                }
                 let Some(input) = inputs.try_next() else {
                     break;
                 };
@@ -229,7 +232,8 @@ impl Registry {
 
     fn handle(&mut self, input: Input) {
         let now = now();
-        self.core.suspended(self.awake.seen(now.monotonic));
+        let suspension = self.awake.seen(now.monotonic);
+        self.core.suspended(suspension);
         let timing = timing(&input);
         match input {
             Input::Local(update) => self.core.local(update, now),
@@ -253,6 +257,7 @@ impl Registry {
             Input::Command(Command::Joined) => self.core.joined(now),
             Input::Command(Command::Farewell(done_tx)) => {
                 self.core.farewell(now);
+                // Hand the tombstones to gossip before the confirmation lets the agent leave.
                 self.execute_actions();
                 // The receiver is gone if the agent was told to exit at once.
                 let _ = done_tx.send(());
@@ -279,14 +284,10 @@ impl Registry {
         applied_tx: oneshot::Sender<Applied>,
         now: Now,
     ) {
-        let core = &mut self.core;
-        self.applied_txs.retain(|number, applied_tx| {
-            let is_awaited = !applied_tx.is_closed();
-            if !is_awaited {
-                core.cancel_inquiry(*number);
-            }
-            is_awaited
-        });
+        let abandoned = self.applied_txs.extract_if(.., |_, tx| tx.is_closed());
+        for (number, _) in abandoned {
+            self.core.cancel_inquiry(number);
+        }
         let number = self.core.inquire(subject, within, now);
         self.applied_txs.insert(number, applied_tx);
     }
@@ -303,11 +304,14 @@ impl Registry {
             let _ = reply_tx.send(DrainOutcome::NotHere);
             return;
         };
-        let applied_rx = wait.map(|within| {
-            let (applied_tx, applied_rx) = oneshot::channel();
-            self.inquire(Subject::OwnRecord(id), within, applied_tx, now);
-            applied_rx
-        });
+        let applied_rx = match wait {
+            Some(within) => {
+                let (applied_tx, applied_rx) = oneshot::channel();
+                self.inquire(Subject::OwnRecord(id), within, applied_tx, now);
+                Some(applied_rx)
+            }
+            None => None,
+        };
         // Store the drains first: the outcome contains their revision.
         self.execute_actions();
         let kept = self.outputs.kept_tx.borrow().revision;
@@ -385,6 +389,7 @@ impl Registry {
         });
     }
 
+    /// Derives the routes, and publishes them with the catalog if readers would see a difference.
     fn publish(&mut self, inputs: &Inputs) {
         self.store_tenures();
         let host = inputs.host_rx.borrow().clone();
@@ -396,10 +401,11 @@ impl Registry {
             joined: replica.has_joined() && !self.core.awaits_peers(),
             undecided: !self.gate.is_open && replica.is_undecided(),
         };
-        // Instances found at the start are not logged as changes.
+        // Read before the gate may open: instances found at the start are not logged as changes.
         let is_started = self.gate.is_open;
         let awaited = self.gate.update(&progress, Instant::now());
         let is_routing = self.gate.is_open;
+        // Routes from an incomplete catalog would lack instances, so there are none until the gate opens.
         let routes = if is_routing {
             self.deriver.derive(catalog, &host)
         } else {
@@ -424,6 +430,7 @@ impl Registry {
         if is_started {
             self.log.log_changes(&self.unpublished, Instant::now());
         }
+        // Changes follow the view, so that a reader of a change finds it in the view.
         for change in self.unpublished.drain(..) {
             (self.outputs.changes).send_modify(|journal| journal.push(change));
         }
@@ -452,17 +459,26 @@ impl Inputs {
 
     /// Returns an input that is already queued.
     fn try_next(&mut self) -> Option<Input> {
-        None.or_else(|| self.commands_rx.try_recv().ok().map(Input::Command))
-            .or_else(|| self.local_rx.try_recv().ok().map(Input::Local))
-            .or_else(|| self.gossip_rx.try_recv().ok().map(Input::Gossip))
-            .or_else(|| self.drain_rx.try_recv().ok().map(Input::Drain))
-            .or_else(|| self.routing_rx.try_recv().ok().map(Input::Routing))
-            .or_else(|| self.newly_routed())
-    }
-
-    fn newly_routed(&mut self) -> Option<Input> {
-        let is_news = self.routed_rx.has_changed().unwrap_or(false);
-        is_news.then(|| Input::Routed(self.routed_rx.borrow_and_update().clone()))
+        if let Ok(command) = self.commands_rx.try_recv() {
+            return Some(Input::Command(command));
+        }
+        if let Ok(update) = self.local_rx.try_recv() {
+            return Some(Input::Local(update));
+        }
+        if let Ok(event) = self.gossip_rx.try_recv() {
+            return Some(Input::Gossip(event));
+        }
+        if let Ok(request) = self.drain_rx.try_recv() {
+            return Some(Input::Drain(request));
+        }
+        if let Ok(request) = self.routing_rx.try_recv() {
+            return Some(Input::Routing(request));
+        }
+        let is_newly_routed = self.routed_rx.has_changed().unwrap_or(false);
+        if !is_newly_routed {
+            return None;
+        }
+        Some(Input::Routed(self.routed_rx.borrow_and_update().clone()))
     }
 }
 

@@ -238,7 +238,7 @@ impl Replica {
 
     fn announce_all(&mut self, now: Now) {
         for key in Vec::from_iter(self.instances.keys().cloned()) {
-            self.announce(&key, false, now);
+            self.announce(&key, now);
         }
     }
 
@@ -262,16 +262,18 @@ impl Replica {
 
     /// Ends the wait for the first join, successful or not.
     pub fn joined(&mut self, now: Now) {
-        if !std::mem::replace(&mut self.joined, true) {
-            let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
-            for key in keys {
-                self.restore_drain(&key, now);
-                self.announce(&key, false, now);
-            }
-            self.remove_stale_records(now);
-            for record in Vec::from_iter(self.state.records_of(&self.hostname).cloned()) {
-                self.doubt_if_before_boot(&record, now);
-            }
+        if self.joined {
+            return;
+        }
+        self.joined = true;
+        let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
+        for key in keys {
+            self.restore_drain(&key, now);
+            self.announce(&key, now);
+        }
+        self.remove_stale_records(now);
+        for record in Vec::from_iter(self.state.records_of(&self.hostname).cloned()) {
+            self.doubt_if_before_boot(&record, now);
         }
     }
 
@@ -288,6 +290,7 @@ impl Replica {
         self.has_previous_run |=
             record.hostname == self.hostname && record.updated < self.sole_owner_since;
         let key = key_of(&record);
+        // Only the origin writes a record, so this host compares those of its instances or its name with its own knowledge.
         if self.instances.contains_key(&key) {
             self.merge_instance_record(&key, record, now);
         } else if record.hostname == self.hostname {
@@ -398,7 +401,7 @@ impl Replica {
         let (over, steps) = self.drains.due(now);
         self.effects.returned = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
-            self.announce(key, false, now);
+            self.announce(key, now);
         }
         while let Some((at, key)) = self.refreshes.pop_first() {
             if at > now.monotonic {
@@ -408,7 +411,7 @@ impl Replica {
             // The last Go Sidecar may have gone.
             if self.needs_refresh(&key) {
                 self.schedule_refresh(&key, now.monotonic + refresh_interval(&key.1));
-                self.announce(&key, true, now);
+                self.refresh(&key, now);
             }
         }
     }
@@ -505,9 +508,12 @@ impl Replica {
         self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(news))
     }
 
+    /// Applies the record of another host, and relays it if it is new.
     fn merge(&mut self, author: Author, record: Arc<Service>, now: Now) {
+        // Compare with the held record before `apply` replaces it.
         let brief = self.is_brief(&record);
-        if self.apply(record.clone(), author, self.judged(now)) {
+        let is_new = self.apply(record.clone(), author, self.judged(now));
+        if is_new {
             // The held record may differ from the received one: `Draining` persists. A tombstone may be dropped already.
             let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
@@ -523,12 +529,14 @@ impl Replica {
         match self.state.apply(record.clone(), author, now) {
             Ok(Applied::New(change)) => {
                 self.effects.changes.extend(change);
-                return true;
+                true
             }
-            Ok(Applied::Known) => {}
-            Err(why) => self.effects.rejected.push((record, why)),
+            Ok(Applied::Known) => false,
+            Err(why) => {
+                self.effects.rejected.push((record, why));
+                false
+            }
         }
-        false
     }
 
     /// The record held for an instance, unless it is a tombstone.

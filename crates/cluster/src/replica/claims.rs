@@ -58,7 +58,7 @@ impl Replica {
                 return;
             }
             for key in std::mem::take(&mut self.outdated) {
-                self.announce(&key, false, now);
+                self.announce(&key, now);
             }
         }
     }

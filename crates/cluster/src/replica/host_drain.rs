@@ -38,7 +38,7 @@ impl Replica {
             if drain.is_none() {
                 self.drains.end(&key);
             }
-            self.announce(&key, false, now);
+            self.announce(&key, now);
         }
     }
 

@@ -72,14 +72,27 @@ struct CrashedInstance {
     settled_at: Option<Instant>,
 }
 
+/// Health of an instance, from a [`LocalUpdate`].
+struct ReportedHealth {
+    checked: bool,
+    can_serve: bool,
+    crashed_at: Option<Timestamp>,
+}
+
+/// Treatment of a record that has not changed.
+enum IfUnchanged {
+    Skip,
+    /// Publish it with a new stamp.
+    Refresh,
+}
+
 impl LocalInstance {
     /// Whether it may have to serve, or to be shown after a crash, because its service has no other instance.
     fn can_be_last(&self, now: Now) -> bool {
-        let is_open = |crash: CrashedInstance| {
-            let settled_at = crash.settled_at;
-            self.is_last || settled_at.is_none_or(|at| now.monotonic < at)
-        };
-        self.can_serve || self.crash.is_some_and(is_open)
+        let is_unsettled = self.crash.is_some_and(|crash| {
+            self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
+        });
+        self.can_serve || is_unsettled
     }
 
     /// Whether `other` is an instance of the same service. After a crash, also one of another service that claims one of
@@ -103,13 +116,12 @@ impl LocalInstance {
     /// Whether `other`, which competes with it, makes up for it. When the last ones of two hosts stop or crash
     /// together, the newer one stays.
     fn is_replaced_by(&self, other: &Service, own_age: &(Timestamp, InstanceKey)) -> bool {
-        let is_newer = || (other.created, key_of(other)) > *own_age;
         match other.status {
             Status::Tombstone => false,
-            Status::Alive if self.crash.is_none() => !self.is_last || is_newer(),
+            Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
             // It may have crashed as well.
-            Status::Unhealthy => !self.is_last || is_newer(),
+            Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
         }
     }
@@ -142,9 +154,21 @@ impl Replica {
                 service,
                 checked,
                 can_serve,
-            } => self.update_instance(service, checked, can_serve, None, now),
+            } => {
+                let health = ReportedHealth {
+                    checked,
+                    can_serve,
+                    crashed_at: None,
+                };
+                self.update_instance(service, health, now);
+            }
             LocalUpdate::Crashed { service, ended } => {
-                self.update_instance(service, true, false, Some(ended), now);
+                let health = ReportedHealth {
+                    checked: true,
+                    can_serve: false,
+                    crashed_at: Some(ended),
+                };
+                self.update_instance(service, health, now);
             }
             LocalUpdate::Gone { id } => {
                 for key in self.own_keys(&id) {
@@ -162,33 +186,32 @@ impl Replica {
         }
     }
 
-    /// Announces an instance that is new or has changed. `ended` is the time of its crash.
-    fn update_instance(
-        &mut self,
-        service: Service,
-        checked: bool,
-        can_serve: bool,
-        ended: Option<Timestamp>,
-        now: Now,
-    ) {
+    /// Announces an instance that is new or has changed.
+    fn update_instance(&mut self, service: Service, health: ReportedHealth, now: Now) {
+        let ReportedHealth {
+            checked,
+            can_serve,
+            crashed_at,
+        } = health;
         let key = key_of(&service);
         let refresh_at = now.monotonic + refresh_interval(&service.id);
         let previous = self.instances.get(&key);
         let previous_crash = previous.and_then(|own| own.crash);
-        let crash = ended.map(|ended| {
+        // A crash that is reported again keeps its times.
+        let crash = crashed_at.map(|ended| {
             previous_crash.unwrap_or(CrashedInstance {
                 ended,
                 settled_at: None,
             })
         });
-        let goes_on = can_serve || crash.is_some() && previous_crash.is_some();
-        let is_last = goes_on && previous.is_some_and(|own| own.is_last);
+        let can_stay_last = can_serve || (crash.is_some() && previous_crash.is_some());
+        let is_last = can_stay_last && previous.is_some_and(|own| own.is_last);
         let is_found_at_start =
             previous.map_or_else(|| !self.settled(), |own| own.is_found_at_start);
-        let previous = previous.map(|own| own.first_created);
-        let first_created = previous.map_or(service.created, |first_created| {
-            first_created.min(service.created)
+        let first_created = previous.map_or(service.created, |own| {
+            own.first_created.min(service.created)
         });
+        let is_new = previous.is_none();
         let own = LocalInstance {
             service,
             checked,
@@ -201,11 +224,12 @@ impl Replica {
             refresh_at,
             refuted: None,
         };
-        if let Some(before) = self.instances.insert(key.clone(), own) {
+        let replaced = self.instances.insert(key.clone(), own);
+        if let Some(before) = replaced {
             self.refreshes.remove(&(before.refresh_at, key.clone()));
         }
         self.schedule_refresh(&key, refresh_at);
-        if ended.is_some() {
+        if crashed_at.is_some() {
             // A drain ends with the container.
             self.drains.forget(&key);
         }
@@ -217,10 +241,11 @@ impl Replica {
         {
             own.first_created = stored.created;
         }
-        if previous.is_none() && ended.is_none() && self.joined {
+        // `joined` restores the drains of the instances that were found before the join.
+        if is_new && crashed_at.is_none() && self.joined {
             self.restore_drain(&key, now);
         }
-        self.announce(&key, false, now);
+        self.announce(&key, now);
     }
 
     /// Whether peers need refreshes of this record.
@@ -258,7 +283,7 @@ impl Replica {
             }
             DrainOrder::Undrain => return self.drain_status(&key, None),
         };
-        self.announce(&key, false, now);
+        self.announce(&key, now);
         self.drain_status(&key, until)
     }
 
@@ -331,7 +356,7 @@ impl Replica {
         let own = own.filter(|(_, own)| own.can_be_last(now));
         let keys: Vec<InstanceKey> = own.map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.announce(&key, false, now);
+            self.announce(&key, now);
         }
     }
 
@@ -366,8 +391,17 @@ impl Replica {
         });
     }
 
-    /// Announces an own instance if its record has changed or `refresh` is set.
-    pub(super) fn announce(&mut self, key: &InstanceKey, refresh: bool, now: Now) {
+    /// Announces an own instance if its record has changed.
+    pub(super) fn announce(&mut self, key: &InstanceKey, now: Now) {
+        self.write_record(key, IfUnchanged::Skip, now);
+    }
+
+    /// Announces an own instance even if only its stamp is new.
+    pub(super) fn refresh(&mut self, key: &InstanceKey, now: Now) {
+        self.write_record(key, IfUnchanged::Refresh, now);
+    }
+
+    fn write_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
         if !self.joined {
             // The cluster may have better data: the status, the age, and whether the instance
             // drains.
@@ -377,7 +411,9 @@ impl Replica {
         let Some(own) = self.instances.get(key) else {
             return;
         };
-        if let Some(crash) = own.crash.filter(|_| !own.is_shown()) {
+        if let Some(crash) = own.crash
+            && !own.is_shown()
+        {
             return self.end_crashed(key, crash, now);
         }
         let stored = self.live_record(key).cloned();
@@ -390,13 +426,16 @@ impl Replica {
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no instance out of service.
             (Some(stored), false) if !was_draining => stored.status,
+            // Peers that this agent has not met yet may still route to the instance, and an unknown status would end that.
             (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
+        // Go Sidecar ignores a change from `Draining` to `Alive`, so for it an instance returns by way of `Unknown`.
         let status = match status {
             Status::Alive if self.drains.in_step(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_refresh(key) => {
-                if self.drains.step(key, now) {
+                let has_begun_step = self.drains.step(key, now);
+                if has_begun_step {
                     Status::Unknown
                 } else {
                     Status::Alive
@@ -411,10 +450,10 @@ impl Replica {
         };
         self.decide_claims_of(key, now);
         let record = self.with_standings(record);
-        let news = stored.is_none_or(|stored| {
+        let is_news = stored.is_none_or(|stored| {
             stored.differs_materially(&record) || self.precedes_start(&stored, now)
         });
-        if news || refresh {
+        if is_news || matches!(if_unchanged, IfUnchanged::Refresh) {
             self.publish(record, now, Timestamp::EPOCH);
         }
     }
@@ -445,8 +484,10 @@ impl Replica {
         let updated = now.wall.max(newer_than.next());
         self.last_stamp = self.last_stamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
+        // Compare with the held record before `apply` replaces it.
         let brief = self.is_brief(&record);
-        if self.apply(record.clone(), Author::Own, now) {
+        let is_new = self.apply(record.clone(), Author::Own, now);
+        if is_new {
             self.effects.broadcasts.push(RecordBroadcast {
                 record,
                 brief,
@@ -462,6 +503,11 @@ impl Replica {
             self.publish(tombstone, now, newer_than);
         }
     }
+}
+
+/// Whether a record was created later than the instance with this creation time and key. The key breaks a tie.
+fn is_newer(record: &Service, age: &(Timestamp, InstanceKey)) -> bool {
+    (record.created, key_of(record)) > *age
 }
 
 fn tombstone_of(record: &Service) -> Service {

@@ -107,7 +107,7 @@ impl Replica {
         }
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
-            self.announce(&key, false, now);
+            self.announce(&key, now);
         }
     }
 
@@ -175,13 +175,13 @@ impl Replica {
         {
             own.first_created = record.created;
             self.merge_instance_record(key, record, now);
-            return self.announce(key, false, now);
+            return self.announce(key, now);
         }
         let stored = self.state.record(&key.0, &key.1).cloned();
         let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
             // Not announced yet: the newest live record is the last state that the cluster knew.
             self.apply_without_broadcast(record, now);
-            self.announce(key, false, now);
+            self.announce(key, now);
             return;
         };
         let contradicts = record.status == Status::Draining && stored.status == Status::Alive;
@@ -198,7 +198,7 @@ impl Replica {
                 ..Service::clone(&stored)
             };
             self.apply_without_broadcast(Arc::new(restamped), now);
-            self.announce(key, false, now);
+            self.announce(key, now);
             return;
         }
         if !record.supersedes(&stored) {
