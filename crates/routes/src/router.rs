@@ -8,7 +8,10 @@ use std::{
     time::Instant,
 };
 
-use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, Standing, merge_join_by};
+use catalog::{
+    LocalHost, LocalityPolicy, Port, Protocol, ProxyMode, Service, Snapshot, Standing,
+    merge_join_by,
+};
 
 use super::{
     Destination, Endpoint, Exclusion, ExclusionReason, PortKey, Route, Routes, Target, Tunnels,
@@ -62,7 +65,7 @@ struct ServiceInstances {
 struct Offer {
     service: Arc<Service>,
     mode: Option<ProxyMode>,
-    addresses: Vec<(PortKey, Way)>,
+    addresses: Vec<(PortKey, OfferedPort)>,
     /// ServicePorts that none of the instance's ports can serve.
     rejected: Vec<Exclusion>,
 }
@@ -71,12 +74,12 @@ struct Offer {
 #[derive(Debug)]
 struct Claim {
     service: Arc<Service>,
-    way: Way,
+    offered: OfferedPort,
 }
 
-/// Way from this host to a port of an instance.
+/// A port of an instance, as this host reaches it.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct OfferedPort {
     destination: Destination,
     /// See [`Route::is_private`].
     is_private: bool,
@@ -99,8 +102,8 @@ impl Router {
             return;
         }
         let before = std::mem::replace(&mut self.host, host.clone());
-        let tunnels = |host: &LocalHost| (host.is_private, host.tunnel_keys.is_empty());
-        self.is_all_due |= tunnels(&before) != tunnels(host);
+        self.is_all_due |= before.is_private != host.is_private
+            || before.tunnel_keys.is_empty() != host.tunnel_keys.is_empty();
         self.are_tunnels_due = true;
         let addresses = before.inner.iter().chain(&host.inner);
         let named = [before.address, before.bind, host.address, host.bind];
@@ -110,20 +113,11 @@ impl Router {
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.relocated.extend(relocated.cloned());
-        let is_general = |host: &LocalHost| {
-            (
-                host.address,
-                host.bind,
-                host.can_redirect,
-                host.can_steer,
-                host.has_other_proxy,
-            )
-        };
-        if is_general(&before) == is_general(host) && before.unreachable == host.unreachable {
+        if differs_for_all_ports(&before, host) {
+            self.due.extend(self.claimants.keys());
+        } else {
             let published = before.published.symmetric_difference(&host.published);
             self.due.extend(published);
-        } else {
-            self.due.extend(self.claimants.keys());
         }
     }
 
@@ -137,6 +131,7 @@ impl Router {
     pub(super) fn follow_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
+        // Names of the services whose offers have changed.
         let mut names = BTreeSet::new();
         for difference in snapshot.changes_since(&older) {
             let mut records = difference.before.into_iter().chain(difference.after);
@@ -148,33 +143,18 @@ impl Router {
                 names.extend(self.add(after, snapshot));
             }
         }
-        let moved = std::mem::take(&mut self.moved);
-        let is_moved =
-            |port: &Port| Service::address_of(port).is_some_and(|ip| moved.contains(&ip));
-        let is_all_due = std::mem::take(&mut self.is_all_due);
-        let services = (is_all_due || !moved.is_empty()).then(|| snapshot.services());
-        let services = services.into_iter().flatten();
-        let services =
-            services.filter(|service| is_all_due || service.port_list().iter().any(is_moved));
         let hosts = changed_tunnel_hosts(&older, snapshot);
-        let records = hosts.iter().filter_map(|name| snapshot.hosts.get(*name));
-        let records = records.flat_map(|host| host.services());
-        let relocated = std::mem::take(&mut self.relocated);
-        let relocated = relocated
-            .iter()
-            .filter_map(|id| snapshot.service(&snapshot.hostname, id));
-        for service in services.chain(records).chain(relocated) {
-            names.extend(self.remove(service));
-            names.extend(self.add(service, snapshot));
-        }
-        if std::mem::take(&mut self.are_tunnels_due) || !hosts.is_empty() {
+        self.renew_due_offers(&hosts, snapshot, &mut names);
+        if self.are_tunnels_due || !hosts.is_empty() {
             self.update_tunnels(snapshot);
         }
+        self.are_tunnels_due = false;
         self.seen = Some(snapshot.clone());
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
         ports.extend(self.due_preferences(snapshot, now));
+        // All services come before the first port: its owner depends on the claims of each of them.
         for name in &names {
             exclusions_change |= self.update_service(name, &mut ports);
         }
@@ -185,6 +165,49 @@ impl Router {
             self.collect_exclusions();
         }
         &self.routes
+    }
+
+    /// Derives the offers of instances again whose records are unchanged, but which this host may reach in another way.
+    /// `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the affected services to `names`.
+    fn renew_due_offers(
+        &mut self,
+        tunnel_hosts: &[&str],
+        snapshot: &Snapshot,
+        names: &mut BTreeSet<String>,
+    ) {
+        let moved = std::mem::take(&mut self.moved);
+        let is_all_due = std::mem::take(&mut self.is_all_due);
+        if is_all_due || !moved.is_empty() {
+            for service in snapshot.services() {
+                if is_all_due || has_address_in(service, &moved) {
+                    self.renew_offer(service, snapshot, names);
+                }
+            }
+        }
+        for name in tunnel_hosts {
+            let Some(host) = snapshot.hosts.get(*name) else {
+                continue;
+            };
+            for service in host.services() {
+                self.renew_offer(service, snapshot, names);
+            }
+        }
+        let relocated = std::mem::take(&mut self.relocated);
+        for id in &relocated {
+            if let Some(service) = snapshot.service(&snapshot.hostname, id) {
+                self.renew_offer(service, snapshot, names);
+            }
+        }
+    }
+
+    fn renew_offer(
+        &mut self,
+        service: &Arc<Service>,
+        snapshot: &Snapshot,
+        names: &mut BTreeSet<String>,
+    ) {
+        names.extend(self.remove(service));
+        names.extend(self.add(service, snapshot));
     }
 
     /// Removes an instance. Returns the name of its service if that may change routes.
@@ -199,21 +222,35 @@ impl Router {
 
     /// Adds an instance. Returns the name of its service if that may change routes.
     fn add(&mut self, service: &Arc<Service>, snapshot: &Snapshot) -> Option<String> {
-        let is_here = *service.hostname == *snapshot.hostname;
-        let destination = |port: &Port, target: Target| match is_here {
-            true => Ok(self.identified(target, service, port).into()),
-            false if self.is_host_only(port, target) => {
-                Err(ExclusionReason::OnLoopback(port.ip.clone()))
-            }
-            false => target.destination(port.access, service, snapshot, &self.host),
-        };
-        let offer = (!service.is_tombstone()).then(|| Offer::of(service, destination))?;
+        if service.is_tombstone() {
+            return None;
+        }
+        let offer = Offer::of(service, |port, target| {
+            self.destination(service, port, target, snapshot)
+        });
         if offer.addresses.is_empty() && offer.rejected.is_empty() {
             return None;
         }
         let instances = self.services.entry(service.name.clone()).or_default();
         instances.offers.push(offer);
         Some(service.name.clone())
+    }
+
+    /// Returns the way from this host to a port of an instance, or the reason why there is none.
+    fn destination(
+        &self,
+        service: &Service,
+        port: &Port,
+        target: Target,
+        snapshot: &Snapshot,
+    ) -> Result<Destination, ExclusionReason> {
+        if *service.hostname == *snapshot.hostname {
+            Ok(self.identified(target, service, port).into())
+        } else if self.is_host_only(port, target) {
+            Err(ExclusionReason::OnLoopback(port.ip.clone()))
+        } else {
+            target.destination(port.access, service, snapshot, &self.host)
+        }
     }
 
     /// Adds the identity of its container to a port of this host.
@@ -237,6 +274,7 @@ impl Router {
             ..Tunnels::default()
         };
         let own = snapshot.hosts.get(&snapshot.hostname);
+        // A host without a key accepts no tunnels.
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
@@ -286,7 +324,8 @@ impl Router {
 
     /// Decides the owner and the route of a port. Returns whether there were or are exclusions.
     fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
-        let had_exclusions = self.port_conflicts.remove(&port).is_some();
+        let old_conflicts = self.port_conflicts.remove(&port);
+        let had_exclusions = old_conflicts.is_some();
         if port.0 == Protocol::Tcp {
             self.routes.after_return.remove(&port.1);
         }
@@ -294,9 +333,10 @@ impl Router {
         let claims: Vec<(&str, &Vec<Claim>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
-        let all = || claims.iter().flat_map(|(_, claims)| claims.iter());
-        let owner = ownership::owner(all().map(|claim| (claim.way.standing, &*claim.service)));
-        let port_conflicts: Vec<Exclusion> = all()
+        let owner = ownership::owner(
+            all_claims(&claims).map(|claim| (claim.offered.standing, &*claim.service)),
+        );
+        let port_conflicts: Vec<Exclusion> = all_claims(&claims)
             .filter_map(|claim| {
                 let reason = ownership::exclusion(&claim.service, owner)?;
                 Some(exclusion(&claim.service, port, reason))
@@ -322,34 +362,19 @@ impl Router {
         let mut route = route(owner, protocol, owned);
         route.place(self.placement(port, Some(owner), &claims, snapshot));
         let unreachable = take_unreachable(&mut route, &self.host);
-        // The oldest instance decides.
+        // Instances may differ in their locality policy; that of the oldest one applies.
         let oldest = owned
             .iter()
             .min_by_key(|claim| Rank::of(Standing::Holding, &claim.service));
-        match oldest.and_then(|claim| claim.service.locality) {
-            None => drop(self.preferences.remove(&port)),
-            Some(policy) => {
-                let around = &*self
-                    .surroundings
-                    .get_or_insert_with(|| Surroundings::of(snapshot));
-                match self.preferences.get_mut(&port) {
-                    Some(preference) if preference.policy == policy => {
-                        let mut last = route.clone();
-                        preference.update(&mut route, around, now);
-                        if protocol == Protocol::Tcp && preference.next_step(now).is_some() {
-                            Preference::new(policy, &mut last, around);
-                            last.reserve.extend_from_slice(&unreachable);
-                            self.routes.after_return.insert(number, Arc::new(last));
-                        }
-                    }
-                    _ => {
-                        let new = Preference::new(policy, &mut route, around);
-                        self.preferences.insert(port, new);
-                    }
-                }
-            }
+        let policy = oldest.and_then(|claim| claim.service.locality);
+        if let Some(policy) = policy {
+            self.prefer_near(port, policy, &mut route, &unreachable, snapshot, now);
+        } else {
+            self.preferences.remove(&port);
         }
         route.reserve.extend(unreachable);
+        // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In other modes the route
+        // stays, so that the proxy answers with an error.
         let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
         self.routes
             .set_vacancy(port, is_refused.then(|| route.placement()));
@@ -360,6 +385,40 @@ impl Router {
             routes.insert(number, Arc::new(route));
         }
         had_exclusions || has_exclusions
+    }
+
+    /// Divides the traffic of a route by the distance of its endpoints. `unreachable` are those that were taken out of it.
+    fn prefer_near(
+        &mut self,
+        port: PortKey,
+        policy: LocalityPolicy,
+        route: &mut Route,
+        unreachable: &[Endpoint],
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let (protocol, number) = port;
+        let around = &*self
+            .surroundings
+            .get_or_insert_with(|| Surroundings::of(snapshot));
+        match self.preferences.get_mut(&port) {
+            Some(preference) if preference.policy == policy => {
+                let mut after_return = route.clone();
+                preference.update(route, around, now);
+                if protocol == Protocol::Tcp && preference.next_step(now).is_some() {
+                    // A new preference knows of no return, so it gives the route its final weights.
+                    Preference::new(policy, &mut after_return, around);
+                    after_return.reserve.extend_from_slice(unreachable);
+                    self.routes
+                        .after_return
+                        .insert(number, Arc::new(after_return));
+                }
+            }
+            _ => {
+                let new = Preference::new(policy, route, around);
+                self.preferences.insert(port, new);
+            }
+        }
     }
 
     /// Returns the placement of a port with these claims, by service.
@@ -374,9 +433,9 @@ impl Router {
         for (name, claims) in claims {
             claimants.extend(claims.iter().map(|claim| Claimant {
                 service: &claim.service,
-                destination: claim.way.destination,
+                destination: claim.offered.destination,
                 is_here: *claim.service.hostname == *snapshot.hostname,
-                makes_private: claim.way.is_private && Some(*name) == owner,
+                makes_private: claim.offered.is_private && Some(*name) == owner,
             }));
         }
         let previous = self.routes.of_protocol(port.0).get(&port.1);
@@ -428,7 +487,7 @@ impl ServiceInstances {
         let tcp_claims = self.offers.iter().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
-            tcp.map(|(_, way)| (way.standing, &*offer.service))
+            tcp.map(|(_, offered)| (offered.standing, &*offer.service))
         });
         let mode = ownership::mode(tcp_claims);
         self.excluded = self
@@ -438,11 +497,11 @@ impl ServiceInstances {
             .collect();
         self.claims = BTreeMap::new();
         for offer in &self.offers {
-            for &(port, way) in &offer.addresses {
+            for &(port, offered) in &offer.addresses {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
                     let claims = self.claims.entry(port).or_default();
-                    claims.push(Claim { service, way });
+                    claims.push(Claim { service, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
                     self.excluded.push(exclusion(&offer.service, port, reason));
@@ -472,7 +531,7 @@ impl Offer {
                     let is_private = port.is_private() || destination.tunnel.is_some();
                     addresses.push((
                         key,
-                        Way {
+                        OfferedPort {
                             destination,
                             is_private,
                             standing: port.standing,
@@ -482,9 +541,9 @@ impl Offer {
                 Err(reason) => rejected.push(exclusion(service, key, reason)),
             }
         }
-        let is_served = |port| addresses.iter().any(|(served, _)| *served == port);
         rejected.retain(|exclusion| {
-            service.is_alive() && !is_served((exclusion.protocol, exclusion.service_port))
+            let port = (exclusion.protocol, exclusion.service_port);
+            service.is_alive() && !addresses.iter().any(|(served, _)| *served == port)
         });
         Self {
             service: service.clone(),
@@ -500,11 +559,32 @@ pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
     let addresses = Offer::of(service, |_, target| Ok(target.address.into()))
         .addresses
         .into_iter();
-    let addresses =
-        addresses.filter(|((protocol, _), way)| *protocol == Protocol::Tcp && !way.is_private);
+    let addresses = addresses
+        .filter(|((protocol, _), offered)| *protocol == Protocol::Tcp && !offered.is_private);
     addresses
-        .map(|((_, port), way)| (port, way.destination.address))
+        .map(|((_, port), offered)| (port, offered.destination.address))
         .collect()
+}
+
+/// Whether facts differ on which the route of every port depends.
+fn differs_for_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
+    before.address != after.address
+        || before.bind != after.bind
+        || before.can_redirect != after.can_redirect
+        || before.can_steer != after.can_steer
+        || before.has_other_proxy != after.has_other_proxy
+        || before.unreachable != after.unreachable
+}
+
+/// Whether a port of an instance has one of these addresses.
+fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
+    let mut ports = service.port_list().iter();
+    ports.any(|port| Service::address_of(port).is_some_and(|ip| addresses.contains(&ip)))
+}
+
+/// Returns the claims of all services.
+fn all_claims<'a>(claims: &'a [(&str, &Vec<Claim>)]) -> impl Iterator<Item = &'a Claim> {
+    claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 
 /// Returns the members that have begun or ceased to accept tunnels, or accept them in another way.
@@ -525,9 +605,9 @@ fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
     let endpoints = alive.map(|claim| Endpoint {
         hostname: claim.service.hostname.clone(),
         id: claim.service.id.clone(),
-        address: claim.way.destination.address,
-        tunnel: claim.way.destination.tunnel,
-        residence: claim.way.destination.residence,
+        address: claim.offered.destination.address,
+        tunnel: claim.offered.destination.tunnel,
+        residence: claim.offered.destination.residence,
         weight: claim.service.weight(),
     });
     let mut endpoints: Vec<_> = endpoints.collect();
@@ -547,11 +627,15 @@ fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
 
 /// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no others.
 fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
-    let is_unreachable = |endpoint: &mut Endpoint| host.unreachable.contains(&endpoint.hostname);
-    if route.endpoints.iter_mut().all(is_unreachable) {
+    let hosts = &host.unreachable;
+    let mut endpoints = route.endpoints.iter();
+    if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {
         return Vec::new();
     }
-    route.endpoints.extract_if(.., is_unreachable).collect()
+    route
+        .endpoints
+        .extract_if(.., |endpoint| hosts.contains(&endpoint.hostname))
+        .collect()
 }
 
 fn exclusion(service: &Service, port: PortKey, reason: ExclusionReason) -> Exclusion {
