@@ -70,7 +70,7 @@ impl KeyChange {
 
 /// Reason why a host does not follow a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Problem {
+pub enum KeyProblem {
     /// It has failed or left, and may return.
     Away,
     /// It does not answer.
@@ -124,7 +124,7 @@ impl fmt::Display for OwnKeysProblem {
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for KeyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Away => f.write_str(
@@ -150,19 +150,20 @@ impl fmt::Display for Problem {
     }
 }
 
-impl Problem {
+impl KeyProblem {
     /// Whether the change stops before its next step.
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
             self,
             Self::Away | Self::NotStored | Self::Own(OwnKeysProblem::EncryptsWithOld)
         );
+        // Finishing retires the old keys, which cuts off every host that still depends on them.
         change == KeyChange::Finish || loses_contact_now
     }
 }
 
 /// Hosts that do not follow a change, by name.
-pub type Problems = BTreeMap<String, Problem>;
+pub type KeyProblems = BTreeMap<String, KeyProblem>;
 
 /// Result of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,7 +171,7 @@ pub struct ChangeReport {
     /// Whether the change is complete.
     pub is_done: bool,
     /// Hosts that do not follow it.
-    pub problems: Problems,
+    pub problems: KeyProblems,
 }
 
 /// Error of a change. Nothing has changed.
@@ -223,7 +224,7 @@ pub async fn change(
     change: KeyChange,
     without: &BTreeSet<String>,
 ) -> Result<ChangeReport, ChangeError> {
-    let run = Run {
+    let run = ChangeRun {
         store,
         change,
         without,
@@ -235,29 +236,32 @@ pub async fn change(
     for _ in 0..ROUNDS_MAX {
         let document = store.document();
         let problems = run.distribute(&document).await;
+        // This agent has adopted a newer document meanwhile. All hosts need that one before the next step.
         if store.document() != document {
             continue;
         }
         let next = change.next(&document)?;
         let is_done = next.is_none();
+        // A rotation that ends with the key it began with has lost its new key to a concurrent change.
         if is_done && change == KeyChange::Rotate && document.primary() == previous.primary() {
             return Err(ChangeError::Overtaken);
         }
-        if is_done || run.has_blocker(&problems) {
-            return Ok(ChangeReport { is_done, problems });
+        match next {
+            Some(next) if !run.has_blocker(&problems) => run.replace(document, next).await,
+            _ => return Ok(ChangeReport { is_done, problems }),
         }
-        run.replace(document, next).await;
     }
     Err(ChangeError::Overtaken)
 }
 
-struct Run<'a> {
+/// One call of [`change`].
+struct ChangeRun<'a> {
     store: &'a Arc<KeyStore>,
     change: KeyChange,
     without: &'a BTreeSet<String>,
 }
 
-impl Run<'_> {
+impl ChangeRun<'_> {
     /// Refuses a name in `without` that no host has: its operator would believe that the meant host is locked out.
     async fn check_names(&self) -> Result<(), ChangeError> {
         let Some(gossip) = self.store.gossip().filter(|_| !self.without.is_empty()) else {
@@ -295,31 +299,33 @@ impl Run<'_> {
             KeyChange::Open if document.protection == Protection::Private => next,
             _ => None,
         };
-        self.replace(document, first).await;
+        if let Some(first) = first {
+            self.replace(document, first).await;
+        }
         Ok(())
     }
 
     /// Replaces the keys, unless they have changed in the meantime: all hosts must have the ones before.
-    async fn replace(&self, before: KeyDocument, new: Option<KeyDocument>) {
-        let Some(new) = new else { return };
+    async fn replace(&self, before: KeyDocument, new: KeyDocument) {
         let store = self.store.clone();
         // The next round sees whether another change was faster.
         blocking(move || store.replace(&before, new)).await;
     }
 
-    fn has_blocker(&self, problems: &Problems) -> bool {
+    /// Whether a host stops the change. `without` cannot excuse this host, if it would forget the keys.
+    fn has_blocker(&self, problems: &KeyProblems) -> bool {
         problems.iter().any(|(name, problem)| {
-            *problem == Problem::NotStoredHere
+            *problem == KeyProblem::NotStoredHere
                 || (problem.blocks(self.change) && !self.without.contains(name))
         })
     }
 
     /// Gives the document to all members. Returns the hosts that do not follow it.
-    async fn distribute(&self, document: &KeyDocument) -> Problems {
+    async fn distribute(&self, document: &KeyDocument) -> KeyProblems {
         let Some(gossip) = self.store.gossip() else {
-            return Problems::new();
+            return KeyProblems::new();
         };
-        let mut problems = Problems::new();
+        let mut problems = KeyProblems::new();
         let mut away = absent(gossip).await;
         let mut members = gossip.members();
         let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
@@ -335,18 +341,20 @@ impl Run<'_> {
             };
             problems.extend(problem.map(|problem| (member.name, problem)));
         }
+        // A host that another member misses is not away if it is a member here.
         let away = away.difference(&present);
-        problems.extend(away.map(|name| (name.clone(), Problem::Away)));
+        problems.extend(away.map(|name| (name.clone(), KeyProblem::Away)));
         let store = self.store.clone();
-        if !blocking(move || store.survives_restart()).await {
-            problems.insert(self.store.host().to_owned(), Problem::NotStoredHere);
+        let survives_restart = blocking(move || store.survives_restart()).await;
+        if !survives_restart {
+            problems.insert(self.store.host().to_owned(), KeyProblem::NotStoredHere);
         }
         problems
     }
 
-    fn problem_of_answer(&self, answer: &KeyAnswer, document: &KeyDocument) -> Option<Problem> {
+    fn problem_of_answer(&self, answer: &KeyAnswer, document: &KeyDocument) -> Option<KeyProblem> {
         let Some(own) = &answer.own_keys else {
-            return (!answer.survives_restart).then_some(Problem::NotStored);
+            return (!answer.survives_restart).then_some(KeyProblem::NotStored);
         };
         let is_private = own.verify_incoming || own.verify_outgoing;
         let problem = match self.change {
@@ -359,16 +367,16 @@ impl Run<'_> {
             KeyChange::Finish if !own.verify_outgoing => OwnKeysProblem::SendsPlainText,
             _ => return None,
         };
-        Some(Problem::Own(problem))
+        Some(KeyProblem::Own(problem))
     }
 }
 
-fn problem_of(member: &Member, error: JoinError) -> Problem {
+fn problem_of(member: &Member, error: JoinError) -> KeyProblem {
     match metadata::kind(&member.meta) {
-        Kind::Ours if error.kind == UNSUPPORTED => Problem::Older,
-        Kind::Ours if error.suggests_other_keys() => Problem::NoKey,
-        Kind::Ours => Problem::Silent(error.reason),
-        kind => Problem::Foreign(kind),
+        Kind::Ours if error.kind == UNSUPPORTED => KeyProblem::Older,
+        Kind::Ours if error.suggests_other_keys() => KeyProblem::NoKey,
+        Kind::Ours => KeyProblem::Silent(error.reason),
+        kind => KeyProblem::Foreign(kind),
     }
 }
 

@@ -6,7 +6,7 @@
 use data_encoding::BASE64;
 use memberlist::{Key, Keyring};
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
+use zeroize::{Zeroize as _, Zeroizing};
 
 use super::{key_file::parse_key, token::JoinToken};
 
@@ -50,11 +50,10 @@ impl StoredKeys {
     /// Parses the serialised form; `None` if it is invalid or of a newer version.
     pub fn decode(text: &str) -> Option<Self> {
         let mut form: DocumentForm = serde_json::from_str(text).ok()?;
-        let token = form.token.take();
-        let token = token.map(|text| parse_key(&Zeroizing::new(text)).ok());
+        let token = form.token.take().and_then(decode_key);
         Some(Self {
             document: form.document()?,
-            token: token.flatten(),
+            token,
         })
     }
 }
@@ -132,6 +131,7 @@ impl KeyDocument {
 
     /// Whether this document replaces another one. Of two concurrent changes, one wins on all hosts.
     pub fn supersedes(&self, other: &Self) -> bool {
+        // The serialised form breaks a tie between equal revisions in the same way on all hosts.
         let (ours, theirs) = (self.encode(), other.encode());
         (self.revision, &**ours) > (other.revision, &**theirs)
     }
@@ -185,9 +185,8 @@ impl KeyDocument {
     pub fn with_next_in_use(&self) -> Self {
         let mut document = self.protected(self.protection);
         if let Some(next) = document.next.take() {
-            document
-                .old
-                .push(std::mem::replace(&mut document.key, next));
+            let previous = std::mem::replace(&mut document.key, next);
+            document.old.push(previous);
         }
         document
     }
@@ -208,22 +207,24 @@ impl KeyDocument {
     }
 
     fn encode_with(&self, token: Option<&Key>) -> Zeroizing<String> {
-        let text = |key: &Key| BASE64.encode(key.secret_bytes());
         let form = DocumentForm {
             version: VERSION,
             revision: self.revision,
             protection: self.protection,
-            key: text(&self.key),
-            next: self.next.as_ref().map(text),
-            old: self.old.iter().map(text).collect(),
-            retired: self.retired.iter().map(text).collect(),
-            token: token.map(text),
+            key: encode_key(&self.key),
+            next: self.next.as_ref().map(encode_key),
+            old: self.old.iter().map(encode_key).collect(),
+            retired: self.retired.iter().map(encode_key).collect(),
+            token: token.map(encode_key),
         };
         // Plain values can always be encoded.
         let encoded = Zeroizing::new(serde_json::to_string(&form).unwrap_or_default());
         let texts = [form.key].into_iter().chain(form.next).chain(form.old);
         let texts = texts.chain(form.retired).chain(form.token);
-        drop(texts.map(Zeroizing::new).collect::<Vec<_>>());
+        // The form has copies of the keys, which must not stay in freed memory.
+        for mut text in texts {
+            text.zeroize();
+        }
         encoded
     }
 
@@ -252,22 +253,34 @@ struct DocumentForm {
 
 impl DocumentForm {
     fn document(self) -> Option<KeyDocument> {
-        let parse = |text: String| parse_key(&Zeroizing::new(text)).ok();
-        let parse_all = |texts: Vec<String>| texts.into_iter().map(parse).collect::<Option<_>>();
-        let next = self.next.map(parse);
+        let key = decode_key(self.key);
+        let next = match self.next {
+            Some(text) => Some(decode_key(text)?),
+            None => None,
+        };
         let document = KeyDocument {
             revision: self.revision,
             protection: self.protection,
-            key: parse(self.key)?,
-            next: match next {
-                Some(next) => Some(next?),
-                None => None,
-            },
-            old: parse_all(self.old)?,
-            retired: parse_all(self.retired)?,
+            key: key?,
+            next,
+            old: decode_keys(self.old)?,
+            retired: decode_keys(self.retired)?,
         };
         (self.version == VERSION && document.is_valid()).then_some(document)
     }
+}
+
+fn encode_key(key: &Key) -> String {
+    BASE64.encode(key.secret_bytes())
+}
+
+/// Parses a key, and erases its text.
+fn decode_key(text: String) -> Option<Key> {
+    parse_key(&Zeroizing::new(text)).ok()
+}
+
+fn decode_keys(texts: Vec<String>) -> Option<Vec<Key>> {
+    texts.into_iter().map(decode_key).collect()
 }
 
 #[cfg(test)]

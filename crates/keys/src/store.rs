@@ -147,12 +147,14 @@ impl Proof {
         let drawn = SysRng.try_fill_bytes(&mut bytes);
         drawn.map_err(io::Error::other)?;
         let text = HEXLOWER.encode(&bytes);
-        let (keys, proofs) = (directory.join(FILE), directory.join(PROOFS));
-        // The agent could not create it in a state directory that was repaired after its start.
-        if let Ok(keys) = fs::metadata(keys)
-            && DirBuilder::new().mode(0o700).create(&proofs).is_ok()
-        {
-            chown(&proofs, Some(keys.uid()), None)?;
+        let proofs = directory.join(PROOFS);
+        // The agent could not create the directory of proofs in a state directory that was repaired after its start. It
+        // has to own that directory to remove the proof.
+        if let Ok(keys) = fs::metadata(directory.join(FILE)) {
+            let created = DirBuilder::new().mode(0o700).create(&proofs);
+            if created.is_ok() {
+                chown(&proofs, Some(keys.uid()), None)?;
+            }
         }
         let file = proofs.join(&text);
         File::create_new(&file)?;
@@ -216,11 +218,16 @@ impl KeyStore {
 
     /// Checks a [`Proof`] that the caller may change the keys. Blocks.
     pub fn accepts(&self, proof: &str) -> bool {
-        let is_proof = HEXLOWER
-            .decode(proof.as_bytes())
-            .is_ok_and(|bytes| bytes.len() == PROOF_BYTES);
-        let directory = self.directory.path().filter(|_| is_proof);
-        directory.is_some_and(|path| fs::remove_file(path.join(PROOFS).join(proof)).is_ok())
+        // The text becomes part of a path, so it must be nothing but a proof.
+        let bytes = HEXLOWER.decode(proof.as_bytes());
+        if !bytes.is_ok_and(|bytes| bytes.len() == PROOF_BYTES) {
+            return false;
+        }
+        let Some(directory) = self.directory.path() else {
+            return false;
+        };
+        // The removal both finds the proof and spends it.
+        fs::remove_file(directory.join(PROOFS).join(proof)).is_ok()
     }
 
     /// Returns the current document.
@@ -242,7 +249,9 @@ impl KeyStore {
     /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
     pub(super) fn survives_restart(&self) -> bool {
         let document = self.document();
-        self.save() || (self.token == *document.primary() && !document.has_next())
+        let is_saved = self.save();
+        // Without the file, the agent starts with the key of its token alone.
+        is_saved || (self.token == *document.primary() && !document.has_next())
     }
 
     pub(super) fn gossip(&self) -> Option<&Handle> {
@@ -252,8 +261,10 @@ impl KeyStore {
     /// Writes the newest document, unless it is on disk. Returns whether it is on disk now.
     fn save(&self) -> bool {
         let mut saved = lock(&self.saved);
-        let (document, token) = (self.document(), Some(self.token.clone()));
+        // Read under the lock of the file, so that a slow save cannot overwrite a newer document.
+        let document = self.document();
         if saved.as_ref() != Some(&document) {
+            let token = Some(self.token.clone());
             let keys = StoredKeys { document, token };
             let is_saved = self.directory.save(KEYS, keys.encode().as_bytes().into());
             *saved = is_saved.then_some(keys.document);
@@ -268,15 +279,22 @@ impl KeyStore {
     /// Applies a document if it is newer. Blocks.
     pub(super) fn adopt(&self, new: KeyDocument) -> bool {
         let current = lock(&self.document);
-        new.supersedes(&current) && self.apply(current, new)
+        if !new.supersedes(&current) {
+            return false;
+        }
+        self.apply(current, new)
     }
 
     /// Applies a document if the current one is still `before`. Blocks.
     pub(super) fn replace(&self, before: &KeyDocument, new: KeyDocument) -> bool {
         let current = lock(&self.document);
-        *current == *before && self.apply(current, new)
+        if *current != *before {
+            return false;
+        }
+        self.apply(current, new)
     }
 
+    /// Gives the keys to gossip, and saves them. Returns `false` if gossip refuses them; nothing has changed then.
     fn apply(&self, mut current: MutexGuard<'_, KeyDocument>, new: KeyDocument) -> bool {
         if let Some(gossip) = self.gossip.get() {
             let (incoming, outgoing) = (new.verifies_incoming(), new.verifies_outgoing());
@@ -296,6 +314,7 @@ impl KeyStore {
             keys, "gossip keys changed: {protection}"
         );
         *current = new;
+        // `save` takes this lock again.
         drop(current);
         self.changed.notify_one();
         self.save();
@@ -305,6 +324,7 @@ impl KeyStore {
     /// Returns the answer to a question of another agent; `None` if it is not about keys. Blocks.
     pub fn answer(&self, question: &Bytes) -> Option<Bytes> {
         let theirs = parse_question(question)?;
+        // Adopt first: the driver of a change takes the answer as confirmation that this host has its document.
         self.adopt(theirs);
         let survives_restart = self.survives_restart();
         let absent = self.gossip.get().map(|gossip| {
@@ -331,8 +351,15 @@ impl KeyStore {
         let texts = answers
             .iter()
             .filter_map(|answer| answer.gossip_keys.as_deref());
-        let newer = |a: KeyDocument, b: KeyDocument| if b.supersedes(&a) { b } else { a };
-        if let Some(newest) = texts.filter_map(KeyDocument::decode).reduce(newer) {
+        let documents = texts.filter_map(KeyDocument::decode);
+        let newest = documents.reduce(|newest, other| {
+            if other.supersedes(&newest) {
+                other
+            } else {
+                newest
+            }
+        });
+        if let Some(newest) = newest {
             let store = self.clone();
             blocking(move || store.adopt(newest)).await;
         }
@@ -344,8 +371,12 @@ impl KeyStore {
         gossip: &Handle,
         members: Vec<Member>,
     ) -> Vec<(Member, Result<KeyAnswer, JoinError>)> {
-        let (from, topic, body) = (&self.host, Topic::Keys, &self.question());
-        let question = Question { from, topic, body };
+        let body = self.question();
+        let question = Question {
+            from: &self.host,
+            topic: Topic::Keys,
+            body: &body,
+        };
         let answers = query::ask(gossip, members, question, ANSWER_TIMEOUT).await;
         let valid = answers.iter().flat_map(|(_, answer)| answer).collect();
         self.adopt_newest(valid).await;
@@ -358,10 +389,16 @@ impl KeyStore {
             return false;
         };
         let before = self.document().revision;
-        let (from, topic, body) = (&self.host, Topic::Keys, &self.question());
-        let question = Question { from, topic, body };
-        let ask = |seed| query::ask_at(gossip, seed, question, ANSWER_TIMEOUT);
-        let answers = join_all(seeds.into_iter().map(ask)).await;
+        let body = self.question();
+        let question = Question {
+            from: &self.host,
+            topic: Topic::Keys,
+            body: &body,
+        };
+        let requests = seeds
+            .into_iter()
+            .map(|seed| query::ask_at(gossip, seed, question, ANSWER_TIMEOUT));
+        let answers = join_all(requests).await;
         self.adopt_newest(answers.iter().flatten().collect()).await;
         self.document().revision != before
     }
@@ -370,6 +407,7 @@ impl KeyStore {
     pub async fn follow(self: Arc<Self>, gossip: Handle) {
         let mut members_rx = gossip.members_changed();
         loop {
+            // Both a change of the members and the timeout start an exchange.
             let _ = timeout(EXCHANGE_INTERVAL, members_rx.changed()).await;
             tokio::time::sleep(EXCHANGE_DELAY).await;
             members_rx.mark_unchanged();
@@ -403,7 +441,9 @@ pub fn answer_with_own_keys(keys: &KeysInUse, question: &Bytes) -> Option<Bytes>
 
 fn parse_question(question: &Bytes) -> Option<KeyDocument> {
     // Other messages are binary.
-    question.starts_with(b"{").then_some(())?;
+    if !question.starts_with(b"{") {
+        return None;
+    }
     let question: KeyQuestion = serde_json::from_slice(question).ok()?;
     KeyDocument::decode(&question.gossip_keys)
 }

@@ -75,8 +75,8 @@ impl Agent {
         change(&self.store, wanted, &BTreeSet::new()).await
     }
 
-    async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, Problem)]) {
-        let owned = |(name, problem): &(&str, Problem)| (name.to_string(), problem.clone());
+    async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, KeyProblem)]) {
+        let owned = |(name, problem): &(&str, KeyProblem)| (name.to_string(), problem.clone());
         let problems = problems.iter().map(owned).collect();
         let expected = ChangeReport { is_done, problems };
         assert_eq!(self.change(wanted).await, Ok(expected), "{}", self.name);
@@ -127,7 +127,7 @@ async fn departed_members_block_finish_on_every_host() {
     c.gossip.shutdown().await;
     a.until_members_are(2).await;
     b.until_members_are(2).await;
-    let away = [("c", Problem::Away)];
+    let away = [("c", KeyProblem::Away)];
     a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
     late.expect(Finish, false, &away).await;
@@ -147,12 +147,12 @@ async fn departed_members_block_finish_on_every_host() {
 async fn agent_that_cannot_save_is_listed_until_it_can() {
     let [a, b, _c] = three().await;
     let broken = a.break_disk();
-    let here = [("a", Problem::NotStoredHere)];
+    let here = [("a", KeyProblem::NotStoredHere)];
     a.expect(Rotate, false, &here).await;
     assert_eq!(*a.store.document().primary(), token(1).key);
     fs::remove_dir(broken).unwrap();
     let broken = b.break_disk();
-    let there = [("b", Problem::NotStored)];
+    let there = [("b", KeyProblem::NotStored)];
     a.expect(Rotate, true, &there).await;
     a.expect(Finish, false, &there).await;
     fs::remove_dir(broken).unwrap();
@@ -181,7 +181,7 @@ async fn hosts_with_own_keys_block_each_step() {
     let answer = move |question: &Bytes| answer_with_own_keys(&answering.keys(), question);
     responder.0.start(Topic::Keys, Box::new(answer));
     a.until_members_are(2).await;
-    let problem = |problem| [("own", Problem::Own(problem))];
+    let problem = |problem| [("own", KeyProblem::Own(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
 
     a.expect(Rotate, false, &problem(LacksNext)).await;
@@ -205,7 +205,7 @@ async fn hosts_with_own_keys_block_each_step() {
 async fn rotation_can_finish_after_return_to_plain_text() {
     let a = Agent::start("a", &[]).await;
     let broken = a.break_disk();
-    a.expect(Rotate, false, &[("a", Problem::NotStoredHere)])
+    a.expect(Rotate, false, &[("a", KeyProblem::NotStoredHere)])
         .await;
     fs::remove_dir(broken).unwrap();
     a.expect(Open, true, &[]).await;

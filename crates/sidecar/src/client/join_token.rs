@@ -71,28 +71,15 @@ pub(super) async fn run(
         let text = "join-token reads the key from the state directory of this host: run it on the host itself";
         return Err(Failure::usage(text));
     }
-    // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
-    let port = agent.place.address.port;
-    let is_bound = || api_beacon::published().iter().any(|api| api.port() == port);
-    let running = match Running::of(&agent).await {
-        Ok(running) => Some(running),
-        Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
-        Err(failure) if is_bound() => {
-            let text = format!(
-                "an agent runs on this host, but {failure}; {}",
-                in_container(None, "")
-            );
-            return Err(Failure::new(Exit::Unreachable, text));
-        }
-        Err(_) => None,
-    };
+    let running = QueriedAgent::find(&agent).await?;
     if let Some(change) = options.change() {
         let text =
             "no agent runs on this host: start it first, as it changes the keys of all hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Failure::new(Exit::Unreachable, text))?;
-        if !options.request(&agent, change, running).await? {
+        let is_complete = options.request(&agent, change, running).await?;
+        if !is_complete {
             return Ok(Exit::No);
         }
         if options.open {
@@ -104,18 +91,7 @@ pub(super) async fn run(
         }
     }
     let is_running = running.is_some();
-    let written = match running.as_ref().is_some_and(Running::has_key) {
-        true => None,
-        false => service_with_key(flags, is_running).await?,
-    };
-    let mut token = match (written, running, flags.resolve_for(Purpose::Keyless)) {
-        (Some(config), ..) | (_, None, Ok(config)) => token_without_agent(&config).await?,
-        (_, Some(running), own) => running.token(own.ok()).await?,
-        (_, None, Err(errors)) => {
-            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-            return Err(Failure::no(errors.join("; ")));
-        }
-    };
+    let mut token = current_token(running, flags).await?;
     let becomes_private = options.private && !token.is_private;
     token.is_private |= options.private;
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
@@ -136,6 +112,33 @@ pub(super) async fn run(
         );
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the token of this host's cluster. A key of the running agent comes first, then one that is written in the settings
+/// of the service.
+async fn current_token(
+    running: Option<QueriedAgent>,
+    flags: &AgentFlags,
+) -> Result<JoinToken, Failure> {
+    let written = if running.as_ref().is_some_and(QueriedAgent::has_key) {
+        None
+    } else {
+        service_with_key(flags, running.is_some()).await?
+    };
+    let own = flags.resolve_for(Purpose::Keyless);
+    if let Some(config) = written {
+        return token_without_agent(&config).await;
+    }
+    if let Some(running) = running {
+        return running.token(own.ok()).await;
+    }
+    match own {
+        Ok(config) => token_without_agent(&config).await,
+        Err(errors) => {
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            Err(Failure::no(errors.join("; ")))
+        }
+    }
 }
 
 /// Returns the configuration of the service if that has a key which no agent uses yet.
@@ -177,12 +180,19 @@ async fn service_with_key(flags: &AgentFlags, is_running: bool) -> Result<Option
 }
 
 /// The running agent of this host.
-struct Running {
+struct QueriedAgent {
     settings: Settings,
     config: Config,
     /// Its live members, itself first.
     hosts: Vec<Host>,
     process: Option<AgentProcess>,
+}
+
+/// Result of the test of a key at the gossip port.
+enum KeyTest {
+    Accepted,
+    Rejected,
+    Unanswered,
 }
 
 impl Options {
@@ -200,7 +210,7 @@ impl Options {
         &self,
         agent: &Agent,
         change: &str,
-        running: &Running,
+        running: &QueriedAgent,
     ) -> Result<bool, Failure> {
         let directory = state_directory(&running.config)?;
         if running.shares(directory) == Some(false) {
@@ -208,10 +218,12 @@ impl Options {
             let without: String = without.map(|host| format!(" --without {host}")).collect();
             return Err(running.refusal(OTHER_DIRECTORY, &format!(" --{change}{without}")));
         }
+        // The proof lives until the agent has answered: dropping it removes its file.
         let proof = match Proof::create(directory) {
+            Ok(proof) => Some(proof),
             // The agent was started without a join token, and says so itself.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            proof => Some(proof.map_err(|error| trouble(directory, &error))?),
+            Err(error) => return Err(trouble(directory, &error)),
         };
         let text = proof.as_ref().map_or("", |proof| &proof.text);
         let mut path = format!("/api/v2/gossip-keys/{change}?proof={text}");
@@ -247,7 +259,26 @@ impl Options {
     }
 }
 
-impl Running {
+impl QueriedAgent {
+    /// Returns `None` if no agent runs on this host.
+    async fn find(agent: &Agent) -> Result<Option<Self>, Failure> {
+        let failure = match Self::of(agent).await {
+            Ok(running) => return Ok(Some(running)),
+            Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
+            Err(failure) => failure,
+        };
+        // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
+        let port = agent.place.address.port;
+        if !api_beacon::published().iter().any(|api| api.port() == port) {
+            return Ok(None);
+        }
+        let text = format!(
+            "an agent runs on this host, but {failure}; {}",
+            in_container(None, "")
+        );
+        Err(Failure::new(Exit::Unreachable, text))
+    }
+
     async fn of(agent: &Agent) -> Result<Self, Failure> {
         let settings: Settings = agent.read("/api/v2/settings").await?;
         let unknown = "the running agent has settings that this version does not know";
@@ -267,21 +298,24 @@ impl Running {
     }
 
     fn has_key(&self) -> bool {
-        let is_hidden = |name| self.settings.value(name) == Some(HIDDEN);
         self.config.gossip_security.keys != GossipKeys::None
-            || is_hidden(VARIABLE)
-            || is_hidden("SIDECAR_GOSSIP_KEY")
+            || self.has_secret(VARIABLE)
+            || self.has_secret("SIDECAR_GOSSIP_KEY")
+    }
+
+    /// Whether a secret variable is set. The agent reports only that, and not the value.
+    fn has_secret(&self, name: &str) -> bool {
+        self.settings.value(name) == Some(HIDDEN)
     }
 
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.
     async fn token(&self, own: Option<Config>) -> Result<JoinToken, Failure> {
-        let is_set = |name| self.settings.value(name) == Some(HIDDEN);
         // The agent hides its secrets, but this process may have the same variables.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
             keys @ GossipKeys::File(path) => (configured(keys, None).await, Some(&**path)),
-            _ if is_set("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
-            _ if is_set(VARIABLE) => {
+            _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
+            _ if self.has_secret(VARIABLE) => {
                 let directory = self.config.state_dir.as_deref();
                 (
                     stored(directory).map(|keys| keys.map(|keys| keys.document)),
@@ -296,14 +330,14 @@ impl Running {
         let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
-            reason = match self.accepts(&keys).await {
-                Some(true) => return Ok(self.with_key(&keys)),
+            reason = match self.test_key(&keys).await {
+                KeyTest::Accepted => return Ok(self.with_key(&keys)),
                 // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the agent's own file.
-                None if is_shared == Some(true) => return Ok(self.with_key(&keys)),
-                None => {
+                KeyTest::Unanswered if is_shared == Some(true) => return Ok(self.with_key(&keys)),
+                KeyTest::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
                 }
-                Some(false) => {
+                KeyTest::Rejected => {
                     "the running agent has another key than the one that this shell finds"
                 }
             };
@@ -315,7 +349,7 @@ impl Running {
     }
 
     /// Tests a key at the bound gossip address, or at the announced one if only that answers.
-    async fn accepts(&self, keys: &KeyDocument) -> Option<bool> {
+    async fn test_key(&self, keys: &KeyDocument) -> KeyTest {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = reachable(self.config.gossip_bind);
@@ -325,11 +359,13 @@ impl Running {
             addresses.reverse();
         }
         for address in addresses.into_iter().flatten() {
-            if let verdict @ Some(_) = is_accepted(keys.primary(), &self.config, address).await {
-                return verdict;
+            match is_accepted(keys.primary(), &self.config, address).await {
+                Some(true) => return KeyTest::Accepted,
+                Some(false) => return KeyTest::Rejected,
+                None => {}
             }
         }
-        None
+        KeyTest::Unanswered
     }
 
     /// Returns the keys with which an agent that gossips in plain text is to be restarted.
@@ -357,6 +393,7 @@ impl Running {
         token(keys, &self.config, seeds)
     }
 
+    /// Whether a path leads to the same file here as for the agent; `None` if its process is unknown or has no such file.
     fn shares(&self, path: &Path) -> Option<bool> {
         self.process?.shares(path)
     }
@@ -402,16 +439,19 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Failure> {
 }
 
 fn token(keys: &KeyDocument, config: &Config, seeds: impl Iterator<Item = String>) -> JoinToken {
-    let without_default_port = |seed: String| match seed.strip_suffix(&format!(":{SEED_PORT}")) {
-        Some(host) => host.trim_matches(['[', ']']).to_owned(),
-        None => seed,
-    };
     JoinToken {
         key: keys.primary().clone(),
         is_open: keys.protection != Protection::Private,
         is_private: config.gossip_security.is_private,
         cluster_name: config.cluster_name.clone(),
         seeds: seeds.take(SEEDS_MAX).map(without_default_port).collect(),
+    }
+}
+
+fn without_default_port(seed: String) -> String {
+    match seed.strip_suffix(&format!(":{SEED_PORT}")) {
+        Some(host) => host.trim_matches(['[', ']']).to_owned(),
+        None => seed,
     }
 }
 
@@ -432,8 +472,10 @@ async fn configured(
 }
 
 fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
-    let read = |directory| store::read(directory).map_err(|error| trouble(directory, &error));
-    directory.map_or(Ok(None), read)
+    let Some(directory) = directory else {
+        return Ok(None);
+    };
+    store::read(directory).map_err(|error| trouble(directory, &error))
 }
 
 /// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
@@ -498,7 +540,7 @@ mod tests {
         /// The token beside an agent in plain text that knows three hosts.
         async fn token_in_plain_text(&self) -> JoinToken {
             let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
-            let running = Running {
+            let running = QueriedAgent {
                 settings: serde_json::from_value(json!({ "settings": [] })).unwrap(),
                 config: self.config(&[]),
                 hosts: serde_json::from_value(json!([host("h1"), host("h2"), host("h3")])).unwrap(),
