@@ -13,7 +13,7 @@ use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{HostTraffic, Question, TrafficSummary, follow_up::Peers, report::HostReport};
+use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shortest time between two summaries, in all and for each host. A question takes less than 0.5 ms of processor time.
@@ -23,6 +23,9 @@ const REFRESH_PER_HOST: Duration = Duration::from_millis(40);
 const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Packets of a question, apart from the answer.
 const QUESTION_BYTES: usize = 1000;
+
+/// Members with their answers.
+pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
 /// The key distinguishes it from the questions of the history.
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use memberlist::{JoinError, Member};
-use serde_json::value::RawValue;
+use memberlist::Member;
 
-use crate::{ClusterTraffic, Question, hour::Hour, report::HostReport, table::ServiceRow};
-
-/// Members with their answers.
-pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
+use crate::{
+    ClusterTraffic, Question, collect::Peers, hour::Hour, report::HostReport, table::ServiceRow,
+};
 
 impl ClusterTraffic {
     /// Repeats the question to the peers whose answers lack such instances. Returns the new question, and all answers.
