@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use catalog::Protocol;
 use futures_util::future::join_all;
 use problem::Problem;
 use routes::{PortKey, Routes};
@@ -13,7 +14,10 @@ use tokio::sync::watch;
 use super::{
     Counters,
     status::{
-        Detail, builtin::PlaneStatus, envoy::EnvoyStatus, haproxy::HaproxyStatus,
+        Detail,
+        builtin::{ListenState, PlaneStatus},
+        envoy::EnvoyStatus,
+        haproxy::HaproxyStatus,
         kernel::KernelStatus,
     },
 };
@@ -32,6 +36,30 @@ pub struct Report {
     pub trouble: Option<Problem>,
     /// Status that only this kind of data plane has.
     pub detail: Detail,
+}
+
+impl PlaneStatus {
+    /// Returns the report of a proxy with this status. It serves no routes while it opens ports.
+    pub fn report(self: &Arc<Self>) -> Report {
+        let mut served = Served {
+            routes: self.routes,
+            ..Served::default()
+        };
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for (number, port) in self.of_protocol(protocol) {
+                match port.listen {
+                    ListenState::Starting => served.routes = 0,
+                    ListenState::Listening => {}
+                    ListenState::Failed(_) => served.missing_ports.extend([(protocol, *number)]),
+                }
+            }
+        }
+        Report {
+            served: Some(served),
+            trouble: None,
+            detail: Detail::Builtin(self.clone()),
+        }
+    }
 }
 
 impl Report {

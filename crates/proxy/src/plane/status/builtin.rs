@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
 };
 
 use catalog::{Protocol, ProxyMode};
@@ -11,10 +10,7 @@ use problem::{Code, Problem};
 use routes::{Destination, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    plane::{Detail, Report, Served},
-    traffic::{EndpointTraffic, Traffic},
-};
+use crate::traffic::{EndpointTraffic, Traffic};
 
 /// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache to times beyond
 /// any client's patience. The last bucket has no bound.
@@ -83,28 +79,6 @@ pub struct TunnelStatus {
 }
 
 impl PlaneStatus {
-    /// Returns the report of a proxy with this status. It serves no routes while it opens ports.
-    pub fn report(self: &Arc<Self>) -> Report {
-        let mut served = Served {
-            routes: self.routes,
-            ..Served::default()
-        };
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (number, port) in self.of_protocol(protocol) {
-                match port.listen {
-                    ListenState::Starting => served.routes = 0,
-                    ListenState::Listening => {}
-                    ListenState::Failed(_) => served.missing_ports.extend([(protocol, *number)]),
-                }
-            }
-        }
-        Report {
-            served: Some(served),
-            trouble: None,
-            detail: Detail::Builtin(self.clone()),
-        }
-    }
-
     /// Ports of one protocol.
     pub fn of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
         match protocol {
