@@ -41,17 +41,17 @@ steps of a template | gotemplate/src/lib.rs STEPS_MAX
 Docker's list of containers | discovery/src/docker/client.rs LISTING_BYTES_MAX
 labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX
 webhooks | api/src/webhooks/mod.rs LISTENERS_MAX
-clients, if [open files](#open-files) suffice | proxy/src/builtin/mod.rs connections_max
+clients, if [open files](#open-files) suffice | proxy/src/builtin/limits.rs connections_max
 head of a message | proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
-fields in a head | proxy/src/builtin/http/h1/head.rs FIELDS_MAX
+fields in a head | proxy/src/builtin/http/head_error.rs FIELDS_MAX
 streams of an HTTP/2 connection | proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
-time to send a request head | proxy/src/builtin/mod.rs client_timeout
-silence between requests | proxy/src/builtin/mod.rs idle_timeout
-idle connections to one instance | proxy/src/builtin/http/h1/pool.rs IDLE_MAX
-idle time of such a connection | proxy/src/builtin/http/h1/pool.rs IDLE_TIME_MAX
+time to send a request head | proxy/src/builtin/limits.rs client_timeout
+silence between requests | proxy/src/builtin/limits.rs idle_timeout
+idle connections to one instance | proxy/src/builtin/upstream/h1_pool.rs IDLE_MAX
+idle time of such a connection | proxy/src/builtin/upstream/h1_pool.rs IDLE_TIME_MAX
 unused connection of a tunnel | proxy/src/builtin/tunnel/outbound.rs IDLE_TIME_MAX
-handshake of a tunnel | proxy/src/builtin/tunnel/inbound.rs HANDSHAKE_TIMEOUT
-queued lines of the access log | proxy/src/builtin/http/access.rs LINES_MAX
+handshake of a tunnel | proxy/src/builtin/tunnel_server/mod.rs HANDSHAKE_TIMEOUT
+queued lines of the access log | proxy/src/builtin/access_log.rs LINES_MAX
 UDP session without a datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT
 the same after only one datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT_SINGLE
 datagrams waiting in a socket | proxy/src/builtin/datagrams.rs SOCKET_BUFFER_BYTES

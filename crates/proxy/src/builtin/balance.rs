@@ -26,7 +26,8 @@ use std::{
 
 use routes::Destination;
 
-use super::{Limits, lock, upstream::Upstream};
+use super::{limits::Limits, upstream::Upstream};
+use crate::lock;
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with each failed trial.
 pub(super) const EJECTION_MIN: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::meters::Meter;
+use super::meter::Meter;
 
 /// Time without a response from which readings report a request as waiting.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);

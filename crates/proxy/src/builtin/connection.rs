@@ -10,18 +10,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Protocol, ProxyMode};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
+use host::descriptors::is_shortage;
+use net::{namespace::tcp_socket, residence};
+use routes::Destination;
+use tokio::{net::TcpStream, sync::OwnedSemaphorePermit};
 
 use super::{
-    SHORTAGE_PAUSE, Shared,
     balance::SelectedEndpoint,
     call::Call,
-    copy, http,
+    copy,
     link::{Link, Socket},
-    listener::Port,
-    meters::Meter,
+    meter::Meter,
+    port::Port,
+    shared::{SHORTAGE_PAUSE, Shared},
+    socket::{set_socket_options, within},
     source_ports::is_taken,
     upstream::Upstream,
 };
@@ -30,35 +32,6 @@ use crate::{
     lock,
     lost_host::is_host_unreachable,
 };
-use host::descriptors::is_shortage;
-use net::{namespace::tcp_socket, residence};
-use routes::Destination;
-
-/// TCP keep-alive: idle time before the first probe, and interval between probes. After several unanswered probes (9
-/// on Linux) the connection fails.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(60))
-    .with_interval(Duration::from_secs(10));
-/// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a vanished host is detected
-/// within 14 s.
-pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(5))
-    .with_interval(Duration::from_secs(3))
-    .with_retries(3);
-
-/// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of [`KEEPALIVE_SHORT`], but not
-/// between the requests of a busy pool, which would cost system calls.
-pub(super) const REST_DELAY: Duration = Duration::from_secs(2);
-
-/// Time after which the endpoint's host is watched for a request that can be repeated: see [`watch_host`].
-pub(super) const HOST_WATCH_DELAY: Duration = Duration::from_millis(300);
-/// Time without an acknowledgement from a watched host after which the request goes to another endpoint.
-const HOST_WATCH_USER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The shortest keep-alive times of the kernel: a vanished host that has acknowledged a request is detected within 2
-/// s.
-const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(1))
-    .with_interval(Duration::from_secs(1));
 
 /// Client of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -98,43 +71,6 @@ pub(super) fn admit(origin: Origin, port: &Port, shared: &Shared) -> bool {
         );
     }
     false
-}
-
-/// Starts to serve `client`, until both sides have closed, either fails, or connections are cut off. A client that
-/// waited when its port was closed has no permit.
-pub(super) fn start(
-    (client, address): (TcpStream, SocketAddr),
-    port: &Arc<Port>,
-    shared: &Arc<Shared>,
-    permit: Option<OwnedSemaphorePermit>,
-) {
-    let is_private = port.gate.is_private();
-    let origin = Origin {
-        address,
-        arrival: None,
-    };
-    if is_private && !admit(origin, port, shared) {
-        return reset(client);
-    }
-    let caller = Caller {
-        address,
-        is_admitted: is_private,
-    };
-    port.counts.total.fetch_add(1, Relaxed);
-    let meter = shared.meters.open(port, Protocol::Tcp, address);
-    let open = ConnectionGuard::new(port.clone(), meter, permit);
-    let (port, tasks, shared) = (port.clone(), &shared.connections, shared.clone());
-    // One type of task per mode, each only as large as it has to be.
-    match port.mode() {
-        ProxyMode::Tcp => tasks.spawn(async move {
-            serve_tcp(client, caller, &[], &port, &open.meter, &shared).await;
-            drop(open);
-        }),
-        ProxyMode::Http | ProxyMode::Ws => tasks.spawn(async move {
-            http::serve(client, caller, port, &open.meter, shared).await;
-            drop(open);
-        }),
-    };
 }
 
 /// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both sides are done.
@@ -287,14 +223,6 @@ pub(super) async fn connect_directly(
     Ok(stream)
 }
 
-/// Fails with `TimedOut` if `step` takes longer than `limit`.
-pub(super) async fn within<T>(
-    limit: Duration,
-    step: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
-    timeout(limit, step).await?
-}
-
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file
 /// descriptors, memory, or local ports.
 fn is_local_error(error: &io::Error) -> bool {
@@ -317,56 +245,6 @@ fn reject_loop(stream: TcpStream, port: &Port) -> io::Result<TcpStream> {
         ));
     }
     Ok(stream)
-}
-
-/// Disables Nagle's algorithm and enables the detection of dead peers, with early detection if there is an
-/// `unheard_max` for [`set_user_timeout`]. Errors are only logged: a socket too broken for its options fails with the
-/// first byte.
-pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duration>) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::trace!(%error, "cannot set options of a socket");
-    }
-    let keepalive = match unheard_max {
-        None => KEEPALIVE,
-        Some(_) => KEEPALIVE_SHORT,
-    };
-    set_keepalive(stream, &keepalive);
-    set_user_timeout(stream, unheard_max);
-}
-
-/// Makes a connection fail early when the endpoint's host acknowledges nothing, until [`set_socket_options`] is called
-/// again. A slow endpoint is not affected: its kernel acknowledges.
-pub(super) fn watch_host(stream: &TcpStream) {
-    set_keepalive(stream, &KEEPALIVE_HOST_WATCH);
-    set_user_timeout(stream, Some(HOST_WATCH_USER_TIMEOUT));
-}
-
-pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
-    if let Err(error) = SockRef::from(stream).set_tcp_keepalive(keepalive) {
-        tracing::trace!(%error, "cannot set the keep-alive of a connection");
-    }
-}
-
-/// Makes a connection fail when the peer accepts no data for `unheard_max` (`TCP_USER_TIMEOUT`); `None` is the
-/// system's default, on Linux some 15 minutes. A vanished peer acknowledges nothing. A peer that does not read looks
-/// the same as soon as more was sent than its receive buffer holds.
-pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>) {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(unheard_max) {
-        tracing::trace!(%error, "cannot set the timeout of a connection");
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = (stream, unheard_max);
-}
-
-/// Completes when the endpoint has left the routes and its host does not acknowledge the data of this connection.
-/// While the connection is idle, [`KEEPALIVE_SHORT`] detects a lost host.
-pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
-    upstream.retired.cancelled().await;
-    #[cfg(target_os = "linux")]
-    crate::acknowledgements::wait_for_loss(stream).await;
-    #[cfg(not(target_os = "linux"))]
-    std::future::pending::<()>().await;
 }
 
 /// Closes with a reset, which no client can mistake for the end of a complete response.

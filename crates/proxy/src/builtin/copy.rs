@@ -5,6 +5,9 @@
 //! idle connections need no gigabytes. While a sender is ahead, its bytes are not copied at all where the system
 //! supports it (`splice`).
 
+#[cfg(target_os = "linux")]
+mod splice;
+
 use std::{
     cell::RefCell,
     future::poll_fn,
@@ -19,11 +22,11 @@ use tokio::{task::coop, time::timeout};
 
 use super::{
     call::{Call, HALF_CLOSE_WITHIN},
-    connection::{KEEPALIVE_SHORT, set_keepalive, wait_for_host_loss},
+    counters::PortCounters,
     link::Socket,
-    listener::PortCounters,
+    socket::{KEEPALIVE_SHORT, set_keepalive},
     tunnel::CALL_BYTES_MAX,
-    upstream::Upstream,
+    upstream::{Upstream, wait_for_host_loss},
 };
 
 /// Time for the last data of an endpoint that has stopped reading to reach the client, before the reset.
@@ -247,7 +250,7 @@ pub(super) async fn copy_up_to(
         left -= count as u64;
         #[cfg(target_os = "linux")]
         if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
-            super::splice::transfer(from, to, &mut left, &moved).await?;
+            splice::transfer(from, to, &mut left, &moved).await?;
         }
         // Two fast sockets are always ready: yield to the thread's other connections.
         coop::consume_budget().await;

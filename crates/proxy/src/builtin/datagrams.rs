@@ -27,19 +27,19 @@ use tokio::{io::Interest, net::UdpSocket};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Shared,
     balance::SelectedEndpoint,
     connection::{ConnectionGuard, admit},
     copy::byte_counters,
     link::is_blocked,
-    listener::Port,
-    lock,
-    meters::Meter,
+    meter::Meter,
+    port::Port,
     session_budget::Seat,
+    shared::Shared,
     tunnel,
 };
 use crate::{
     admission::{Arrival, Origin},
+    lock,
     lost_host::is_host_unreachable,
 };
 use routes::Destination;
@@ -454,7 +454,8 @@ impl Link {
                     (destination.address, tunnel.tag),
                     endpoint.connect_timeout(&shared.limits),
                     &refused,
-                    shared,
+                    &shared.tunnels,
+                    shared.limits.unheard_max,
                 ))),
             };
             match way {

@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
 use super::{
-    connection::set_socket_options,
+    socket::set_socket_options,
     tunnel::{Channel, Stream},
 };
 

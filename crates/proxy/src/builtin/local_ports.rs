@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::lock;
+use crate::lock;
 
 /// The default of Linux, for systems that do not tell theirs.
 const DEFAULT_RANGE: RangeInclusive<u16> = 32_768..=60_999;

@@ -4,24 +4,25 @@
 //! A reading resets the meters, and removes those that nothing uses any more.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use catalog::{Protocol, ProxyMode};
 use futures_util::future::BoxFuture;
 
-use super::{listener::Port, upstream::Upstream};
+use super::{
+    meter::{Holder, Meter},
+    port::Port,
+    upstream::Upstream,
+};
 use crate::{
-    calls::{
-        AtomicHistogram, Calls, Histogram, InstanceCalls, InstanceName, Reading, Readout, Source,
-        Unit, Unseen,
-    },
+    calls::{Calls, InstanceCalls, InstanceName, Reading, Readout, Source, Unit, Unseen},
     kernel, lock,
     plane::Counters,
 };
@@ -75,25 +76,6 @@ struct Entry {
     unit: Unit,
     /// Time of the last new connection.
     connected: SystemTime,
-}
-
-/// Instance that has the address of an endpoint now.
-#[derive(Debug)]
-pub(super) struct Holder {
-    name: InstanceName,
-    /// Allocated by the first call.
-    meter: Option<Arc<Meter>>,
-}
-
-/// Calls of one source to one port, or to one instance.
-#[derive(Debug, Default)]
-pub(super) struct Meter {
-    total: AtomicU64,
-    errors: AtomicU64,
-    /// Allocated by the first response.
-    latency: OnceLock<Box<AtomicHistogram>>,
-    /// Numbers of overdue requests by their start.
-    overdue: Mutex<BTreeMap<Instant, u64>>,
 }
 
 impl Meters {
@@ -253,59 +235,6 @@ impl Entry {
                 Unit::Requests => Unseen::NONE,
             },
             ..self.meter.take()
-        }
-    }
-}
-
-impl Holder {
-    /// Counts further calls to an endpoint for this instance.
-    pub(super) fn set(upstream: &Upstream, name: InstanceName) {
-        let mut holder = lock(&upstream.holder);
-        if holder.as_ref().is_none_or(|holder| holder.name != name) {
-            *holder = Some(Self { name, meter: None });
-        }
-    }
-}
-
-impl Meter {
-    pub(super) fn count_call(&self) {
-        self.total.fetch_add(1, Relaxed);
-    }
-
-    pub(super) fn count_error(&self) {
-        self.errors.fetch_add(1, Relaxed);
-    }
-
-    /// Records the time for which a request has waited.
-    pub(super) fn record_time(&self, time: Duration) {
-        self.latency.get_or_init(Box::default).record(time);
-    }
-
-    pub(super) fn add_overdue(&self, started: Instant) {
-        *lock(&self.overdue).entry(started).or_default() += 1;
-    }
-
-    pub(super) fn remove_overdue(&self, started: Instant) {
-        let mut overdue = lock(&self.overdue);
-        match overdue.get_mut(&started) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(overdue.remove(&started)),
-        }
-    }
-
-    /// Returns the counts, and resets them.
-    pub(super) fn take(&self) -> Calls {
-        let mut waiting = Histogram::default();
-        for (started, count) in &*lock(&self.overdue) {
-            waiting.record(started.elapsed(), *count);
-        }
-        let latency = self.latency.get().map(|latency| latency.take());
-        Calls {
-            total: self.total.swap(0, Relaxed),
-            errors: self.errors.swap(0, Relaxed),
-            latency: latency.unwrap_or_default(),
-            waiting,
-            ..Calls::default()
         }
     }
 }

@@ -15,10 +15,12 @@ use routes::{Listen, Placement, PortKey, Route, Routes};
 use tokio::task::coop::consume_budget;
 
 use super::{
-    Intake, ListenError, ListenState, Listeners, PortStatus, Shared,
+    Intake, ListenError, ListenState, PortStatus,
     datagrams::ServiceSocket,
-    listener::{self, Listener, OpenSocket, Port},
+    listener::{self, Listener, OpenSocket},
     opening::{Opener, Receiver},
+    port::Port,
+    shared::Shared,
 };
 
 /// Time for which a port answers 503 after it has lost its route, or in tcp mode refuses clients. Most often its service is
@@ -26,6 +28,17 @@ use super::{
 const VACANT_HOLD: Duration = Duration::from_secs(60);
 /// Time for the handshakes that a socket has begun, after the kernel has turned to another one.
 const LAST_HANDSHAKES: Duration = Duration::from_millis(20);
+
+/// Open sockets by ServicePort.
+#[derive(Debug, Default)]
+pub struct Listeners {
+    /// Listening TCP sockets.
+    pub tcp: BTreeMap<u16, std::net::TcpListener>,
+    /// UDP sockets.
+    pub udp: BTreeMap<u16, std::net::UdpSocket>,
+    /// UDP sockets with another number, to which datagrams are redirected.
+    pub redirected_udp: BTreeMap<u16, std::net::UdpSocket>,
+}
 
 /// All ports of a proxy.
 #[derive(Debug)]

@@ -16,7 +16,8 @@ use std::{
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{capacity::Capacity, latch::Latch, local_ports::PortRange, lock};
+use super::{capacity::Capacity, latch::Latch, local_ports::PortRange};
+use crate::lock;
 
 /// Share of the permits, and of the ports.
 const SHARE: usize = 2;

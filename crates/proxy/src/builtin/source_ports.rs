@@ -18,7 +18,8 @@ use std::{
 
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::{local_ports::PortRange, lock};
+use super::local_ports::PortRange;
+use crate::lock;
 
 /// Duration of TIME_WAIT on Linux.
 const PERIOD: Duration = Duration::from_secs(60);

@@ -9,21 +9,28 @@ mod tunnels;
 
 use std::{
     io::ErrorKind,
-    net::{Ipv4Addr, SocketAddr},
-    sync::atomic::{AtomicU16, Ordering::Relaxed},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
 };
 
-use catalog::ProxyMode;
+use catalog::{Protocol, ProxyMode};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::{oneshot, watch},
     task::{JoinHandle, JoinSet},
 };
+use tokio_util::sync::CancellationToken;
 
-use routes::Route;
+use routes::{Route, Routes, View};
 
-use super::*;
+use super::{port::Port, shared::Shared, *};
 use crate::{
+    is_listener, lock,
     plane::Planes,
     test_data::{PATIENCE, assert_contains, eventually, route, soon},
 };

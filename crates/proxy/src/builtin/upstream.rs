@@ -1,6 +1,9 @@
 //! State of one endpoint: its counters, its latency, and the connections to it that are kept. Outlives its place in
 //! the pool while connections last.
 
+pub(super) mod h1_pool;
+pub(super) mod h2_pool;
+
 use std::{
     sync::{
         Mutex,
@@ -10,16 +13,14 @@ use std::{
 };
 
 use routes::Destination;
+use tokio::net::TcpStream;
 
+use self::{h1_pool::H1Pool, h2_pool::H2Pool};
 use super::{
-    http::{h1::pool::H1Pool, h2::pool::H2Pool},
-    latch::Latch,
-    meters::Holder,
-    request_metrics::RequestMetrics,
-    source_ports::SourcePorts,
+    latch::Latch, meter::Holder, request_metrics::RequestMetrics, source_ports::SourcePorts,
     tunnel::datagrams::CarrierSlot,
 };
-use crate::lost_host::is_host_silent;
+use crate::{calls::InstanceName, lock, lost_host::is_host_silent};
 
 /// Latencies below this are treated as equal: a single response that a busy machine delays must not move traffic.
 const LATENCY_FLOOR_MICROS: u64 = 20_000;
@@ -114,6 +115,14 @@ impl Upstream {
         self.h2_pool.sweep(now);
     }
 
+    /// Counts further calls to the endpoint for this instance.
+    pub(super) fn set_holder(&self, name: InstanceName) {
+        let mut holder = lock(&self.holder);
+        if holder.as_ref().is_none_or(|holder| holder.name != name) {
+            *holder = Some(Holder { name, meter: None });
+        }
+    }
+
     pub(super) fn is_retired(&self) -> bool {
         self.retired.is_cancelled()
     }
@@ -141,6 +150,16 @@ impl Upstream {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.micros(now) as f64
     }
+}
+
+/// Completes when the endpoint has left the routes and its host does not acknowledge the data of this connection.
+/// While the connection is idle, [`super::socket::KEEPALIVE_SHORT`] detects a lost host.
+pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
+    upstream.retired.cancelled().await;
+    #[cfg(target_os = "linux")]
+    crate::acknowledgements::wait_for_loss(stream).await;
+    #[cfg(not(target_os = "linux"))]
+    std::future::pending::<()>().await;
 }
 
 fn millis(start: Instant, now: Instant) -> u64 {

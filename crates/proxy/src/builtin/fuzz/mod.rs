@@ -3,14 +3,12 @@
 //! They are in this crate since they drive its private parts. Each compares them with a simple reader that has all bytes at
 //! once. Connections are pairs of Unix sockets, which need no ports.
 
-pub(super) mod input;
 #[cfg(test)]
 mod tests;
-pub(super) mod wire;
 
 use tokio::runtime::{Builder, Runtime};
 
-use self::input::Input;
+use super::fuzz_support::input::Input;
 
 /// Relays the requests of a client or the response of an endpoint. The properties are in `http::h1::fuzz`.
 pub fn http1(bytes: &[u8]) {

@@ -7,7 +7,7 @@ use hyper::{
 };
 
 use super::{
-    h1::HeadError,
+    head_error::HeadError,
     headers::{self, Refusal},
 };
 

@@ -16,17 +16,15 @@ use std::{
 use tokio::time::Sleep;
 
 use super::{
-    access::AccessRecord,
     boxed_cold,
     error::ProxyError,
-    h1::Parsed,
+    head_error::Parsed,
     retry::{Attempt, AttemptError, Attempts},
     timer::Timer,
     upload::Upload,
 };
 use crate::builtin::{
-    call::Call,
-    connection::{Caller, HOST_WATCH_DELAY},
+    access_log::AccessRecord, call::Call, connection::Caller, socket::HOST_WATCH_DELAY,
 };
 
 /// Maximum number of connections to one endpoint that may be stale before the request goes to another endpoint.

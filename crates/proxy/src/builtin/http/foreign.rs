@@ -4,62 +4,22 @@
 //! A client that speaks first is recognised by its first word. If neither side speaks, the server may be the one to
 //! begin, as with MySQL and SMTP: then the proxy connects to it and waits for either.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
-    Shared,
     call::Call,
     connection::{self, Caller},
     copy::byte_counters,
     link::Socket,
-    listener::Port,
-    meters::Meter,
+    meter::Meter,
+    port::Port,
+    shared::Shared,
 };
 
-/// Time without a word from a new client after which the server may be the one to begin. HTTP clients send their
-/// request at once, and people hardly notice it.
-const SILENCE_MAX: Duration = Duration::from_millis(200);
 /// Beginning of a response: some HTTP servers send one to a client that is silent for long.
 const RESPONSE: [u8; 5] = *b"HTTP/";
-
-/// What is known of the protocol of a service.
-#[derive(Debug, Default)]
-pub(in crate::builtin) struct Protocol {
-    is_http: AtomicBool,
-    pub(in crate::builtin) speaks_first: AtomicBool,
-}
-
-impl Protocol {
-    /// Time without a word from a new client after which the server may be the one to begin; `None` if it speaks HTTP.
-    pub(super) fn silence_max(&self) -> Option<Duration> {
-        if self.is_http.load(Relaxed) {
-            None
-        } else if self.speaks_first.load(Relaxed) {
-            Some(Duration::ZERO)
-        } else {
-            Some(SILENCE_MAX)
-        }
-    }
-
-    /// Records a response.
-    pub(super) fn record_http(&self) {
-        // All requests read this, so it is written only once.
-        if !self.is_http.load(Relaxed) {
-            self.is_http.store(true, Relaxed);
-        }
-    }
-
-    /// Forgets what is known, for another service at the port.
-    pub(in crate::builtin) fn forget(&self) {
-        self.is_http.store(false, Relaxed);
-        self.speaks_first.store(false, Relaxed);
-    }
-}
 
 /// Returns whether these first bytes of a client are no request. The first word of a request, its method, ends with a
 /// space. Other white space is left to the parser: some servers accept it there.

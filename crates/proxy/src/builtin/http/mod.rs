@@ -7,14 +7,14 @@
 //!
 //! Connections of other protocols are relayed as in tcp mode ([`foreign`]).
 
-mod access;
 mod date;
 mod error;
 mod exchange;
 mod fields;
-pub(super) mod foreign;
+mod foreign;
 pub(super) mod h1;
-pub(super) mod h2;
+mod h2;
+mod head_error;
 mod headers;
 mod retry;
 mod stream;
@@ -33,13 +33,13 @@ use std::{
 use socket2::SockRef;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
-pub(super) use self::access::AccessLog;
 use self::h1::End;
 use super::{
-    Shared,
     connection::{self, Caller},
-    listener::Port,
-    meters::Meter,
+    meter::Meter,
+    port::Port,
+    shared::Shared,
+    socket::set_socket_options,
 };
 
 /// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and security policies.
@@ -86,7 +86,7 @@ async fn serve_connection(
     meter: &Arc<Meter>,
     shared: &Arc<Shared>,
 ) {
-    connection::set_socket_options(&client, None);
+    set_socket_options(&client, None);
     let mut is_new = true;
     loop {
         let is_new = std::mem::take(&mut is_new);

@@ -13,9 +13,10 @@ use std::{
 
 use routes::Destination;
 
-use super::{error::ProxyError, h1::HeadError};
+use super::{error::ProxyError, head_error::HeadError};
 use crate::builtin::{
-    Shared, balance::SelectedEndpoint, connection, link::Link, listener::Port, upstream::Upstream,
+    balance::SelectedEndpoint, connection, link::Link, port::Port, shared::Shared,
+    upstream::Upstream,
 };
 
 /// Reason why an attempt produced no response.
@@ -231,7 +232,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::builtin::Options;
+    use crate::builtin::limits::Options;
 
     /// Those of four hosts that fail a request in turn, and the error for the client.
     fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {

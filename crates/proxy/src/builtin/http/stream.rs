@@ -13,7 +13,10 @@ use std::{
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::builtin::{link::Link, listener::Port, lock, upstream::Upstream};
+use crate::{
+    builtin::{link::Link, port::Port, upstream::Upstream},
+    lock,
+};
 
 /// Maximum total length of several pieces that are copied together, in bytes: a head and a small
 /// body.

@@ -11,7 +11,8 @@ use super::{
     http::{GET, assert_status, ok, post, read_head},
     *,
 };
-use crate::test_data;
+use crate::{builtin::plane::SHARE_IN_AGENT, test_data};
+use host::descriptors;
 
 /// A proxy that accepts tunnels.
 struct Host {

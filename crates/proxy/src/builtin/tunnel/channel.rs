@@ -52,16 +52,16 @@ enum Signal {
 pub(in crate::builtin) struct Channel {
     tcp: TcpStream,
     state: Mutex<State>,
-    pub(super) peer: Mutex<Peer>,
+    pub(in crate::builtin) peer: Mutex<Peer>,
     /// Whether a stream may have changed the options of the socket.
     pub(in crate::builtin) has_other_options: AtomicBool,
 }
 
 /// The other side of a connection.
 #[derive(Debug, Clone)]
-pub(super) struct Peer {
+pub(in crate::builtin) struct Peer {
     /// Address at which its host accepts tunnels. The port of a client is 0 until its first request.
-    pub(super) address: SocketAddr,
+    pub(in crate::builtin) address: SocketAddr,
     /// The newest key that it has proved.
     pub(super) key: PublicKey,
 }
@@ -97,7 +97,7 @@ impl Channel {
     ///
     /// # Errors
     /// `PermissionDenied` if TLS fails, mostly for lack of a common key. Any other if the connection fails.
-    pub(super) async fn establish(
+    pub(in crate::builtin) async fn establish(
         tcp: TcpStream,
         mut tls: rustls::Connection,
         address: SocketAddr,
@@ -213,13 +213,13 @@ impl Channel {
     }
 
     /// Allows no further stream, and tells the client. Only the task that uses the connection may call this.
-    pub(super) fn announce_retirement(&self) {
+    pub(in crate::builtin) fn announce_retirement(&self) {
         self.retire();
         // An error appears in the next read.
         let _ = lock(&self.state).signal(Signal::Last, &self.tcp);
     }
 
-    pub(super) fn is_retired(&self) -> bool {
+    pub(in crate::builtin) fn is_retired(&self) -> bool {
         lock(&self.state).frames.is_last
     }
 
@@ -238,7 +238,7 @@ impl Channel {
     }
 
     /// Returns whether the client has asked for an acknowledgement since the last call.
-    pub(super) fn take_acknowledgement_request(&self) -> bool {
+    pub(in crate::builtin) fn take_acknowledgement_request(&self) -> bool {
         std::mem::take(&mut lock(&self.state).frames.is_acknowledgement_due)
     }
 
@@ -251,7 +251,7 @@ impl Channel {
     ///
     /// # Errors
     /// If the peer sends further data, as it would get a reset from a closed socket. The connection is then useless.
-    pub(super) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ended = super::Socket::Tunnel(self).poll_read(cx, &mut [0])?;
         if let Poll::Ready(1..) = ended {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));

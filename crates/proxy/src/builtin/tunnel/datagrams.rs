@@ -13,29 +13,17 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use tokio::{
-    io::Interest,
-    net::UdpSocket,
     sync::{Notify, mpsc},
     task::coop,
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
-use super::{Channel, Socket, Stream};
-use crate::{
-    builtin::{
-        Shared,
-        connection::set_socket_options,
-        copy::byte_counters,
-        datagrams::{connect, is_refusal, receive, send, take_error},
-        session_budget::Seat,
-        upstream::Upstream,
-    },
-    lock,
-};
+use super::{Channel, Socket, Stream, Tunnels};
+use crate::{builtin::socket::set_socket_options, lock};
 
 /// Length that no datagram has.
 const CLOSE: u16 = u16::MAX;
@@ -82,20 +70,21 @@ struct SessionHandle {
 
 /// Messages for the other side.
 #[derive(Debug, Default)]
-struct Queue {
+pub(in crate::builtin) struct Queue {
     bytes: Mutex<Vec<u8>>,
     filled: Notify,
 }
 
 impl Session {
     /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the instance refuses a
-    /// datagram, or if the tunnel fails.
+    /// datagram, or if the tunnel fails. `unheard_max` is as in [`set_socket_options`].
     pub(in crate::builtin) fn open(
         slot: &CarrierSlot,
         (address, tag): (SocketAddr, u64),
         patience: Duration,
         refused: &CancellationToken,
-        shared: &Arc<Shared>,
+        tunnels: &Arc<Tunnels>,
+        unheard_max: Duration,
     ) -> Self {
         let (replies_tx, replies_rx) = mpsc::channel(REPLIES_MAX);
         let handle = SessionHandle {
@@ -121,7 +110,11 @@ impl Session {
                 ..Carrier::default()
             });
             *slot = Arc::downgrade(&carrier);
-            tokio::spawn(carrier.clone().run(address, tag, patience, shared.clone()));
+            tokio::spawn(
+                carrier
+                    .clone()
+                    .run(address, tag, patience, tunnels.clone(), unheard_max),
+            );
             (0, carrier)
         });
         let replies_rx = Mutex::new(replies_rx);
@@ -163,15 +156,13 @@ impl Carrier {
         address: SocketAddr,
         tag: u64,
         patience: Duration,
-        shared: Arc<Shared>,
+        tunnels: Arc<Tunnels>,
+        unheard_max: Duration,
     ) {
         let carrying = async {
-            let stream = shared.tunnels.open(address, tag, patience).await?;
+            let stream = tunnels.open(address, tag, patience).await?;
             let channel = stream.channel();
-            set_socket_options(
-                Socket::Tunnel(channel).tcp(),
-                Some(shared.limits.unheard_max),
-            );
+            set_socket_options(Socket::Tunnel(channel).tcp(), Some(unheard_max));
             let deliver = |number, reply: Option<&[u8]>| {
                 self.is_retired.store(channel.is_retired(), Relaxed);
                 let mut sessions = lock(&self.sessions);
@@ -195,7 +186,7 @@ impl Carrier {
             };
             tokio::select! {
                 exchanged = exchange(channel, &self.queue, deliver, is_done) => exchanged,
-                () = self.leave_if_forgotten(&stream, &shared) => Ok(()),
+                () = self.leave_if_forgotten(&stream, &tunnels) => Ok(()),
             }
         };
         if let Err(error) = carrying.await {
@@ -210,10 +201,10 @@ impl Carrier {
     /// Moves new sessions, and those without a reply, to another stream when a firewall has forgotten this one. The others
     /// would lose their socket at the instance, so they wait until the stream fails: the network may only have paused.
     /// Completes if no session is left then.
-    async fn leave_if_forgotten(&self, stream: &Stream, shared: &Shared) {
+    async fn leave_if_forgotten(&self, stream: &Stream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
-            if !stream.is_forgotten(&shared.tunnels).await {
+            if !stream.is_forgotten(tunnels).await {
                 continue;
             }
             stream.channel().retire();
@@ -230,101 +221,9 @@ impl Carrier {
     }
 }
 
-/// Server side of one session.
-#[derive(Debug)]
-struct InstanceSocket {
-    destination: routes::Destination,
-    socket: UdpSocket,
-    seat: Seat,
-}
-
-/// Server side: gives each session of a stream a socket to the instance, until the client ends the stream. The client does
-/// not learn of an eviction: the next datagram of that session gets a new socket.
-pub(super) async fn serve(
-    channel: &Channel,
-    tag: u64,
-    upstream: &Arc<Upstream>,
-    shared: &Arc<Shared>,
-) -> io::Result<()> {
-    let (queue, address) = (Arc::<Queue>::default(), upstream.destination.address);
-    // The task of a session owns its socket.
-    let mut sessions = HashMap::<u32, (Weak<InstanceSocket>, AbortOnDropHandle<()>)>::new();
-    let deliver = |number, datagram: Option<&[u8]>| {
-        let Some(datagram) = datagram else {
-            return drop(sessions.remove(&number));
-        };
-        let known = sessions
-            .get(&number)
-            .and_then(|(session, _)| session.upgrade());
-        let known = known.filter(|session| !session.seat.evicted().is_cancelled());
-        let session = known.or_else(|| {
-            // The stream may be older than the present way to the instance.
-            let (target, _) = lock(&shared.tunnels.targets).get(&tag).cloned()?;
-            let session = Arc::new(InstanceSocket {
-                socket: connect(target.into(), shared).ok()?,
-                destination: target.into(),
-                seat: shared.admit_session(address)?,
-            });
-            let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());
-            let task = AbortOnDropHandle::new(tokio::spawn(replies));
-            sessions.insert(number, (Arc::downgrade(&session), task));
-            Some(session)
-        });
-        let sent = session.map(|session| {
-            session.seat.touch(Instant::now());
-            send(&session.socket, session.destination, datagram)
-        });
-        match sent {
-            Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
-                .0
-                .add(length),
-            Some(Err(error)) if !is_refusal(&error) => {}
-            _ => drop(queue.push(number, None)),
-        }
-    };
-    exchange(channel, &queue, deliver, || false).await
-}
-
-async fn relay_replies(
-    session: Arc<InstanceSocket>,
-    number: u32,
-    queue: Arc<Queue>,
-    shared: Arc<Shared>,
-) {
-    let InstanceSocket { socket, seat, .. } = &*session;
-    let pass = |reply: &[u8]| {
-        seat.touch(Instant::now());
-        if queue.push(number, Some(reply)) {
-            shared
-                .tunnels
-                .counts
-                .to_clients_bytes
-                .fetch_add(reply.len() as u64, Relaxed);
-        }
-    };
-    let relaying = async {
-        while socket
-            .ready(Interest::READABLE | Interest::ERROR)
-            .await
-            .is_ok()
-        {
-            match take_error(socket).and_then(|()| receive(socket, pass)) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
-                _ => coop::consume_budget().await,
-            }
-        }
-        queue.push(number, None);
-    };
-    tokio::select! {
-        biased;
-        () = relaying => {}
-        () = seat.evicted().cancelled() => {}
-    }
-}
-
 /// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or, after a write, this side
 /// `is_done`.
-async fn exchange(
+pub(in crate::builtin) async fn exchange(
     channel: &Channel,
     queue: &Queue,
     mut deliver: impl FnMut(u32, Option<&[u8]>),
@@ -375,7 +274,7 @@ pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a 
 
 impl Queue {
     /// Adds a datagram, or the end of a session. Returns `false` if there is no room.
-    fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
+    pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
         let length = datagram.map_or(Ok(CLOSE), |datagram| u16::try_from(datagram.len()));
         let mut bytes = lock(&self.bytes);
         // Ends have more room: without its end, a session keeps a socket for as long as the stream lasts.

@@ -19,7 +19,7 @@ use super::{
     keys::{Keyring, derive_key},
 };
 use crate::builtin::{
-    fuzz::{
+    fuzz_support::{
         input::Input,
         wire::{self, Wire},
     },

@@ -27,7 +27,7 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 const PER_ADDRESS_MAX: usize = 2 * RUNNING_MAX;
 
 #[derive(Debug, Default)]
-pub(super) struct HandshakeSlots {
+pub(in crate::builtin) struct HandshakeSlots {
     count_max: usize,
     state: Mutex<State>,
     freed: Notify,
@@ -35,15 +35,15 @@ pub(super) struct HandshakeSlots {
 
 /// Slot of one handshake. Dropping it frees the slot.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(in crate::builtin) struct Slot {
     slots: Arc<HandshakeSlots>,
     key: Key,
-    pub(super) evicted: CancellationToken,
+    pub(in crate::builtin) evicted: CancellationToken,
 }
 
 /// What the client has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(in crate::builtin) enum Stage {
     /// Less than any first message of TLS.
     Silent,
     Greeted,
@@ -69,7 +69,7 @@ impl HandshakeSlots {
     }
 
     /// Waits for a slot, at most for [`STALL_TIME`] if no other task does. Cancel safe.
-    pub(super) async fn acquire(self: &Arc<Self>, peer: IpAddr, stage: Stage) -> Slot {
+    pub(in crate::builtin) async fn acquire(self: &Arc<Self>, peer: IpAddr, stage: Stage) -> Slot {
         loop {
             let freed = pin!(self.freed.notified());
             match self.try_acquire(peer, stage) {
@@ -136,7 +136,7 @@ impl State {
 
 impl Slot {
     /// Records that the handshake is at this stage now.
-    pub(super) fn advance(&mut self, stage: Stage) {
+    pub(in crate::builtin) fn advance(&mut self, stage: Stage) {
         let running = &mut lock(&self.slots.state).running;
         if let Some(entry) = running.remove(&self.key) {
             self.key = (stage, Instant::now(), self.key.2);

@@ -51,7 +51,7 @@ pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
 
 /// TLS settings for the valid keys.
 #[derive(Debug)]
-pub(super) struct Keyring {
+pub(in crate::builtin) struct Keyring {
     pairs: Arc<Pairs>,
     /// Settings for each pair, the preferred one first.
     clients: Vec<(ServerName<'static>, Arc<ClientConfig>)>,
@@ -115,7 +115,7 @@ impl Keyring {
         })
     }
 
-    pub(super) fn server(&self) -> io::Result<rustls::Connection> {
+    pub(in crate::builtin) fn server(&self) -> io::Result<rustls::Connection> {
         let server = ServerConnection::new(self.server.clone());
         server.map(Into::into).map_err(io::Error::other)
     }

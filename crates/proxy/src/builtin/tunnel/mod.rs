@@ -9,17 +9,17 @@
 //! sends data, and can try another endpoint.
 //!
 //! - [`keys`]: authentication. [`channel`]: encryption and frames.
-//! - [`outbound`], [`inbound`]: the two sides. [`datagrams`]: UDP sessions in a stream.
+//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream.
+//! - The server side connects to instances as any listener does, so it is above this module: [`super::tunnel_server`].
 
 mod channel;
 pub(super) mod datagrams;
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
 mod handshake_queue;
-mod handshake_slots;
-mod inbound;
+pub(super) mod handshake_slots;
 mod keys;
-mod outbound;
+pub(super) mod outbound;
 #[cfg(test)]
 mod tests;
 
@@ -39,6 +39,7 @@ use host::backoff::Backoff;
 use routes::Target;
 use tokio::{sync::watch, time::timeout};
 
+pub use self::keys::derive_key;
 pub(super) use self::{
     channel::{CALL_BYTES_MAX, Channel},
     outbound::Stream,
@@ -46,10 +47,11 @@ pub(super) use self::{
 use self::{
     handshake_queue::HandshakeQueue, handshake_slots::HandshakeSlots, keys::Keyring, outbound::Pool,
 };
-pub use self::{inbound::Acceptor, keys::derive_key};
 use super::{
-    Options, TunnelStatus, capacity, link::Socket, listener::PortCounters, lock, upstream::Upstream,
+    TunnelStatus, capacity, counters::PortCounters, limits::Options, link::Socket,
+    upstream::Upstream,
 };
+use crate::lock;
 
 /// Time for a peer to prove a valid key after the key of its connections is retired.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,16 +61,16 @@ const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Beginning of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Request {
+pub(super) struct Request {
     /// The port of an instance: see [`routes::Tunneled::tag`].
-    tag: u64,
+    pub(super) tag: u64,
     /// Port at which the client's host accepts tunnels.
-    gossip_port: u16,
+    pub(super) gossip_port: u16,
 }
 
 /// First byte of the server in a stream. A client takes any other value as a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Connected = 0,
     /// The host does not announce the port.
     Unknown = 1,
@@ -83,27 +85,27 @@ pub(super) struct Tunnels {
     source: Option<IpAddr>,
     gossip_port: u16,
     /// Maximum number of idle connections in each direction.
-    idle_max: usize,
+    pub(super) idle_max: usize,
     settings: Mutex<Arc<routes::Tunnels>>,
     /// `None` without keys.
-    keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
+    pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
     /// Ports of this host by tag.
-    targets: Mutex<BTreeMap<u64, (Target, Arc<Upstream>)>>,
+    pub(super) targets: Mutex<BTreeMap<u64, (Target, Arc<Upstream>)>>,
     /// Idle connections by the address of their server.
     pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
     /// All connections, for changes of the keys.
     channels: Mutex<Vec<Weak<Channel>>>,
-    handshakes: Arc<HandshakeSlots>,
+    pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of connections of other hosts that wait for a request.
-    idle_inbound: AtomicU64,
+    pub(super) idle_inbound: AtomicU64,
     /// Counters of the streams of other hosts.
-    counts: PortCounters,
+    pub(super) counts: PortCounters,
     handshakes_total: AtomicU64,
-    rejected_total: AtomicU64,
+    pub(super) rejected_total: AtomicU64,
 }
 
 impl Request {
-    const BYTES: usize = 10;
+    pub(super) const BYTES: usize = 10;
 
     fn encode(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -112,7 +114,7 @@ impl Request {
         bytes
     }
 
-    fn decode([tag @ .., high, low]: [u8; Self::BYTES]) -> Self {
+    pub(super) fn decode([tag @ .., high, low]: [u8; Self::BYTES]) -> Self {
         Self {
             tag: u64::from_be_bytes(tag),
             gossip_port: u16::from_be_bytes([high, low]),
@@ -211,7 +213,7 @@ impl Tunnels {
     }
 
     /// Registers a new connection. Returns `None` if its key was retired during the handshake.
-    fn register(&self, channel: Channel) -> Option<Arc<Channel>> {
+    pub(super) fn register(&self, channel: Channel) -> Option<Arc<Channel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
         self.handshakes_total.fetch_add(1, Relaxed);

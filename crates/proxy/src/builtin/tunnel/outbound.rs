@@ -19,12 +19,12 @@ use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use super::{Channel, Request, Socket, Tunnels, Verdict, handshake_queue::HandshakeQueue};
 use crate::{
-    builtin::connection::{REST_DELAY, set_socket_options, within},
+    builtin::socket::{REST_DELAY, set_socket_options, within},
     lock,
 };
 
 /// Maximum idle time of a connection.
-pub(super) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
+pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_PER_HOST_MAX: usize = 512;
 /// Number of new connections that a stream tries. One that an agent or a proxy accepts as it ends is closed.

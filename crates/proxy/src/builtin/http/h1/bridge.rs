@@ -23,20 +23,21 @@ use super::{
             body::{self, BodyPart, BodySource, H2Body},
             client::{H2Client, H2Request},
         },
+        head_error::Parsed,
         retry::{Attempt, AttemptError},
         upload::{Progress, Upload},
     },
     body::BodyRelay,
     buffer::WriteBuffer,
     chunks::BodyEncoding,
+    connection::H1Connection,
     endpoint::H1Endpoint,
-    head::{Framing, Parsed, write_field},
-    pool::{H1Connection, KeepAlive},
+    head::{Framing, write_field},
     request::TE_TRAILERS,
     response::{ParsedHead, parse_head},
     socket::{Reader, Writer},
 };
-use crate::builtin::copy::CopyError;
+use crate::builtin::{copy::CopyError, upstream::h1_pool::KeepAlive};
 
 /// Response head, with the framing of its body.
 pub(in super::super) struct Head {

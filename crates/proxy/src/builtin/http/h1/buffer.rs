@@ -8,7 +8,10 @@ use std::{
     task::{Context, Poll},
 };
 
-use super::head::{HeadError, Parsed, check_length, may_contain_end};
+use super::{
+    super::head_error::{HeadError, Parsed},
+    head::{check_length, may_contain_end},
+};
 use crate::builtin::link::Socket;
 
 /// Size of one read, in bytes. Only a longer head makes a buffer grow.

@@ -17,27 +17,29 @@ use super::{
         LINGER_MAX, boxed_cold,
         error::ProxyError,
         exchange::{Client, Exchange},
+        head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
         timer::Timer,
         upload::{Progress, Upload},
     },
-    ClientConnection, End, NextStep, Parsed, PendingRequest,
+    ClientConnection, End, NextStep, PendingRequest,
     body::BodyRelay,
     buffer::{BUFFER_BYTES, WriteBuffer},
+    connection::H1Connection,
     endpoint::H1Endpoint,
     head::Framing,
-    pool::{H1Connection, Login},
     request::Request,
     response::{self, Response, ResponseMessage},
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
-    Shared,
     call::{Call, HALF_CLOSE_WITHIN},
-    connection,
     copy::{self, CopyError},
     link::Socket,
-    listener::Port,
+    port::Port,
+    shared::Shared,
+    socket::set_socket_options,
+    upstream::{h1_pool::Login, wait_for_host_loss},
 };
 
 /// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
@@ -283,7 +285,7 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
-        connection::set_socket_options(link.stream.tcp(), None);
+        set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
         exchange.record_body(0, true);
         exchange.record = None;
@@ -327,7 +329,7 @@ impl RequestRest<'_> {
         tokio::select! {
             biased;
             Err(failure) = sending => Err(failure),
-            () = connection::wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::Vanished),
+            () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::Vanished),
         }
     }
 

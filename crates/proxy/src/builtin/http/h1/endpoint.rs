@@ -13,10 +13,13 @@ use super::{
         retry::{Attempt, AttemptError},
         upload::Progress,
     },
-    pool::H1Connection,
+    connection::H1Connection,
     socket::{self, Reader, Writer},
 };
-use crate::{builtin::connection, lost_host::is_host_unreachable};
+use crate::{
+    builtin::socket::{set_socket_options, set_user_timeout, watch_host},
+    lost_host::is_host_unreachable,
+};
 
 /// Connection to an endpoint during one attempt.
 #[derive(Debug)]
@@ -43,7 +46,7 @@ impl<'a> H1Endpoint<'a> {
     ) -> (Self, Writer<'a>) {
         if progress.has_body {
             // The endpoint may read slowly.
-            connection::set_user_timeout(link.stream.tcp(), None);
+            set_user_timeout(link.stream.tcp(), None);
         }
         let (from, to) = link.split(attempt.upstream());
         let endpoint = Self {
@@ -95,7 +98,7 @@ impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
                 Ok(Some(head)) => {
                     if head.is_some() && self.is_watched {
                         let unheard_max = self.attempt.shared.limits.unheard_max;
-                        connection::set_socket_options(self.from.half.tcp(), Some(unheard_max));
+                        set_socket_options(self.from.half.tcp(), Some(unheard_max));
                     }
                     return Poll::Ready(Ok(head));
                 }
@@ -121,7 +124,7 @@ impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
     /// Leaves the watch to the kernel, which makes the connection fail.
     fn poll_host(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_watched, true) {
-            connection::watch_host(self.from.half.tcp());
+            watch_host(self.from.half.tcp());
         }
         Poll::Pending
     }

@@ -6,57 +6,16 @@
 
 use std::mem::MaybeUninit;
 
-use hyper::StatusCode;
-
 use super::super::{
     HEAD_BYTES_MAX,
     fields::{Field, authenticates_connection, list_contains, number, words},
+    head_error::{FIELDS_MAX, HeadError},
 };
 
 /// Maximum total length of the Connection fields, in bytes: every other field is looked up in them.
 const CONNECTION_BYTES_MAX: usize = 1024;
-/// Maximum number of fields in a head. Pages that set many cookies have some hundred.
-const FIELDS_MAX: usize = 1000;
 /// Number of fields for which there is room on the stack. Nearly all heads have fewer.
 const FIELDS_USUAL: usize = 100;
-
-/// Length and meaning of a head; `None` while it is incomplete.
-pub(in super::super) type Parsed<T> = Result<Option<(usize, T)>, HeadError>;
-
-/// Reason for rejecting a head.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(in super::super) enum HeadError {
-    #[error("the head is malformed: {0}")]
-    Malformed(httparse::Error),
-    #[error("the length of the body is not a number, or there are several")]
-    Length,
-    #[error("the coding of the body is not `chunked` alone, or HTTP is older than codings")]
-    Coding,
-    #[error("the head is longer than {HEAD_BYTES_MAX} bytes, or has more than {FIELDS_MAX} fields")]
-    TooLarge,
-    #[error("the first line of the head is longer than {HEAD_BYTES_MAX} bytes")]
-    LineTooLong,
-}
-
-impl HeadError {
-    /// Status of the response to the client.
-    pub(in super::super) fn status(self) -> StatusCode {
-        match self {
-            Self::TooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            Self::LineTooLong => StatusCode::URI_TOO_LONG,
-            Self::Malformed(_) | Self::Length | Self::Coding => StatusCode::BAD_REQUEST,
-        }
-    }
-}
-
-impl From<httparse::Error> for HeadError {
-    fn from(error: httparse::Error) -> Self {
-        match error {
-            httparse::Error::TooManyHeaders => Self::TooLarge,
-            error => Self::Malformed(error),
-        }
-    }
-}
 
 /// Runs `parse` with room for the fields of a head and their kinds. If the head has many fields, `parse` fails with
 /// [`HeadError::TooLarge`] and runs again with more room.

@@ -19,11 +19,11 @@ pub(super) mod bridge;
 mod buffer;
 mod chunks;
 mod client;
+mod connection;
 mod endpoint;
 #[cfg(any(test, feature = "fuzz"))]
 pub(in crate::builtin) mod fuzz;
 mod head;
-pub(in crate::builtin) mod pool;
 mod request;
 mod response;
 mod socket;
@@ -39,26 +39,27 @@ use std::{
 use bytes::Bytes;
 use tokio::net::TcpStream;
 
-#[cfg(test)]
-pub(in crate::builtin) use self::buffer::lent;
-pub(super) use self::head::{HeadError, Parsed};
 use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
     chunks::BodyEncoding,
-    pool::Login,
     request::Request,
     socket::{Reader, Writer},
 };
 use super::{
-    PREFACE,
-    access::AccessRecord,
-    boxed_cold,
+    PREFACE, boxed_cold,
     error::ProxyError,
     foreign,
+    head_error::HeadError,
     timer::{self, Timer},
 };
-use crate::builtin::{Shared, connection::Caller, link::Socket, listener::Port, meters::Meter};
+use crate::builtin::{
+    access_log::AccessRecord, connection::Caller, link::Socket, meter::Meter, port::Port,
+    shared::Shared, upstream::h1_pool::Login,
+};
+
+#[cfg(test)]
+pub(in crate::builtin) use self::buffer::lent;
 
 /// End of the exchange with a client, which determines how its connection is closed.
 #[derive(Debug)]
@@ -73,7 +74,7 @@ pub(super) enum End {
     Http2(Bytes),
     /// The client uses another protocol and has sent these bytes.
     Foreign(Bytes),
-    /// A new client has sent nothing for a while: see [`foreign::Protocol`].
+    /// A new client has sent nothing for a while: see [`foreign`].
     Silent,
 }
 

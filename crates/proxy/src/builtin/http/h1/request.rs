@@ -7,9 +7,10 @@ use std::net::SocketAddr;
 use super::{
     super::{
         fields::{Field, VIA_1_0, VIA_1_1, counts_hops, is_idempotent},
+        head_error::Parsed,
         headers::{Refusal, RequestTarget},
     },
-    head::{Framing, HeadInfo, Parsed, check_length, with_room, write_field, write_number},
+    head::{Framing, HeadInfo, check_length, with_room, write_field, write_number},
 };
 
 /// TE applies to one connection, so Connection has to name it (RFC 9110, 10.1.4).

@@ -7,14 +7,13 @@ use super::{
         date,
         error::ProxyError,
         fields::{Field, VIA_1_0, VIA_1_1},
+        head_error::{HeadError, Parsed},
     },
     chunks::BodyEncoding,
-    head::{
-        Framing, HeadError, HeadInfo, Parsed, check_length, with_room, write_field, write_number,
-    },
-    pool::KeepAlive,
+    head::{Framing, HeadInfo, check_length, with_room, write_field, write_number},
     request::Request,
 };
+use crate::builtin::upstream::h1_pool::KeepAlive;
 
 /// Keep-alive fields for clients; [`crate::builtin::Limits::idle_timeout`] is a little longer.
 const KEEP_ALIVE: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";

@@ -7,8 +7,7 @@ mod responses;
 use hyper::http::request::Parts;
 
 use super::{
-    super::headers::Refusal,
-    head::Parsed,
+    super::{head_error::Parsed, headers::Refusal},
     request::{self, Request},
 };
 

@@ -19,27 +19,29 @@ use hyper::{
 
 use super::{
     super::{
-        access::AccessRecord,
         error::ProxyError,
         exchange::{Client, Exchange},
         fields::is_idempotent,
-        h1::{Parsed, bridge},
+        h1::bridge,
+        head_error::Parsed,
         headers,
         retry::{Attempt, AttemptError, Attempts},
         timer::{self, Timer},
         upload::Upload,
     },
     body::{self, BodySource, H2Body},
-    endpoint, grpc,
-    pool::{H1Permit, LinkOwner},
+    connection, endpoint, grpc,
 };
 use crate::builtin::{
-    Shared,
+    access_log::AccessRecord,
     call::Call,
     connection::Caller,
     copy::CopyError,
-    listener::{Port, Tally},
-    meters::Meter,
+    counters::Tally,
+    meter::Meter,
+    port::Port,
+    shared::Shared,
+    upstream::h2_pool::{H1Permit, LinkOwner},
 };
 
 /// Common state of the requests on one client connection.
@@ -134,7 +136,7 @@ impl Client for H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
-        let opening = upstream.h2_pool.open(self.links, upstream, attempt.dial());
+        let opening = connection::open(self.links, upstream, attempt.dial());
         let Some(link) = opening.await.map_err(|_| AttemptError::Unsent)? else {
             if self.permit.is_none() {
                 self.acquire_h1(attempt.shared).await?;

@@ -21,8 +21,8 @@ use super::{
     body::{self, BodySource as _, H2Body},
     client::{H2Client, H2Request},
     grpc,
-    pool::ReservedStream,
 };
+use crate::builtin::upstream::h2_pool::ReservedStream;
 
 /// Sends a request on a new stream, and relays the response.
 ///

@@ -1,13 +1,13 @@
 //! HTTP/2 without TLS from clients, as used by gRPC. The crate `h2` reads and writes frames.
 //!
 //! - [`client`], [`endpoint`]: the two sides of an exchange; [`body`]: bodies in transit.
-//! - [`pool`]: connections to endpoints that also support HTTP/2.
+//! - [`connection`]: connections to endpoints that also support HTTP/2.
 
 pub(super) mod body;
 pub(super) mod client;
+mod connection;
 mod endpoint;
 mod grpc;
-pub(in crate::builtin) mod pool;
 
 use std::sync::Arc;
 
@@ -18,12 +18,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::{client::ClientConnection, pool::LinkOwner};
+use self::client::ClientConnection;
 use super::{
     HEAD_BYTES_MAX, headers,
     stream::{ByteCounter, CountedStream},
 };
-use crate::builtin::{Shared, connection::Caller, link::Link, listener::Port, meters::Meter};
+use crate::builtin::{
+    connection::Caller, link::Link, meter::Meter, port::Port, shared::Shared,
+    upstream::h2_pool::LinkOwner,
+};
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;

@@ -15,21 +15,22 @@ use std::{
 
 use self::reference::{Head, Kind};
 use super::{
+    super::head_error::Parsed,
     body::BodyRelay,
     chunks::BodyEncoding,
-    head::{Framing, Parsed},
-    pool::{H1Connection, KeepAlive},
+    connection::H1Connection,
+    head::Framing,
     request::{self, Request},
     response::{self, ResponseMessage},
     socket::{self, Reader},
 };
 use crate::builtin::{
-    fuzz::{
+    fuzz_support::{
         input::Input,
         wire::{self, Wire},
     },
     link::Link,
-    upstream::Upstream,
+    upstream::{Upstream, h1_pool::KeepAlive},
 };
 
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
@@ -103,7 +104,7 @@ fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> Parsed<Request> {
 fn check_pool(link: H1Connection, keep_alive: KeepAlive, idle_time: Duration, has_surplus: bool) {
     let (upstream, now) = (Upstream::new(ADDRESS.into()), Instant::now());
     let pool = &upstream.h1_pool;
-    pool.put(link, keep_alive, now, &upstream);
+    link.put_back(keep_alive, now, &upstream);
     let is_reused = pool
         .take(now + idle_time, false, None, Duration::ZERO)
         .is_some();

@@ -17,7 +17,8 @@ use tokio::{
     task::coop,
 };
 
-use super::{capacity::pipes_max, copy::CopyError, lock};
+use super::CopyError;
+use crate::{builtin::capacity::pipes_max, lock};
 use host::descriptors;
 
 /// Capacity of a pipe in bytes: four times Linux's default, so that a pair of calls moves more.

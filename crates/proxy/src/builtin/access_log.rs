@@ -18,7 +18,7 @@ use std::{
 use routes::Destination;
 use serde::Serialize;
 
-use crate::builtin::listener::Port;
+use super::port::Port;
 use host::repeated_failure::RepeatedFailure;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
@@ -32,7 +32,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Handle for writing to the access log.
 #[derive(Debug, Clone)]
-pub(in crate::builtin) struct AccessLog {
+pub(super) struct AccessLog {
     lines_tx: SyncSender<AccessLine>,
     dropped: Arc<AtomicU64>,
 }
@@ -144,7 +144,7 @@ impl AccessLog {
     ///
     /// # Errors
     /// When the file cannot be opened.
-    pub(in crate::builtin) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = append_to(path)?;
         let (lines_tx, lines_rx) = sync_channel(LINES_MAX);
         let path = path.to_owned();
@@ -157,7 +157,7 @@ impl AccessLog {
     }
 
     /// Number of dropped lines.
-    pub(in crate::builtin) fn dropped(&self) -> u64 {
+    pub(super) fn dropped(&self) -> u64 {
         self.dropped.load(Relaxed)
     }
 }

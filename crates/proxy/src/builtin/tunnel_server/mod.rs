@@ -1,5 +1,7 @@
 //! Server side of tunnels: authenticates connections, and connects their streams to instances of this host.
 
+mod datagrams;
+
 use std::{
     future::poll_fn,
     io::{self, ErrorKind},
@@ -15,18 +17,19 @@ use socket2::SockRef;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    Channel, Request, Socket, Verdict, datagrams,
-    handshake_slots::{Slot, Stage},
-    outbound,
-};
-use crate::{
-    builtin::{
-        Shared, connection, copy,
-        listener::{Tally, wait_for_turn},
-        upstream::Upstream,
+    connection, copy,
+    counters::Tally,
+    link::Socket,
+    shared::{Shared, wait_for_turn},
+    socket::set_socket_options,
+    tunnel::{
+        Channel, Request, Verdict,
+        handshake_slots::{Slot, Stage},
+        outbound,
     },
-    lock,
+    upstream::Upstream,
 };
+use crate::lock;
 
 /// First byte of a TLS connection: a handshake record. No stream of gossip begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -39,7 +42,7 @@ const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration:
 
 /// Entry of the built-in proxy for connections that arrive at the gossip port.
 #[derive(Debug, Clone)]
-pub struct Acceptor(pub(in crate::builtin) Arc<Shared>);
+pub struct Acceptor(pub(super) Arc<Shared>);
 
 impl Acceptor {
     /// Waits until another handshake may begin, and then serves a connection in the background. Resets it if it is no tunnel.
@@ -90,7 +93,7 @@ async fn establish(
     let mut keyring_rx = tunnels.keyring_tx.subscribe();
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
     slot.advance(stage(&tcp));
-    connection::set_socket_options(&tcp, None);
+    set_socket_options(&tcp, None);
     match Channel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
         Ok(channel) => tunnels.register(channel),
         Err(error) => {
@@ -206,7 +209,7 @@ async fn relay(
     let (client, instance) = (Socket::Tunnel(channel), Socket::Tcp(instance));
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[Verdict::Connected as u8]).await?;
-    connection::set_socket_options(instance.tcp(), None);
+    set_socket_options(instance.tcp(), None);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(
         client, instance, counts, upstream, None

@@ -16,7 +16,7 @@ pub(in crate::builtin) struct Input {
 
 impl Input {
     /// Returns `None` if the parameters are incomplete.
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(in crate::builtin) fn parse(bytes: &[u8]) -> Option<Self> {
         let (&choices, rest) = bytes.split_first_chunk()?;
         let (&lengths, rest) = rest.split_first_chunk()?;
         let (&stretch, text) = rest.split_first_chunk()?;

@@ -1,0 +1,120 @@
+//! Connection to an endpoint while an HTTP/1.1 request uses it. It comes from the pool of the endpoint, or is opened.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use super::{
+    super::{
+        boxed_cold,
+        retry::{Attempt, AttemptError},
+        upload::Progress,
+    },
+    buffer::ReadBuffer,
+    socket::{self, Reader, Writer},
+};
+use crate::builtin::{
+    link::Link,
+    socket::set_user_timeout,
+    upstream::{
+        Upstream,
+        h1_pool::{KeepAlive, Login},
+    },
+};
+
+/// Connection to an endpoint while a request uses it.
+#[derive(Debug)]
+pub(super) struct H1Connection {
+    pub(super) stream: Link,
+    pub(super) read_buffer: ReadBuffer,
+    /// Whether it was opened for the current request.
+    pub(super) is_fresh: bool,
+    /// Login by which a client has authenticated the connection.
+    pub(super) login: Option<u64>,
+}
+
+impl H1Connection {
+    pub(super) fn fresh(stream: Link) -> Self {
+        Self {
+            stream,
+            read_buffer: ReadBuffer::default(),
+            is_fresh: true,
+            login: None,
+        }
+    }
+
+    /// Takes an idle connection for a request that is sent `now`, or opens a new one. The client's own connection,
+    /// from its `login`, is preferred. A request that cannot be repeated must not be sent on another one that is about
+    /// to close.
+    ///
+    /// # Errors
+    /// When the endpoint cannot be connected to.
+    pub(super) async fn open(
+        attempt: &Attempt<'_>,
+        now: Instant,
+        login: Option<&Login>,
+    ) -> Result<Self, AttemptError> {
+        let own = login.and_then(|login| Self::take(attempt, now, false, Some(login.number)));
+        let surely = !attempt.is_repeatable;
+        if let Some(link) = own.or_else(|| Self::take(attempt, now, surely, None)) {
+            return Ok(link);
+        }
+        let stream = boxed_cold(attempt.dial()).await;
+        stream.map(Self::fresh).map_err(|_| AttemptError::Unsent)
+    }
+
+    /// Takes an idle connection: see `H1Pool::take`.
+    fn take(attempt: &Attempt<'_>, now: Instant, surely: bool, login: Option<u64>) -> Option<Self> {
+        let pool = &attempt.upstream().h1_pool;
+        Some(Self {
+            stream: pool.take(now, surely, login, attempt.shared.limits.unheard_max)?,
+            read_buffer: ReadBuffer::default(),
+            is_fresh: false,
+            login,
+        })
+    }
+
+    /// Reserves the connection for the client that authenticates it.
+    pub(super) fn log_in(&mut self, upstream: &Arc<Upstream>) -> Login {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let (upstream, number) = (upstream.clone(), COUNT.fetch_add(1, Relaxed));
+        self.login = Some(number);
+        Login { upstream, number }
+    }
+
+    pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
+        let (received, sent) = (&upstream.received_bytes, &upstream.sent_bytes);
+        socket::split(self.stream.socket(), &mut self.read_buffer, received, sent)
+    }
+
+    /// Returns the connection to the pool after the response, if it can be reused.
+    pub(super) fn finish(
+        self,
+        keep_alive: Option<KeepAlive>,
+        progress: &Progress,
+        now: Instant,
+        attempt: &Attempt<'_>,
+    ) {
+        if progress.has_body && progress.is_whole() {
+            set_user_timeout(self.stream.tcp(), Some(attempt.shared.limits.unheard_max));
+        }
+        let is_reusable = progress.is_whole() && !progress.is_half_closed.load(Relaxed);
+        if let Some(keep_alive) = keep_alive.filter(|_| is_reusable) {
+            self.put_back(keep_alive, now, attempt.upstream());
+        }
+    }
+
+    /// Adds the connection to the pool of `upstream`, unless it has unread data.
+    pub(super) fn put_back(self, keep_alive: KeepAlive, now: Instant, upstream: &Upstream) {
+        // Unsolicited data from an endpoint must not become the response to the next request.
+        if !self.read_buffer.is_empty() {
+            return;
+        }
+        let pool = &upstream.h1_pool;
+        pool.put(self.stream, self.login, keep_alive, now, upstream);
+    }
+}

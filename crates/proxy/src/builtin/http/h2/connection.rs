@@ -1,0 +1,124 @@
+//! HTTP/2 connection to an endpoint: one from the pool of the endpoint, or a new one.
+//!
+//! HTTP/2 support of an endpoint is verified before a request is sent to it: an HTTP/2 server announces itself with
+//! its first frame.
+
+use std::{
+    future::poll_fn,
+    io,
+    pin::Pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Acquire},
+    },
+    task::Poll,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use h2::client::SendRequest;
+use tokio::time::timeout;
+
+use super::{
+    super::{
+        HEAD_BYTES_MAX,
+        stream::{BEGINNING_BYTES, ByteCounter, CountedStream},
+    },
+    CONNECTION_WINDOW_BYTES, FRAMES_BUDGET, RESET_STREAMS_MAX, STREAM_WINDOW_BYTES, StreamWindow,
+};
+use crate::{
+    builtin::{
+        link::Link,
+        upstream::{
+            Upstream,
+            h2_pool::{LinkOwner, ReservedStream},
+        },
+    },
+    lock,
+};
+
+/// Time limit for an endpoint to show that it supports HTTP/2.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an endpoint is assumed not to support HTTP/2, and the same if it sent nothing at all: it may have
+/// been starting.
+const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
+const SILENT_ENDPOINT_TTL: Duration = Duration::from_secs(1);
+/// Type of the first frame of a server (RFC 9113, 6.5).
+const SETTINGS: u8 = 4;
+
+/// Returns a connection for a request of `client`; `None` when the endpoint supports only HTTP/1.1.
+///
+/// # Errors
+/// When the endpoint cannot be connected to.
+pub(super) async fn open(
+    client: &Arc<LinkOwner>,
+    upstream: &Arc<Upstream>,
+    dial: impl Future<Output = io::Result<Link>>,
+) -> io::Result<Option<ReservedStream>> {
+    if let Some(reserved) = upstream.h2_pool.known(client) {
+        return Ok(reserved);
+    }
+    let _turn = client.turn.lock().await;
+    if let Some(reserved) = upstream.h2_pool.known(client) {
+        return Ok(reserved);
+    }
+    let requests = Arc::<AtomicUsize>::default();
+    let sender = handshake(dial.await?, upstream.clone(), requests.clone()).await;
+    Ok(upstream.h2_pool.add(sender, requests, client, upstream))
+}
+
+/// Starts HTTP/2 on a connection, which will have this number of `requests` in flight.
+///
+/// # Errors
+/// Time before the next attempt, when the endpoint does not support HTTP/2.
+async fn handshake(
+    stream: Link,
+    upstream: Arc<Upstream>,
+    requests: Arc<AtomicUsize>,
+) -> Result<SendRequest<Bytes>, Duration> {
+    let beginning = Arc::<Mutex<Vec<u8>>>::default();
+    let io = CountedStream {
+        stream,
+        byte_counter: ByteCounter::Endpoint(upstream),
+        early: Bytes::new(),
+        beginning: Some(beginning.clone()),
+    };
+    let (sender, mut connection) = h2::client::Builder::new()
+        .enable_push(false)
+        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .data_frame_budget(FRAMES_BUDGET)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
+        .handshake(io)
+        .await
+        .map_err(|_| SILENT_ENDPOINT_TTL)?;
+    // Drives the connection until its first frame is read, so that the endpoint's limits are known.
+    let settings = poll_fn(|cx| {
+        let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
+        let beginning = lock(&beginning);
+        let is_complete = beginning.len() == BEGINNING_BYTES;
+        match is_complete.then(|| beginning[3] == SETTINGS) {
+            Some(true) if !has_ended => Poll::Ready(Ok(())),
+            Some(_) => Poll::Ready(Err(HTTP1_ONLY_TTL)),
+            None if has_ended => Poll::Ready(Err(SILENT_ENDPOINT_TTL)),
+            None => Poll::Pending,
+        }
+    });
+    let settings = timeout(SETTINGS_TIMEOUT, settings).await;
+    settings.unwrap_or(Err(HTTP1_ONLY_TTL))?;
+    let mut window = StreamWindow(STREAM_WINDOW_BYTES);
+    let ended = poll_fn(move |cx| {
+        // Every new request wakes this task.
+        window.follow(requests.load(Acquire), |bytes| {
+            connection.set_initial_window_size(bytes)
+        });
+        Pin::new(&mut connection).poll(cx)
+    });
+    tokio::spawn(async move {
+        if let Err(error) = ended.await {
+            tracing::debug!(%error, "an HTTP/2 connection to an endpoint ended");
+        }
+    });
+    Ok(sender)
+}

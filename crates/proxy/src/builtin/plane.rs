@@ -1,0 +1,300 @@
+//! The built-in proxy as a [`Plane`]: it applies routes, publishes its status, and hands its ports over.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use catalog::Protocol;
+use host::{backoff::Backoff, descriptors};
+use routes::{PortKey, Routes, View};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    PlaneStatus,
+    access_log::AccessLog,
+    datagrams,
+    limits::Options,
+    meters::Meters,
+    ports::{Listeners, Ports},
+    shared::Shared,
+    tunnel_server::Acceptor,
+};
+use crate::{
+    lock,
+    plane::{Counters, NextCheck, Plane, Report, Schedule},
+};
+
+/// Share of the file descriptors for a data plane in the agent's own process.
+pub(super) const SHARE_IN_AGENT: usize = 4;
+/// Pauses before the first and the last early retry to open a port. After those, each check retries.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Time after a hand-over in which no idle client is closed. A busy one is asked to reconnect by then, with a response.
+const LAST_REQUEST_TIME: Duration = Duration::from_millis(500);
+
+/// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in between.
+#[derive(Debug)]
+pub struct ListenerHandover {
+    /// Sockets that listen on the bind address already. Those without a route in the first routes are closed then.
+    pub inherited: Listeners,
+    /// Receives the sockets at the end, unless this host leaves. The plane then ends with its last connection, however
+    /// long that takes.
+    pub successor_tx: oneshot::Sender<Listeners>,
+    /// Cancelled when the successor has opened its own sockets for the ports that are steered or redirected.
+    pub relieved: CancellationToken,
+    /// Cancelled when the last routes of this plane are out of date. Clients that wait for their next request are then
+    /// closed, so that the successor gets it.
+    pub outdated: CancellationToken,
+    /// Limits the wait for connections to the drain timeout.
+    pub stop: CancellationToken,
+}
+
+/// The built-in proxy in this process. At its end all listeners close at once, and connections have the drain timeout
+/// to finish.
+#[derive(Debug)]
+pub struct BuiltinPlane {
+    shared: Arc<Shared>,
+    /// Routes in force.
+    routes: Arc<Routes>,
+    ports: Ports,
+    retries: Backoff,
+    handover: Option<ListenerHandover>,
+    status_tx: watch::Sender<Arc<PlaneStatus>>,
+}
+
+impl Plane for BuiltinPlane {
+    const NAME: &'static str = "proxy";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        let before = std::mem::replace(&mut self.routes, view.routes.clone());
+        *lock(&self.shared.host) = view.routes.host;
+        self.shared.tunnels.follow(&view.routes.tunnels);
+        let changed = self.ports.follow(&before, &view.routes).await;
+        self.shared.capacity.fit(self.ports.descriptors());
+        self.publish_some(&changed);
+        self.next_retry()
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        let now = Instant::now();
+        self.ports.check(now).await;
+        for entry in self.ports.entries().values() {
+            entry.port.pool.sweep(now);
+        }
+        self.shared.capacity.fit(self.ports.descriptors());
+        if self.shared.capacity.is_scarce() {
+            self.shared
+                .sessions
+                .evict_idle(datagrams::IDLE_TIMEOUT_CROWDED, now);
+        }
+        self.shared.tunnels.tidy(now);
+        self.shared.log_recovery(now);
+        self.publish();
+        self.next_retry()
+    }
+
+    async fn end(mut self, leaving: bool) {
+        match self.handover.take() {
+            Some(handover) if !leaving => self.hand_over(handover).await,
+            _ => self.stop().await,
+        }
+    }
+
+    fn report(&self) -> Report {
+        self.status_tx.borrow().report()
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(Arc::new(self.meters()))
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        tokio::select! {
+            () = self.shared.news.notified() => self.publish(),
+            () = self.shared.shortage.notified() => self.close_idle(),
+            () = self.ports.firewall_changed() => return Some(tokio::time::Instant::now()),
+        }
+        None
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule {
+            interval: self.shared.limits.status_interval,
+            ..Schedule::default()
+        }
+    }
+}
+
+impl BuiltinPlane {
+    /// Creates a plane for the address `bind`. With a `handover` it has a process of its own, and all file descriptors
+    /// of that. Otherwise it takes a part of them.
+    pub fn new(options: &Options, bind: IpAddr, mut handover: Option<ListenerHandover>) -> Self {
+        let share = handover.as_ref().map_or(SHARE_IN_AGENT, |_| 1);
+        let shared = Arc::new(Shared::new(options, descriptors::limit() / share));
+        let inherited = handover
+            .as_mut()
+            .map(|handover| std::mem::take(&mut handover.inherited));
+        Self {
+            ports: Ports::new(
+                bind,
+                options.gossip_port,
+                shared.clone(),
+                inherited.unwrap_or_default(),
+            ),
+            retries: Backoff::new(RETRY_MIN, RETRY_MAX),
+            shared,
+            routes: Arc::default(),
+            handover,
+            status_tx: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a receiver of each change of the status, also while the plane ends.
+    pub fn status(&self) -> watch::Receiver<Arc<PlaneStatus>> {
+        self.status_tx.subscribe()
+    }
+
+    /// Returns the entry for tunnels of other hosts.
+    pub fn acceptor(&self) -> Acceptor {
+        Acceptor(self.shared.clone())
+    }
+
+    /// Returns the counters of calls.
+    pub fn meters(&self) -> Meters {
+        self.shared.meters.clone()
+    }
+
+    /// Returns the time for another attempt to open ports, if one has failed.
+    fn next_retry(&mut self) -> NextCheck {
+        if !self.ports.has_failure() {
+            self.retries.reset();
+            return None;
+        }
+        Some(
+            self.retries
+                .pending()
+                .unwrap_or_else(|| self.retries.delay()),
+        )
+    }
+
+    /// Closes idle connections to endpoints.
+    fn close_idle(&self) {
+        for entry in self.ports.entries().values() {
+            entry.port.pool.close_idle();
+        }
+        self.shared.tunnels.close_idle();
+    }
+
+    /// Publishes the status of all ports.
+    fn publish(&self) {
+        let published = self.status_tx.borrow().clone();
+        let entries = self.ports.entries();
+        let news = entries.iter().filter(|((protocol, number), entry)| {
+            let published = published.of_protocol(*protocol).get(number);
+            entry.has_changed(published.map(Arc::as_ref))
+        });
+        let gone = [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .flat_map(|protocol| {
+                let ports = published.of_protocol(protocol).keys();
+                ports.map(move |number| (protocol, *number))
+            });
+        let gone = gone.filter(|number| !entries.contains_key(number));
+        let numbers: Vec<PortKey> = news.map(|(number, _)| *number).chain(gone).collect();
+        self.publish_some(&numbers);
+    }
+
+    /// Publishes the status of these ports, and that of the plane.
+    fn publish_some(&self, numbers: &[PortKey]) {
+        let now = Instant::now();
+        let published = self.status_tx.borrow().clone();
+        let (mut ports, mut udp) = (published.ports.clone(), published.udp.clone());
+        for key in numbers {
+            let (protocol, number) = key;
+            let statuses = match protocol {
+                Protocol::Tcp => &mut ports,
+                Protocol::Udp => &mut udp,
+            };
+            let entry = self.ports.entries().get(key);
+            match entry.and_then(|entry| entry.status(now)) {
+                Some(status) => drop(statuses.insert(*number, Arc::new(status))),
+                None => drop(statuses.remove(number)),
+            }
+        }
+        let new = PlaneStatus {
+            process: Some(std::process::id()),
+            ports,
+            udp,
+            routes: self.routes.number,
+            connections_open: self.shared.capacity.in_use(),
+            connections_max: self.shared.capacity.max(),
+            udp_sessions_evicted: self.shared.sessions.evicted_total(),
+            tunnels: self.shared.tunnels.status(),
+            accept_failures: self.shared.accept_failures.load(Relaxed),
+            access_lines_dropped: self
+                .shared
+                .access_log
+                .as_ref()
+                .map_or(0, AccessLog::dropped),
+            panics: host::process_stats::PANICS.load(Relaxed),
+        };
+        if new != *published {
+            self.status_tx.send_replace(Arc::new(new));
+        }
+    }
+
+    async fn hand_over(mut self, handover: ListenerHandover) {
+        let listeners = self.ports.hand_over().await;
+        // If the successor is gone, clients are refused until another process listens.
+        let _ = handover.successor_tx.send(listeners);
+        let relieved = handover.relieved.cancelled();
+        handover.stop.run_until_cancelled(relieved).await;
+        self.ports.release_redirects().await;
+        self.ports.close_all().await;
+        self.shared.tunnels.retire_targets();
+        self.publish();
+        // Only now does a client that reconnects reach the successor.
+        self.shared.retiring.cancel();
+        self.shared.connections.close();
+        let mut outdated = std::pin::pin!(async {
+            tokio::time::sleep(LAST_REQUEST_TIME).await;
+            handover.outdated.cancelled().await;
+        });
+        let mut checks = tokio::time::interval(self.shared.limits.status_interval);
+        loop {
+            tokio::select! {
+                () = self.shared.connections.wait() => break,
+                () = handover.stop.cancelled() => break,
+                () = &mut outdated, if !self.shared.closing.is_cancelled() => {
+                    self.shared.closing.cancel();
+                }
+                _ = checks.tick() => self.ports.close_unused(),
+            }
+        }
+        self.stop().await;
+    }
+
+    async fn stop(mut self) {
+        self.ports.close_all().await;
+        self.publish();
+        let shared = &self.shared;
+        shared.retiring.cancel();
+        shared.closing.cancel();
+        shared.connections.close();
+        let drained =
+            tokio::time::timeout(shared.limits.drain_deadline, shared.connections.wait()).await;
+        if drained.is_err() {
+            tracing::info!(
+                connections = shared.connections.len(),
+                "closing proxy connections that are still open after the drain time"
+            );
+            shared.cut_off.cancel();
+            shared.connections.wait().await;
+        }
+        self.ports.remove_tables().await;
+        self.publish();
+    }
+}

@@ -1,0 +1,220 @@
+//! One ServicePort: its current route, its endpoints and its status.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::SocketAddr,
+    sync::{
+        Mutex,
+        atomic::{
+            AtomicBool,
+            Ordering::{Acquire, Relaxed},
+        },
+    },
+    time::Instant,
+};
+
+use catalog::ProxyMode;
+use host::repeated_failure::RepeatedFailure;
+use routes::{Destination, Route};
+
+use super::{
+    EndpointStatus, PortStatus,
+    balance::EndpointPool,
+    counters::{GENERATED_STATUSES, PortCounters},
+    protocol::Protocol,
+};
+use crate::{admission::Gate, calls::InstanceName, is_listener, lock};
+
+/// ServicePort with its current route and its counters.
+#[derive(Debug)]
+pub(super) struct Port {
+    pub(super) address: SocketAddr,
+    pub(super) pool: EndpointPool,
+    pub(super) gate: Gate,
+    pub(super) counts: PortCounters,
+    pub(super) protocol: Protocol,
+    owner: Mutex<RouteInfo>,
+    /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
+    is_closed: AtomicBool,
+    /// Responses that were not relayed because of a limit, for the log.
+    large_responses: Mutex<RepeatedFailure>,
+}
+
+#[derive(Debug, Default)]
+struct RouteInfo {
+    service: String,
+    mode: ProxyMode,
+    /// Endpoints that are this very listener, left out.
+    own: BTreeSet<SocketAddr>,
+    /// Time since which there is no route.
+    vacant: Option<Instant>,
+}
+
+impl Port {
+    pub(super) fn new(address: SocketAddr) -> Self {
+        Self {
+            address,
+            pool: EndpointPool::default(),
+            gate: Gate::default(),
+            counts: PortCounters::default(),
+            protocol: Protocol::default(),
+            owner: Mutex::default(),
+            is_closed: AtomicBool::new(false),
+            large_responses: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Relaxed)
+    }
+
+    pub(super) fn set_closed(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, Relaxed);
+    }
+
+    /// Closes the port for good. Its endpoints retire, as no further route will show that one has left.
+    pub(super) fn retire(&self) {
+        self.set_closed(true);
+        self.pool.retire();
+    }
+
+    /// Logs that a response of `endpoint` exceeds a limit.
+    pub(super) fn log_large_response(&self, endpoint: Destination, limit: impl Display) {
+        if lock(&self.large_responses).begins(Instant::now()) {
+            tracing::warn!(
+                service = self.service(), port = self.address.port(), %endpoint,
+                "a response is not forwarded: {limit}"
+            );
+        }
+    }
+
+    /// Applies `route` to new connections. Instances that share an address are one endpoint, with the largest of
+    /// their weights.
+    pub(super) fn follow(&self, route: &Route) {
+        let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
+        // Containers in one network, or one that has gone and its successor, may have one address.
+        let mut residences = BTreeMap::<_, Option<_>>::new();
+        for endpoint in route.instances() {
+            let residence = residences.entry(endpoint.address).or_default();
+            *residence = endpoint.residence.max(*residence);
+        }
+        let mut holders = BTreeMap::new();
+        // The weight 0 marks the reserve.
+        let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
+        let endpoints = route.endpoints.iter();
+        let endpoints = endpoints.map(|endpoint| (endpoint, endpoint.weight));
+        for (endpoint, wanted) in endpoints.chain(reserve) {
+            if endpoint.tunnel.is_none() && is_listener(self.address, endpoint.address) {
+                own.insert(endpoint.address);
+            } else {
+                let destination = Destination {
+                    residence: residences[&endpoint.address],
+                    ..endpoint.destination()
+                };
+                let weight = weights.entry(destination).or_default();
+                *weight = wanted.max(*weight);
+                if endpoint.residence == destination.residence
+                    || !holders.contains_key(&destination)
+                {
+                    holders.insert(destination, endpoint);
+                }
+            }
+        }
+        self.gate
+            .follow(route.is_private, || self.pool.replace(&weights));
+        for upstream in self.pool.upstreams() {
+            if let Some(endpoint) = holders.get(&upstream.destination) {
+                upstream.set_holder(InstanceName::of(route, endpoint));
+            }
+        }
+        let mut owner = lock(&self.owner);
+        if let Some(endpoint) = own.difference(&owner.own).next() {
+            tracing::warn!(
+                service = route.service, port = self.address.port(), %endpoint,
+                remedy = "announce the real port of the instance", "an instance announces the proxy's own address; ignoring it"
+            );
+        }
+        if owner.service != route.service {
+            self.protocol.forget();
+        }
+        *owner = RouteInfo {
+            service: route.service.clone(),
+            mode: route.mode,
+            own,
+            vacant: None,
+        };
+    }
+
+    /// Removes the route.
+    pub(super) fn vacate(&self, now: Instant) {
+        self.pool.replace(&BTreeMap::new());
+        lock(&self.owner).vacant.get_or_insert(now);
+    }
+
+    /// Time since which there is no route.
+    pub(super) fn vacant_since(&self) -> Option<Instant> {
+        lock(&self.owner).vacant
+    }
+
+    pub(super) fn mode(&self) -> ProxyMode {
+        lock(&self.owner).mode
+    }
+
+    pub(super) fn service(&self) -> String {
+        lock(&self.owner).service.clone()
+    }
+
+    /// Returns whether the status may differ from `published`, the last one published, although the route is the same.
+    pub(super) fn has_changed(&self, published: &PortStatus) -> bool {
+        let counts = &self.counts;
+        let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;
+        published.connections_open > 0
+            || published.endpoints.iter().any(is_avoided)
+            || counts.total.load(Acquire) != published.connections_total
+            || counts.requests.load(Relaxed) != published.requests_total
+            || self.gate.refused() != published.refused_total
+    }
+
+    pub(super) fn status(&self, now: Instant) -> PortStatus {
+        let mode = self.mode();
+        let is_http = mode != ProxyMode::Tcp;
+        let endpoints = self.pool.view(now).into_iter().map(|view| EndpointStatus {
+            address: view.endpoint.destination.address,
+            tunnel: view.endpoint.destination.tunnel,
+            connections_open: view.endpoint.open.load(Relaxed),
+            connections_total: view.endpoint.total.load(Relaxed),
+            connect_failures: view.endpoint.failures.load(Relaxed),
+            avoided: view.avoided,
+            ejections: view.endpoint.ejections.load(Relaxed),
+            sent_bytes: view.endpoint.sent_bytes.load(Relaxed),
+            received_bytes: view.endpoint.received_bytes.load(Relaxed),
+            requests: is_http.then(|| view.endpoint.requests.status()),
+        });
+        let counts = &self.counts;
+        PortStatus {
+            service: self.service(),
+            mode,
+            is_foreign: self.protocol.speaks_first.load(Relaxed),
+            // Acquire, so that the other counts of closed connections are visible.
+            connections_open: counts.open.load(Acquire),
+            connections_total: counts.total.load(Relaxed),
+            connections_unserved: counts.unserved.load(Relaxed),
+            refused_total: self.gate.refused(),
+            last_refused: self.gate.last_refused(),
+            connect_failures: counts.connect_failures.load(Relaxed),
+            to_endpoints_bytes: counts.to_endpoints_bytes.load(Relaxed),
+            to_clients_bytes: counts.to_clients_bytes.load(Relaxed),
+            requests_total: counts.requests.load(Relaxed),
+            retries_total: counts.retries.load(Relaxed),
+            own_answers: GENERATED_STATUSES
+                .iter()
+                .zip(&counts.own_answers)
+                .map(|(code, count)| (*code, count.load(Relaxed)))
+                .filter(|(_, count)| *count > 0)
+                .collect(),
+            endpoints: endpoints.collect(),
+            ..PortStatus::default()
+        }
+    }
+}

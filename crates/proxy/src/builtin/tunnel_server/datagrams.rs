@@ -1,0 +1,118 @@
+//! Server side of UDP sessions in a stream. [`crate::builtin::tunnel::datagrams`] has the messages and the client side.
+
+use std::{
+    collections::HashMap,
+    io,
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use tokio::{io::Interest, net::UdpSocket, task::coop};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    builtin::{
+        copy::byte_counters,
+        datagrams::{connect, is_refusal, receive, send, take_error},
+        session_budget::Seat,
+        shared::Shared,
+        tunnel::{
+            Channel,
+            datagrams::{Queue, exchange},
+        },
+        upstream::Upstream,
+    },
+    lock,
+};
+
+/// Server side of one session.
+#[derive(Debug)]
+struct InstanceSocket {
+    destination: routes::Destination,
+    socket: UdpSocket,
+    seat: Seat,
+}
+
+/// Server side: gives each session of a stream a socket to the instance, until the client ends the stream. The client does
+/// not learn of an eviction: the next datagram of that session gets a new socket.
+pub(super) async fn serve(
+    channel: &Channel,
+    tag: u64,
+    upstream: &Arc<Upstream>,
+    shared: &Arc<Shared>,
+) -> io::Result<()> {
+    let (queue, address) = (Arc::<Queue>::default(), upstream.destination.address);
+    // The task of a session owns its socket.
+    let mut sessions = HashMap::<u32, (Weak<InstanceSocket>, AbortOnDropHandle<()>)>::new();
+    let deliver = |number, datagram: Option<&[u8]>| {
+        let Some(datagram) = datagram else {
+            return drop(sessions.remove(&number));
+        };
+        let known = sessions
+            .get(&number)
+            .and_then(|(session, _)| session.upgrade());
+        let known = known.filter(|session| !session.seat.evicted().is_cancelled());
+        let session = known.or_else(|| {
+            // The stream may be older than the present way to the instance.
+            let (target, _) = lock(&shared.tunnels.targets).get(&tag).cloned()?;
+            let session = Arc::new(InstanceSocket {
+                socket: connect(target.into(), shared).ok()?,
+                destination: target.into(),
+                seat: shared.admit_session(address)?,
+            });
+            let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());
+            let task = AbortOnDropHandle::new(tokio::spawn(replies));
+            sessions.insert(number, (Arc::downgrade(&session), task));
+            Some(session)
+        });
+        let sent = session.map(|session| {
+            session.seat.touch(Instant::now());
+            send(&session.socket, session.destination, datagram)
+        });
+        match sent {
+            Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
+                .0
+                .add(length),
+            Some(Err(error)) if !is_refusal(&error) => {}
+            _ => drop(queue.push(number, None)),
+        }
+    };
+    exchange(channel, &queue, deliver, || false).await
+}
+
+async fn relay_replies(
+    session: Arc<InstanceSocket>,
+    number: u32,
+    queue: Arc<Queue>,
+    shared: Arc<Shared>,
+) {
+    let InstanceSocket { socket, seat, .. } = &*session;
+    let pass = |reply: &[u8]| {
+        seat.touch(Instant::now());
+        if queue.push(number, Some(reply)) {
+            shared
+                .tunnels
+                .counts
+                .to_clients_bytes
+                .fetch_add(reply.len() as u64, Relaxed);
+        }
+    };
+    let relaying = async {
+        while socket
+            .ready(Interest::READABLE | Interest::ERROR)
+            .await
+            .is_ok()
+        {
+            match take_error(socket).and_then(|()| receive(socket, pass)) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
+                _ => coop::consume_budget().await,
+            }
+        }
+        queue.push(number, None);
+    };
+    tokio::select! {
+        biased;
+        () = relaying => {}
+        () = seat.evicted().cancelled() => {}
+    }
+}
