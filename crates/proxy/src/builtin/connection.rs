@@ -211,7 +211,7 @@ pub(super) async fn connect_directly(
         address, residence, ..
     } = instance.destination;
     let create = || {
-        let (socket, address) = tcp_socket(address, shared.tunnels.entrance(address.ip()))?;
+        let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
         // Saves the wait for an address that nobody has, and its next owner an empty connection.
         residence::confirm(residence, &socket)?;
         residence::confine(residence, &socket, address);

@@ -540,7 +540,7 @@ fn is_shortage(error: &io::Error) -> bool {
 pub(super) fn connect(destination: Destination, shared: &Shared) -> io::Result<UdpSocket> {
     let instance = destination.address;
     let bind = |instance: SocketAddr| std::net::UdpSocket::bind(any_source(instance.ip()));
-    let entrance = shared.tunnels.entrance(instance.ip());
+    let entrance = shared.namespaces.get(instance.ip());
     let (socket, instance) =
         net::namespace::socket(instance, entrance, bind).inspect_err(|error| {
             if is_shortage(error) {

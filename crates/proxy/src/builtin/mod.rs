@@ -41,6 +41,7 @@ mod listener;
 mod local_ports;
 mod meter;
 mod meters;
+mod namespaces;
 mod opening;
 mod plane;
 mod port;

@@ -71,7 +71,9 @@ impl Plane for BuiltinPlane {
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
-        self.shared.tunnels.follow(&view.routes.tunnels);
+        let tunnels = &view.routes.tunnels;
+        self.shared.namespaces.follow(&tunnels.namespaces);
+        self.shared.tunnels.follow(tunnels);
         let changed = self.ports.follow(&before, &view.routes).await;
         self.shared.capacity.fit(self.ports.descriptors());
         self.publish_some(&changed);

@@ -22,6 +22,7 @@ use super::{
     limits::{Limits, Options},
     local_ports::LocalPorts,
     meters::Meters,
+    namespaces::ContainerNamespaces,
     port::Port,
     session_budget::{Seat, SessionBudget},
     tunnel::Tunnels,
@@ -41,6 +42,7 @@ pub(super) struct Shared {
     pub(super) sessions: Arc<SessionBudget>,
     pub(super) connections: TaskTracker,
     pub(super) tunnels: Arc<Tunnels>,
+    pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: Meters,
     /// Ends established connections.
     pub(super) cut_off: Latch,
@@ -85,6 +87,7 @@ impl Shared {
             sessions: Arc::new(SessionBudget::new()),
             connections: TaskTracker::new(),
             tunnels: Arc::new(Tunnels::new(options, descriptors)),
+            namespaces: ContainerNamespaces::new(),
             meters: Meters::default(),
             cut_off: Latch::default(),
             host: Mutex::default(),

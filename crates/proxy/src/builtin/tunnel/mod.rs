@@ -34,7 +34,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::Namespace;
 use host::backoff::Backoff;
 use routes::Target;
 use tokio::{sync::watch, time::timeout};
@@ -164,11 +163,6 @@ impl Tunnels {
         for (_, upstream) in lock(&self.targets).values() {
             upstream.retire();
         }
-    }
-
-    /// Way to a container that is reached from inside its network namespace.
-    pub(super) fn entrance(&self, ip: IpAddr) -> Option<Namespace> {
-        lock(&self.settings).namespaces.get(&ip).copied()
     }
 
     /// Closes expired connections, and forgets closed ones.
