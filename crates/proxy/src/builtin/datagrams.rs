@@ -232,8 +232,9 @@ impl Relay {
     fn tidy(&mut self, now: Instant) {
         let outranked = self.port.pool.outranked(now);
         self.sessions.retain(|_, session| {
-            let link = session.link();
-            link.is_some_and(|link| !outranked.contains(&link.endpoint.destination()))
+            let association = session.association();
+            association
+                .is_some_and(|association| !outranked.contains(&association.endpoint.destination()))
         });
     }
 
@@ -307,7 +308,11 @@ impl Relay {
         datagram: &[u8],
     ) -> Option<Arc<Session>> {
         let target = Target {
-            link: Arc::new(Link::open(&self.port, &self.shared, &mut Vec::new())?),
+            association: Arc::new(Association::open(
+                &self.port,
+                &self.shared,
+                &mut Vec::new(),
+            )?),
             latest: Vec::new(),
             batch: self.batch,
         };
@@ -365,7 +370,7 @@ struct Session {
 /// Receiver of a client's datagrams, with those that it may refuse.
 #[derive(Debug)]
 struct Target {
-    link: Arc<Link>,
+    association: Arc<Association>,
     /// Datagrams of the latest batch, and all that followed a refusal.
     latest: Vec<Vec<u8>>,
     /// Number of the latest batch.
@@ -373,9 +378,9 @@ struct Target {
 }
 
 impl Session {
-    /// The link, until the session ends.
-    fn link(&self) -> Option<Arc<Link>> {
-        Some(lock(&self.target).as_ref()?.link.clone())
+    /// The association, until the session ends.
+    fn association(&self) -> Option<Arc<Association>> {
+        Some(lock(&self.target).as_ref()?.association.clone())
     }
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
@@ -390,14 +395,15 @@ impl Session {
         let target = target
             .as_mut()
             .filter(|_| !self.seat.evicted().is_cancelled());
-        let Some(target) = target.filter(|target| !target.link.endpoint.upstream().is_retired())
+        let Some(target) =
+            target.filter(|target| !target.association.endpoint.upstream().is_retired())
         else {
             return false;
         };
         self.seat.touch(Instant::now());
-        target.link.send(datagram, port);
+        target.association.send(datagram, port);
         let is_next = std::mem::replace(&mut target.batch, batch) != batch;
-        if is_next && !target.link.refused.is_cancelled() {
+        if is_next && !target.association.refused.is_cancelled() {
             target.latest.clear();
         }
         if target.latest.len() < REPEATED_MAX {
@@ -410,46 +416,49 @@ impl Session {
     /// none.
     fn redirect(&self, port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> bool {
         let mut target = lock(&self.target);
-        let (Some(target), Some(link)) = (target.as_mut(), Link::open(port, shared, tried)) else {
+        let (Some(target), Some(association)) =
+            (target.as_mut(), Association::open(port, shared, tried))
+        else {
             return false;
         };
         if !self.may_proceed(port, shared) {
             return false;
         }
         for datagram in &target.latest {
-            link.send(datagram, port);
+            association.send(datagram, port);
         }
-        target.link = Arc::new(link);
+        target.association = Arc::new(association);
         true
     }
 }
 
-/// Way of a session to an endpoint.
+/// Association of a session with one endpoint. After a refusal the session gets another.
 #[derive(Debug)]
-struct Link {
-    way: Way,
+struct Association {
+    transport: DatagramTransport,
     endpoint: SelectedEndpoint,
     /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only once.
     refused: CancellationToken,
 }
 
+/// Transport between this proxy and an endpoint.
 #[derive(Debug)]
-enum Way {
+enum DatagramTransport {
     /// It receives nothing from other addresses.
     Socket(UdpSocket),
     Tunnel(tunnel::datagrams::Session),
 }
 
-impl Link {
-    /// Opens a way to the next endpoint that is not in `tried`, and adds those without a route.
+impl Association {
+    /// Opens an association with the next endpoint that is not in `tried`, and adds those without a route.
     fn open(port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> Option<Self> {
         loop {
             let endpoint = port.pool.pick(tried, Instant::now())?;
             let destination = endpoint.destination();
             let refused = CancellationToken::new();
-            let way = match destination.tunnel {
-                None => connect(destination, shared).map(Way::Socket),
-                Some(tunnel) => Ok(Way::Tunnel(tunnel::datagrams::Session::open(
+            let transport = match destination.tunnel {
+                None => connect(destination, shared).map(DatagramTransport::Socket),
+                Some(tunnel) => Ok(DatagramTransport::Tunnel(tunnel::datagrams::Session::open(
                     &endpoint.upstream().carrier,
                     (destination.address, tunnel.tag),
                     endpoint.connect_timeout(&shared.limits),
@@ -458,14 +467,14 @@ impl Link {
                     shared.limits.unheard_max,
                 ))),
             };
-            match way {
-                Ok(way) => {
+            match transport {
+                Ok(transport) => {
                     port.pool.count_connection(&endpoint);
                     if let Some(instance) = shared.meters.of_instance(endpoint.upstream()) {
                         instance.count_call();
                     }
                     return Some(Self {
-                        way,
+                        transport,
                         endpoint,
                         refused,
                     });
@@ -478,12 +487,14 @@ impl Link {
 
     /// Sends a datagram. A full buffer loses it, as any router does.
     fn send(&self, datagram: &[u8], port: &Port) {
-        let is_sent = match &self.way {
-            Way::Socket(socket) => match send(socket, self.endpoint.destination(), datagram) {
-                Err(error) if is_refusal(&error) => return self.refused.cancel(),
-                sent => sent.is_ok(),
-            },
-            Way::Tunnel(session) => session.send(datagram),
+        let is_sent = match &self.transport {
+            DatagramTransport::Socket(socket) => {
+                match send(socket, self.endpoint.destination(), datagram) {
+                    Err(error) if is_refusal(&error) => return self.refused.cancel(),
+                    sent => sent.is_ok(),
+                }
+            }
+            DatagramTransport::Tunnel(session) => session.send(datagram),
         };
         if is_sent {
             byte_counters(&port.counts, self.endpoint.upstream())
@@ -581,7 +592,7 @@ impl Replies {
         // Endpoints that have refused the latest datagrams.
         let mut tried = Vec::new();
         let mut has_reply = false;
-        while let Some(link) = self.session.link() {
+        while let Some(association) = self.session.association() {
             let left = self
                 .idle_timeout()
                 .saturating_sub(seat.idle(Instant::now()));
@@ -595,8 +606,8 @@ impl Replies {
                 false => left.min(CHECK_INTERVAL),
             };
             let outcome = tokio::select! {
-                passed = self.pass_reply(&link) => passed,
-                () = link.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
+                passed = self.pass_reply(&association) => passed,
+                () = association.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
                 () = tokio::time::sleep(pause) => {
                     tried.clear();
                     continue;
@@ -611,22 +622,24 @@ impl Replies {
                 Ok(()) => {
                     has_reply = true;
                     tried.clear();
-                    port.pool.record_reply(&link.endpoint);
+                    port.pool.record_reply(&association.endpoint);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    tracing::debug!(port = port.address.port(), endpoint = %link.endpoint.destination(), %error,
+                    tracing::debug!(port = port.address.port(), endpoint = %association.endpoint.destination(), %error,
                         "an endpoint does not accept datagrams");
                     let has_only_lost_its_stream = error.kind() == io::ErrorKind::ConnectionAborted
-                        && !link.refused.is_cancelled();
+                        && !association.refused.is_cancelled();
                     if !has_only_lost_its_stream {
-                        reject(port, &link.endpoint, &mut tried);
+                        reject(port, &association.endpoint, &mut tried);
                     }
                     has_reply = false;
                     if !self.session.redirect(port, &self.shared, &mut tried) {
                         self.guard.meter.count_error();
-                        if let Some(instance) =
-                            self.shared.meters.of_instance(link.endpoint.upstream())
+                        if let Some(instance) = self
+                            .shared
+                            .meters
+                            .of_instance(association.endpoint.upstream())
                         {
                             instance.count_error();
                         }
@@ -651,26 +664,28 @@ impl Replies {
     }
 
     /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused a datagram. Cancel safe.
-    async fn pass_reply(&self, link: &Link) -> io::Result<()> {
+    async fn pass_reply(&self, association: &Association) -> io::Result<()> {
         let pass = |reply: &[u8]| {
             self.session.seat.touch(Instant::now());
             // A reply that cannot be sent is lost, as on any other way.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
                 let (_, to_client) =
-                    byte_counters(&self.guard.port.counts, link.endpoint.upstream());
+                    byte_counters(&self.guard.port.counts, association.endpoint.upstream());
                 to_client.add(reply.len());
             }
         };
-        let socket = match &link.way {
-            Way::Socket(socket) => socket,
-            Way::Tunnel(session) => return session.receive().await.map(|reply| pass(&reply)),
+        let socket = match &association.transport {
+            DatagramTransport::Socket(socket) => socket,
+            DatagramTransport::Tunnel(session) => {
+                return session.receive().await.map(|reply| pass(&reply));
+            }
         };
         socket.ready(Interest::READABLE | Interest::ERROR).await?;
         {
             // A datagram that is forwarded at this moment joins the refused ones.
             let _target = lock(&self.session.target);
-            take_error(socket).inspect_err(|_| link.refused.cancel())?;
+            take_error(socket).inspect_err(|_| association.refused.cancel())?;
         }
         receive(socket, pass)
     }

@@ -94,7 +94,7 @@ pub struct WorkerPlane {
     write_log: fn(&str),
     /// Ends the wait for a worker that does not respond.
     shutdown: CancellationToken,
-    link: Link,
+    state: ProxyState,
     view: Option<Arc<View>>,
     has_connected: bool,
     restarts: Backoff,
@@ -103,12 +103,14 @@ pub struct WorkerPlane {
     counters: Option<Arc<dyn Counters>>,
 }
 
+/// State of the built-in proxy, as the agent knows it.
 #[derive(Debug)]
-enum Link {
+enum ProxyState {
     /// No worker is connected; with the error of the last attempt.
     Down(Option<DriverError>),
+    /// A worker is connected.
     Up(Connection),
-    /// With the task that passes tunnels to it.
+    /// The proxy runs in this process; with the task that passes tunnels to it.
     InAgent(
         Box<BuiltinPlane>,
         #[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>,
@@ -136,7 +138,7 @@ impl Plane for WorkerPlane {
     }
 
     async fn check(&mut self) -> NextCheck {
-        if let Link::InAgent(proxy, _) = &mut self.link {
+        if let ProxyState::InAgent(proxy, _) = &mut self.state {
             return proxy.check().await;
         }
         let shutdown = self.shutdown.clone();
@@ -144,24 +146,24 @@ impl Plane for WorkerPlane {
     }
 
     async fn end(self, leaving: bool) {
-        match self.link {
-            Link::InAgent(proxy, _) => proxy.end(leaving).await,
-            Link::Up(mut connection) if leaving => {
+        match self.state {
+            ProxyState::InAgent(proxy, _) => proxy.end(leaving).await,
+            ProxyState::Up(mut connection) if leaving => {
                 let limit = self.settings.options.limits.drain_deadline + STOP_MARGIN;
                 let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
                 if is_stopping && timeout(limit, connection.receiver).await.is_err() {
                     warn!("the proxy process has not exited in time");
                 }
             }
-            Link::Up(_) | Link::Down(_) => {}
+            ProxyState::Up(_) | ProxyState::Down(_) => {}
         }
     }
 
     fn report(&self) -> Report {
-        match &self.link {
-            Link::Up(connection) => connection.status_rx.borrow().report(),
-            Link::InAgent(proxy, _) => proxy.report(),
-            Link::Down(error) => Report {
+        match &self.state {
+            ProxyState::Up(connection) => connection.status_rx.borrow().report(),
+            ProxyState::InAgent(proxy, _) => proxy.report(),
+            ProxyState::Down(error) => Report {
                 trouble: error.as_ref().map(DriverError::problem),
                 ..Arc::<PlaneStatus>::default().report()
             },
@@ -173,10 +175,10 @@ impl Plane for WorkerPlane {
     }
 
     async fn event(&mut self) -> NextCheck {
-        match &mut self.link {
-            Link::Down(_) => std::future::pending().await,
-            Link::InAgent(proxy, _) => proxy.event().await,
-            Link::Up(connection) => {
+        match &mut self.state {
+            ProxyState::Down(_) => std::future::pending().await,
+            ProxyState::InAgent(proxy, _) => proxy.event().await,
+            ProxyState::Up(connection) => {
                 tokio::select! {
                     changed = connection.status_rx.changed() => changed.err()?,
                     Some(has_host_network) = connection.requests_rx.recv() => {
@@ -198,7 +200,7 @@ impl WorkerPlane {
             settings,
             write_log,
             shutdown,
-            link: Link::Down(None),
+            state: ProxyState::Down(None),
             view: None,
             has_connected: false,
             restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
@@ -209,13 +211,13 @@ impl WorkerPlane {
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
     async fn synchronize(&mut self) -> NextCheck {
-        if matches!(self.link, Link::Down(_)) && self.restarts.pending().is_none() {
-            self.link = self.connect().await;
+        if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending().is_none() {
+            self.state = self.connect().await;
         }
-        match &mut self.link {
-            Link::Down(_) => self.restarts.pending(),
-            Link::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
-            Link::Up(Connection {
+        match &mut self.state {
+            ProxyState::Down(_) => self.restarts.pending(),
+            ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
+            ProxyState::Up(Connection {
                 to, sent, request, ..
             }) => {
                 if let Some(request) = request.take()
@@ -234,7 +236,7 @@ impl WorkerPlane {
         }
     }
 
-    async fn connect(&mut self) -> Link {
+    async fn connect(&mut self) -> ProxyState {
         let settings = &self.settings;
         match connect_or_start(settings).await {
             Ok(stream) => {
@@ -244,7 +246,7 @@ impl WorkerPlane {
                 let (counters, requests_rx, calls_tx) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
                 let receiver = tokio::spawn(receive(from, self.write_log, status_tx, calls_tx));
-                Link::Up(Connection {
+                ProxyState::Up(Connection {
                     to,
                     sent: None,
                     status_rx,
@@ -262,11 +264,11 @@ impl WorkerPlane {
                     proxy.acceptor(),
                     drop,
                 ));
-                Link::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
+                ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {
                 self.restarts.delay();
-                Link::Down(Some(error))
+                ProxyState::Down(Some(error))
             }
         }
     }
@@ -275,7 +277,7 @@ impl WorkerPlane {
         if self.exits.begins(Instant::now()) {
             warn!(%error, "the proxy process has exited; starting another");
         }
-        self.link = Link::Down(None);
+        self.state = ProxyState::Down(None);
         Some(self.restarts.delay())
     }
 }
