@@ -96,23 +96,25 @@ impl EndpointPool {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
         let mut old = std::mem::take(&mut inner.entries);
-        inner.entries = weights
-            .iter()
-            .map(|(&destination, &weight)| {
-                let existing = old
-                    .iter()
-                    .position(|entry| entry.endpoint.destination == destination);
-                let entry = existing.map(|at| old.swap_remove(at));
-                let mut entry = entry.unwrap_or_else(|| Entry::new(destination, progress));
-                let was_reserve = std::mem::replace(&mut entry.is_reserve, weight == 0);
-                if entry.weight != weight.max(1) || was_reserve != entry.is_reserve {
-                    entry.weight = weight.max(1);
-                    // Progress made with the former weight does not count.
-                    entry.progress = progress;
-                }
-                entry
-            })
-            .collect();
+        inner.entries.reserve(weights.len());
+        for (&destination, &weight) in weights {
+            let existing = old
+                .iter()
+                .position(|entry| entry.endpoint.destination == destination);
+            let mut entry = match existing {
+                Some(at) => old.swap_remove(at),
+                None => Entry::new(destination, progress),
+            };
+            let is_reserve = weight == 0;
+            let weight = weight.max(1);
+            if entry.weight != weight || entry.is_reserve != is_reserve {
+                entry.weight = weight;
+                entry.is_reserve = is_reserve;
+                // Progress made with the former weight does not count.
+                entry.progress = progress;
+            }
+            inner.entries.push(entry);
+        }
         drop(inner);
         for gone in old {
             gone.endpoint.retire();
@@ -134,12 +136,14 @@ impl EndpointPool {
             .iter()
             .map(|&at| inner.entries[at].endpoint.open.load(Relaxed))
             .collect();
-        let (mut connections, mut weights) = (1, 0);
+        // The new connection counts, too.
+        let mut connections = 1;
+        let mut weights = 0;
         for (&at, open) in untried.iter().zip(&open) {
             let entry = &inner.entries[at];
             if entry.ejected_until(now).is_none() && !entry.is_reserve {
                 connections += open;
-                weights += u64::from(inner.entries[at].weight);
+                weights += u64::from(entry.weight);
             }
         }
         // On a tie the first one wins, so that equal endpoints take turns.
@@ -184,16 +188,19 @@ impl EndpointPool {
             let key = (entry.precedence(now), contact, entry.progress);
             // On a tie the first one wins, so that equal endpoints take turns.
             if first.is_none_or(|(_, best)| key < best) {
-                second = first.replace((at, key));
+                second = first;
+                first = Some((at, key));
             } else if second.is_none_or(|(_, best)| key < best) {
                 second = Some((at, key));
             }
         }
         let (mut at, (precedence, ..)) = first?;
-        if let Some((next, (of_next, ..))) = second
+        let (_, _, ejected_until) = precedence;
+        // Load decides only between equally available endpoints. A retry follows the latest sign of life instead.
+        if let Some((next, (precedence_of_next, ..))) = second
             && !is_retry
-            && precedence.2.is_none()
-            && precedence == of_next
+            && ejected_until.is_none()
+            && precedence == precedence_of_next
             && inner.exceeds_load_ratio(at, next, now)
         {
             at = next;
@@ -280,11 +287,14 @@ impl EndpointPool {
 
     /// All endpoints, ordered by address.
     pub(super) fn view(&self, now: Instant) -> Vec<EndpointView> {
-        let view = |entry: &Entry| EndpointView {
-            endpoint: entry.endpoint.clone(),
-            avoided: entry.ejected_until(now).is_some(),
-        };
-        lock(&self.inner).entries.iter().map(view).collect()
+        lock(&self.inner)
+            .entries
+            .iter()
+            .map(|entry| EndpointView {
+                endpoint: entry.endpoint.clone(),
+                avoided: entry.ejected_until(now).is_some(),
+            })
+            .collect()
     }
 }
 
@@ -300,6 +310,7 @@ impl Inner {
         if let Some(ejection) = &mut entry.ejection
             && ejection.until <= now
         {
+            // Other connections keep avoiding the endpoint until the result of this trial is known.
             ejection.until = now + ejection.length;
             trial = true;
         }
@@ -314,8 +325,7 @@ impl Inner {
     fn exceeds_load_ratio(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
         let heaviest = f64::from(one.weight.max(other.weight));
-        let cost = |entry: &Entry| entry.endpoint.cost(f64::from(entry.weight) / heaviest, now);
-        cost(one) > LOAD_RATIO_MAX * cost(other)
+        one.cost(heaviest, now) > LOAD_RATIO_MAX * other.cost(heaviest, now)
     }
 
     /// Entry of a selected endpoint, unless it was removed (and perhaps added again) since.
@@ -352,6 +362,11 @@ impl Entry {
         self.endpoint.ejections.fetch_add(1, Relaxed);
     }
 
+    /// See [`Upstream::cost`]; `heaviest` is the largest weight of the compared endpoints.
+    fn cost(&self, heaviest: f64, now: Instant) -> f64 {
+        self.endpoint.cost(f64::from(self.weight) / heaviest, now)
+    }
+
     /// Order of selection: available endpoints, the reserve, and ejected ones by the end of their ejection.
     fn precedence(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
@@ -373,6 +388,7 @@ impl Entry {
 impl SelectedEndpoint {
     /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left the route.
     pub(super) fn again(endpoint: Arc<Upstream>) -> Option<Self> {
+        // Also for a retired endpoint, since dropping `selected` subtracts it.
         endpoint.open.fetch_add(1, Relaxed);
         let selected = Self {
             endpoint,

@@ -63,7 +63,8 @@ impl<'a> Call<'a> {
         if let Some(instance) = &instance {
             instance.count_call();
         }
-        (call.instance, call.stage) = (instance, Stage::Answered);
+        call.instance = instance;
+        call.stage = Stage::Answered;
         call
     }
 
@@ -83,8 +84,9 @@ impl<'a> Call<'a> {
 
     pub(super) fn set_overdue(&mut self) {
         self.stage = Stage::Overdue;
-        self.meters()
-            .for_each(|meter| meter.add_overdue(self.started));
+        for meter in self.meters() {
+            meter.add_overdue(self.started);
+        }
     }
 
     /// Records the head of a response, an endpoint's or the proxy's own.
@@ -97,8 +99,11 @@ impl<'a> Call<'a> {
 
     pub(super) fn fail(&mut self) {
         self.end_wait(Instant::now());
+        // A call that is over has had its error, or has succeeded.
         if self.stage == Stage::Answered {
-            self.meters().for_each(Meter::count_error);
+            for meter in self.meters() {
+                meter.count_error();
+            }
         }
         self.stage = Stage::Over;
     }
@@ -116,21 +121,26 @@ impl<'a> Call<'a> {
             return;
         }
         self.stage = Stage::Answered;
+        // Only now, so that a retried request counts for its last instance alone.
         if let Some(instance) = &self.instance {
             instance.count_call();
         }
         let time = now.saturating_duration_since(self.started);
-        self.meters().for_each(|meter| meter.record_time(time));
+        for meter in self.meters() {
+            meter.record_time(time);
+        }
     }
 
     fn end_overdue(&mut self) {
         if self.stage == Stage::Overdue {
             self.stage = Stage::Waiting;
-            self.meters()
-                .for_each(|meter| meter.remove_overdue(self.started));
+            for meter in self.meters() {
+                meter.remove_overdue(self.started);
+            }
         }
     }
 
+    /// Meters of the source and, once there is one, of the instance.
     fn meters(&self) -> impl Iterator<Item = &Meter> {
         std::iter::once(self.source).chain(self.instance.as_deref())
     }

@@ -13,7 +13,10 @@ use std::{
 use host::descriptors::is_shortage;
 use net::{namespace::tcp_socket, residence};
 use routes::Destination;
-use tokio::{net::TcpStream, sync::OwnedSemaphorePermit};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    sync::OwnedSemaphorePermit,
+};
 
 use super::{
     balance::SelectedEndpoint,
@@ -73,6 +76,12 @@ pub(super) fn admit(origin: Origin, port: &Port, shared: &Shared) -> bool {
     false
 }
 
+/// Failure to connect a client to any endpoint.
+pub(super) struct Unserved {
+    /// Endpoint for which the failed call counts.
+    last_tried: Option<Arc<Upstream>>,
+}
+
 /// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both sides are done.
 pub(super) async fn serve_tcp(
     client: TcpStream,
@@ -85,11 +94,11 @@ pub(super) async fn serve_tcp(
     let connected = tokio::select! {
         biased;
         connected = connect(caller, port, shared) => connected,
-        () = shared.cut_off.cancelled() => Err(None),
+        () = shared.cut_off.cancelled() => Err(Unserved { last_tried: None }),
     };
     let (endpoint, selected) = match connected {
         Ok(connected) => connected,
-        Err(last_tried) => {
+        Err(Unserved { last_tried }) => {
             port.counts.unserved.fetch_add(1, Relaxed);
             let instance = last_tried.and_then(|upstream| shared.meters.of_instance(&upstream));
             Call::connection(meter, instance).fail();
@@ -129,20 +138,22 @@ pub(super) async fn relay(
 /// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once.
 ///
 /// # Errors
-/// When none accepts, with the one that was tried last.
+/// When none accepts before the deadline, or the route no longer admits the client.
 pub(super) async fn connect(
     caller: Caller,
     port: &Port,
     shared: &Shared,
-) -> Result<(Link, SelectedEndpoint), Option<Arc<Upstream>>> {
+) -> Result<(Link, SelectedEndpoint), Unserved> {
     let limits = &shared.limits;
     let start = Instant::now();
-    let (mut tried, mut last_tried) = (Vec::new(), None);
+    let mut tried = Vec::new();
+    let mut last_tried = None;
     while start.elapsed() < limits.connect_deadline
         && let Some(selected) = port.pool.pick(&tried, Instant::now())
     {
+        // After each selection, so that no retry reaches an instance that has become private.
         if !caller.may_proceed(port, shared) {
-            return Err(None);
+            return Err(Unserved { last_tried: None });
         }
         if let Ok(endpoint) = dial(&selected, port, shared, None).await {
             return Ok((endpoint, selected));
@@ -150,7 +161,7 @@ pub(super) async fn connect(
         tried.push(selected.destination());
         last_tried = Some(selected.upstream().clone());
     }
-    Err(last_tried)
+    Err(Unserved { last_tried })
 }
 
 /// Connects to one endpoint and records the result in the pool; `unheard_max` as in [`set_socket_options`].
@@ -163,8 +174,10 @@ pub(super) async fn dial(
     shared: &Shared,
     unheard_max: Option<Duration>,
 ) -> io::Result<Link> {
-    let (limits, destination) = (&shared.limits, selected.destination());
-    let (address, patience) = (destination.address, selected.connect_timeout(limits));
+    let limits = &shared.limits;
+    let destination = selected.destination();
+    let address = destination.address;
+    let patience = selected.connect_timeout(limits);
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
@@ -178,7 +191,7 @@ pub(super) async fn dial(
                 .map(Link::Tcp),
         };
         match attempt {
-            // No endpoint could be reached now.
+            // Without a free descriptor no other endpoint could be reached either, so wait for this one.
             Err(error) if is_shortage(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
                 waited += SHORTAGE_PAUSE;
@@ -186,20 +199,29 @@ pub(super) async fn dial(
             attempt => break attempt,
         }
     };
-    let stream = attempt.inspect_err(|error| {
-        tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
-                "cannot reach an endpoint");
-        port.counts.connect_failures.fetch_add(1, Relaxed);
-        if is_host_unreachable(error) {
-            port.pool.record_host_failure(selected, Instant::now());
-        } else if !is_local_error(error) {
-            port.pool.record_failure(selected, Instant::now());
+    let stream = match attempt {
+        Ok(stream) => stream,
+        Err(error) => {
+            record_connect_failure(&error, selected, port);
+            return Err(error);
         }
-    })?;
+    };
     port.pool.record_success(selected);
     selected.upstream().record_contact(Instant::now());
     stream.set_options(unheard_max);
     Ok(stream)
+}
+
+/// Counts a failed connect. Ejects the endpoint, or all on its host, unless the cause is local.
+fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &Port) {
+    tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
+        "cannot reach an endpoint");
+    port.counts.connect_failures.fetch_add(1, Relaxed);
+    if is_host_unreachable(error) {
+        port.pool.record_host_failure(selected, Instant::now());
+    } else if !is_local_error(error) {
+        port.pool.record_failure(selected, Instant::now());
+    }
 }
 
 /// Connects to an instance without a tunnel. Fails if its container has gone, whoever has the address now.
@@ -207,20 +229,29 @@ pub(super) async fn connect_directly(
     instance: &Upstream,
     shared: &Shared,
 ) -> io::Result<TcpStream> {
+    let range = shared.local_ports.range(Instant::now());
+    let stream = instance
+        .source_ports
+        .connect(&range, || create_socket(instance, shared))
+        .await?;
+    // The container may have gone during the connect, and another one may have accepted.
+    if let Err(error) = residence::confirm(instance.destination.residence, &stream) {
+        Socket::Tcp(&stream).abort();
+        return Err(error);
+    }
+    Ok(stream)
+}
+
+/// Creates a socket for a direct connection. Returns it with the address to connect it to.
+fn create_socket(instance: &Upstream, shared: &Shared) -> io::Result<(TcpSocket, SocketAddr)> {
     let Destination {
         address, residence, ..
     } = instance.destination;
-    let create = || {
-        let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
-        // Saves the wait for an address that nobody has, and its next owner an empty connection.
-        residence::confirm(residence, &socket)?;
-        residence::confine(residence, &socket, address);
-        Ok((socket, address))
-    };
-    let range = shared.local_ports.range(Instant::now());
-    let stream = instance.source_ports.connect(&range, create).await?;
-    residence::confirm(residence, &stream).inspect_err(|_| Socket::Tcp(&stream).abort())?;
-    Ok(stream)
+    let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
+    // Saves the wait for an unused address, and its next owner an empty connection.
+    residence::confirm(residence, &socket)?;
+    residence::confine(residence, &socket, address);
+    Ok((socket, address))
 }
 
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file

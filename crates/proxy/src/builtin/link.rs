@@ -46,14 +46,13 @@ impl Link {
 
     /// Calls [`set_socket_options`] for a new connection, unless it is in a tunnel that still has these options.
     pub(super) fn set_options(&self, unheard_max: Option<Duration>) {
-        let is_due = match self {
+        let is_special = unheard_max.is_some();
+        let lacks_defaults = match self {
             Self::Tcp(_) => true,
-            Self::Tunnel(stream) => stream
-                .channel()
-                .has_other_options
-                .swap(unheard_max.is_some(), Relaxed),
+            // The connection of a tunnel keeps the options of its former stream.
+            Self::Tunnel(stream) => stream.channel().has_other_options.swap(is_special, Relaxed),
         };
-        if is_due || unheard_max.is_some() {
+        if is_special || lacks_defaults {
             set_socket_options(self.socket().carrier(), unheard_max);
         }
     }
@@ -77,11 +76,13 @@ impl<'a> Socket<'a> {
     /// The TCP connection that carries it, for options and addresses.
     pub(super) fn tcp(self) -> &'a TcpStream {
         if let Self::Tunnel(channel) = self {
+            // The caller may change options, which the next stream must not inherit.
             channel.has_other_options.store(true, Relaxed);
         }
         self.carrier()
     }
 
+    /// Like [`Self::tcp`], but does not record a change of its options.
     fn carrier(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
@@ -101,13 +102,14 @@ impl<'a> Socket<'a> {
                     ready!(stream.poll_read_ready(cx))?;
                     try_read(stream, buffer)
                 }
-                Self::Tunnel(channel) => match channel.try_read(buffer) {
-                    read if is_blocked(&read) => {
+                Self::Tunnel(channel) => {
+                    // Before the wait: the channel may hold data that has left the socket.
+                    let read = channel.try_read(buffer);
+                    if is_blocked(&read) {
                         ready!(channel.tcp().poll_read_ready(cx))?;
-                        read
                     }
-                    read => read,
-                },
+                    read
+                }
             };
             if !is_blocked(&read) {
                 return Poll::Ready(read);
@@ -227,6 +229,7 @@ pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize>
         let count = (&*socket).read(buffer)?;
         if (1..buffer.len()).contains(&count) {
             partial = Some(count);
+            // Only this error makes the runtime clear the readiness of the socket.
             return Err(ErrorKind::WouldBlock.into());
         }
         Ok(count)

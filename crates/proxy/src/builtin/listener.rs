@@ -160,13 +160,15 @@ impl Clients {
             match accepted {
                 // The socket no longer listens, as after `ss --kill`.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    return tracing::warn!(address = %self.port.address, "another program has closed a port; opening it again");
+                    tracing::warn!(address = %self.port.address, "another program has closed a port; opening it again");
+                    return;
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
                 // The accepted connection waits for its turn, and the others wait in the listen queue.
                 Ok(client) => tokio::select! {
                     biased;
                     permit = wait_for_turn(self.port.address, &self.shared) => self.serve(client, permit),
+                    // The client is accepted already, so no successor could serve it.
                     () = &mut stopped => return self.serve(client, None),
                 },
             }
@@ -176,14 +178,10 @@ impl Clients {
     /// Accepts the connections in the listen queue before the socket closes, which would reset them. Asks the kernel,
     /// because the runtime may not know of the last ones yet.
     fn accept_waiting(&self, socket: &TcpListener) {
-        let accept = || {
-            let (client, address) = SockRef::from(socket).accept().ok()?;
-            client.set_nonblocking(true).ok()?;
-            TcpStream::from_std(client.into())
-                .ok()
-                .zip(address.as_socket())
-        };
-        for client in std::iter::from_fn(accept).take(BACKLOG as usize) {
+        for _ in 0..BACKLOG {
+            let Some(client) = accept_now(socket) else {
+                break;
+            };
             self.serve(client, None);
         }
     }
@@ -196,6 +194,14 @@ impl Clients {
         }
         start_connection(client, &self.port, &self.shared, permit);
     }
+}
+
+/// Accepts a connection without waiting. Returns `None` if there is none, and after any error.
+fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+    let (client, address) = SockRef::from(socket).accept().ok()?;
+    client.set_nonblocking(true).ok()?;
+    let client = TcpStream::from_std(client.into()).ok()?;
+    Some((client, address.as_socket()?))
 }
 
 /// Starts to serve `client`, until both sides have closed, either fails, or connections are cut off. A client that
@@ -221,7 +227,9 @@ fn start_connection(
     port.counts.total.fetch_add(1, Relaxed);
     let meter = shared.meters.open(port, Protocol::Tcp, address);
     let open = ConnectionGuard::new(port.clone(), meter, permit);
-    let (port, tasks, shared) = (port.clone(), &shared.connections, shared.clone());
+    let tasks = &shared.connections;
+    let port = port.clone();
+    let shared = shared.clone();
     // One type of task per mode, each only as large as it has to be.
     match port.mode() {
         ProxyMode::Tcp => tasks.spawn(async move {

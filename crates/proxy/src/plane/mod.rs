@@ -129,11 +129,15 @@ impl Planes {
 
     async fn run(mut self, mut plane: impl Plane) {
         let mut schedule = plane.schedule();
-        let (mut due, mut reporter) = (Instant::now(), Reporter::default());
+        let mut reporter = Reporter::default();
+        // Time of the next check.
+        let mut due = Instant::now();
+        // The current view counts as new for this data plane.
         self.views_rx.mark_changed();
         loop {
             let next_view = async {
                 self.vacated.cancelled().await;
+                // Without a sender the last view stays in force, and the other branches go on.
                 self.views_rx.changed().await.ok()?;
                 Some(self.views_rx.borrow_and_update().clone())
             };
@@ -141,27 +145,37 @@ impl Planes {
                 biased;
                 () = self.shutdown.cancelled() => break,
                 () = self.leaving.cancelled(), if !schedule.follows_departure => break,
-                Some(view) = next_view => if view.is_routing { plane.apply(&view).await } else { None },
+                Some(view) = next_view => {
+                    // Until routing begins, the routes of an earlier agent stay in force.
+                    if view.is_routing { plane.apply(&view).await } else { None }
+                }
                 requested = plane.event() => requested,
                 () = tokio::time::sleep_until(due) => None,
             };
-            if !self.publish(&plane, &mut reporter) {
+            let has_failed = self.publish(&plane, &mut reporter);
+            if !has_failed {
                 schedule.retries.reset();
                 due = due.min(Instant::now() + schedule.interval);
             }
-            due = due.min(requested.unwrap_or(due));
+            if let Some(requested) = requested {
+                due = due.min(requested);
+            }
             // Outside of the selection, so that constant changes cannot delay a check.
             if due <= Instant::now() {
                 let requested = plane.check().await;
-                due = if self.publish(&plane, &mut reporter) {
+                let has_failed = self.publish(&plane, &mut reporter);
+                due = if has_failed {
                     schedule.retries.delay()
                 } else {
                     schedule.retries.reset();
                     Instant::now() + schedule.interval
                 };
-                due = due.min(requested.unwrap_or(due));
+                if let Some(requested) = requested {
+                    due = due.min(requested);
+                }
             }
         }
+        // A data plane that does not follow the departure keeps serving its last routes until the shutdown.
         self.shutdown.cancelled().await;
         plane.end(self.leaving.is_cancelled()).await;
     }
@@ -179,6 +193,7 @@ impl Planes {
                     .chain(report.detail.problems()),
             );
         }
+        // Each time, since the counters may be new ones, as after the restart of a worker.
         self.reports.register(P::NAME, plane.counters());
         self.reports.publish(P::NAME, report);
         has_failed

@@ -180,12 +180,18 @@ impl Plane for WorkerPlane {
             ProxyState::InAgent(proxy, _) => proxy.event().await,
             ProxyState::Up(connection) => {
                 tokio::select! {
-                    changed = connection.status_rx.changed() => changed.err()?,
+                    changed = connection.status_rx.changed() => {
+                        if changed.is_ok() {
+                            return None;
+                        }
+                    }
                     Some(has_host_network) = connection.requests_rx.recv() => {
+                        // A write is not cancel safe, so the next check sends the request.
                         connection.request = Some(ToWorker::TakeCalls { has_host_network });
                         return Some(Instant::now().into());
                     }
-                };
+                }
+                // The sender of the status is gone, so the receiving task has ended.
                 let error = (&mut connection.receiver).await;
                 self.disconnect(&error.unwrap_or_else(io::Error::from))
             }
@@ -226,12 +232,16 @@ impl WorkerPlane {
                     return self.disconnect(&error);
                 }
                 let routes = &self.view.as_ref()?.routes;
-                let change = match sent.replace(routes.clone()) {
-                    Some(sent) if Arc::ptr_eq(&sent, routes) => return None,
-                    sent => RoutesChange::between(sent.as_deref(), routes),
-                };
-                let error = write(to, &ToWorker::Routes(change)).await.err()?;
-                self.disconnect(&error)
+                if sent.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, routes)) {
+                    return None;
+                }
+                let change = RoutesChange::between(sent.as_deref(), routes);
+                *sent = Some(routes.clone());
+                let written = write(to, &ToWorker::Routes(change)).await;
+                match written {
+                    Ok(()) => None,
+                    Err(error) => self.disconnect(&error),
+                }
             }
         }
     }
@@ -267,6 +277,7 @@ impl WorkerPlane {
                 ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {
+                // Starts the pause before the next attempt.
                 self.restarts.delay();
                 ProxyState::Down(Some(error))
             }
@@ -369,19 +380,19 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             }
             info!("the running proxy hands its ports over to a new one");
             let stdin = stream.into_std()?.into();
-            match start_worker(settings, stdin, true).await {
+            match start_worker(settings, stdin, WorkerRole::Successor).await {
                 Ok(()) => {}
                 // The running worker is frozen or slow. It keeps its connections, and the hand-over goes on when it does.
                 Err(DriverError::Timeout) => return Err(DriverError::Timeout),
                 Err(error) => {
                     warn!(%error, "cannot replace the running proxy");
                     stop_previous(settings.gossip_port).await;
-                    start_worker(settings, socket::listen(&name)?, false).await?;
+                    start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
                 }
             }
         }
         Err(SocketError::NotRunning) => {
-            start_worker(settings, socket::listen(&name)?, false).await?;
+            start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -408,19 +419,26 @@ async fn receive_hello(stream: &mut UnixStream) -> Result<Hello, DriverError> {
     }
 }
 
-/// Starts a worker and returns once it serves. `stdin` is its control socket or, with `takes_over`, its connection to
-/// the previous worker.
+/// Role of a new worker, which decides the meaning of its standard input.
+enum WorkerRole {
+    /// It opens the ports itself. The input is its control socket.
+    Fresh,
+    /// It inherits the ports. The input is its connection to the previous worker.
+    Successor,
+}
+
+/// Starts a worker and returns once it serves.
 async fn start_worker(
     settings: &Settings,
     stdin: OwnedFd,
-    takes_over: bool,
+    role: WorkerRole,
 ) -> Result<(), DriverError> {
     let mut command = Command::new(OWN_EXECUTABLE);
     command.arg0("sidecar").arg("proxy-worker").args([
         "--settings",
         &serde_json::to_string(settings).map_err(io::Error::from)?,
     ]);
-    if takes_over {
+    if matches!(role, WorkerRole::Successor) {
         command.arg("--succeed");
     }
     if ends_with_parent() {
@@ -441,7 +459,7 @@ async fn start_worker(
         let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
         if outcome.is_err() {
             // A successor may be about to get the ports, which would close with it.
-            if !takes_over {
+            if matches!(role, WorkerRole::Fresh) {
                 child.kill().await?;
             }
             return Err(DriverError::Timeout);

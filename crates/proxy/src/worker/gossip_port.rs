@@ -114,10 +114,12 @@ impl GossipPort {
             } else if tunnels_rx.is_closed() {
                 return;
             } else if waiting
-                .take_if(|(_, deadline)| *deadline <= Instant::now())
-                .is_some()
+                .as_ref()
+                .is_some_and(|(_, deadline)| *deadline <= Instant::now())
             {
+                waiting = None;
                 debug!("no proxy process accepts tunnels");
+                // Closes the queued tunnels, too: each would wait as long in turn.
                 while tunnels_rx.try_recv().is_ok() {}
             }
             tokio::select! {
@@ -129,6 +131,7 @@ impl GossipPort {
                     let view = views_rx.borrow_and_update();
                     if view.is_routing {
                         self.is_expected = view.routes.tunnels.is_expected;
+                        // From now on the keys come with the routes.
                         self.keys.clear();
                     } else {
                         self.keys.clone_from(&view.host.tunnel_keys);
@@ -150,40 +153,63 @@ impl GossipPort {
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
     ) -> Result<(), Instant> {
-        let worker = match (self.worker.take(), self.retries.pending()) {
-            (Some(worker), _) => worker,
-            (None, _) if !self.is_expected && tunnel.is_none() && self.keys.is_empty() => {
-                return Ok(());
-            }
-            (None, Some(retry)) => return Err(retry),
-            (None, None) => {
+        // It is put back only after success, so that the next attempt connects again.
+        let worker = match self.worker.take() {
+            Some(worker) => worker,
+            None => {
+                let is_needed = self.is_expected || tunnel.is_some() || !self.keys.is_empty();
+                if !is_needed {
+                    return Ok(());
+                }
+                if let Some(retry) = self.retries.pending() {
+                    return Err(retry);
+                }
+                // A worker closes the listener whenever an agent connects, and this may be another worker.
                 self.is_lent = false;
                 self.sent_keys.clear();
-                connect(self.port)
-                    .await
-                    .map_err(|_| self.retries.delay())?
-                    .0
+                match connect(self.port).await {
+                    Ok((worker, _)) => worker,
+                    Err(_) => return Err(self.retries.delay()),
+                }
             }
         };
-        let loan = (self.is_lent != self.is_expected).then(|| match self.is_expected {
-            true => (Message::Listener, Some(listener.as_fd())),
-            false => (Message::NoListener, None),
-        });
+        let sent = self.send_updates(&worker, listener, tunnel).await;
+        if sent.is_err() {
+            return Err(self.retries.delay());
+        }
+        self.worker = Some(worker);
+        self.is_lent = self.is_expected;
+        self.sent_keys.clone_from(&self.keys);
+        self.retries.reset();
+        Ok(())
+    }
+
+    /// Sends the messages that are due.
+    async fn send_updates(
+        &self,
+        worker: &UnixStream,
+        listener: &StdTcpListener,
+        tunnel: Option<&TcpStream>,
+    ) -> io::Result<()> {
         let are_keys_due = !self.keys.is_empty() && self.keys != self.sent_keys;
-        let pipe = are_keys_due.then(|| pipe_with(&self.keys)).transpose();
-        let pipe = pipe.map_err(|_| self.retries.delay())?;
+        let pipe = if are_keys_due {
+            Some(pipe_with(&self.keys)?)
+        } else {
+            None
+        };
+        let loan = match (self.is_lent, self.is_expected) {
+            (false, true) => Some((Message::Listener, Some(listener.as_fd()))),
+            (true, false) => Some((Message::NoListener, None)),
+            _ => None,
+        };
         let keys = pipe
             .as_ref()
             .map(|pipe| (Message::Keys, Some(pipe.as_fd())));
         let tunnel = tunnel.map(|tunnel| (Message::Tunnel, Some(tunnel.as_fd())));
+        // The keys precede the tunnel, whose handshake needs them.
         for (message, descriptor) in loan.into_iter().chain(keys).chain(tunnel) {
-            send(&worker, message, descriptor)
-                .await
-                .map_err(|_| self.retries.delay())?;
+            send(worker, message, descriptor).await?;
         }
-        (self.worker, self.is_lent) = (Some(worker), self.is_expected);
-        self.sent_keys.clone_from(&self.keys);
-        self.retries.reset();
         Ok(())
     }
 }
@@ -204,12 +230,13 @@ pub fn holds(address: SocketAddr) -> bool {
 async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
     let worker = UnixStream::from_std(socket::connect(&name(port)).map_err(io::Error::other)?)?;
     let mut listener = None;
-    while let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??
-        && byte != Message::NoListener as u8
-    {
+    loop {
+        let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??;
+        if byte == Message::NoListener as u8 {
+            return Ok((worker, listener));
+        }
         listener = descriptor.map(Into::into);
     }
-    Ok((worker, listener))
 }
 
 /// Worker side: passes tunnels to `acceptor` and keys to `set_keys`, without end.
@@ -222,7 +249,8 @@ pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<T
             Err(_) => sleep_until(retries.delay()).await,
         }
     };
-    let (mut listener, mut failure) = (None, RepeatedFailure::default());
+    let mut listener = None;
+    let mut failure = RepeatedFailure::default();
     loop {
         let agent = tokio::select! {
             biased;
@@ -263,6 +291,7 @@ async fn serve_agent(
                     &mut serde_json::Deserializer::from_reader(pipe),
                 )?);
             }
+            // `Listener` comes with a descriptor, and `NoListener` without one.
             (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
             // A tunnel for which this process had no descriptor left, or a message of a later version.
             _ => {}
@@ -303,7 +332,6 @@ async fn send(
 /// Cancel safe.
 async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let receiving = from.async_io(Interest::READABLE, || receive_descriptors(from.as_fd()));
-    receiving
-        .await
-        .map(|(byte, mut descriptors)| (byte, descriptors.pop()))
+    let (byte, mut descriptors) = receiving.await?;
+    Ok((byte, descriptors.pop()))
 }

@@ -107,7 +107,10 @@ impl Exchange<'_> {
     pub(super) async fn run<C: Client>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
-            let attempt = match self.refusal.map_or_else(|| self.attempts.next(), Err) {
+            if let Some(refusal) = self.refusal {
+                break refusal;
+            }
+            let attempt = match self.attempts.next() {
                 Ok(attempt) => attempt,
                 Err(error) => break error,
             };
@@ -121,6 +124,7 @@ impl Exchange<'_> {
             let failure = loop {
                 match client.attempt(request, self, &attempt).await {
                     Ok(()) => return,
+                    // Only this connection has ended, so the same endpoint gets the request again.
                     Err(AttemptError::Stale) if links_tried < LINKS_TRIED_MAX => links_tried += 1,
                     Err(failure) => break failure,
                 }
@@ -130,6 +134,7 @@ impl Exchange<'_> {
             }
         };
         match error {
+            // No response can be sent.
             ProxyError::ClientGone => return self.call.fail(),
             // The instance has answered with a gRPC status that is no error.
             ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
@@ -158,6 +163,7 @@ impl Exchange<'_> {
         upload: &mut Upload<'_>,
         now: Instant,
     ) -> impl Future<Output = Result<E::Head, AttemptError>> {
+        // Start of the response timeout; `None` while the upload continues.
         let mut waiting_since = Some(now);
         poll_fn(move |cx| {
             let mut is_client_ready = client.poll_ready(cx)?.is_ready();
@@ -179,14 +185,18 @@ impl Exchange<'_> {
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }
-                // A client may pause its upload for any time.
-                let has_ended = upload.progress.has_ended();
-                waiting_since = has_ended.then(|| waiting_since.unwrap_or_else(Instant::now));
+                if !upload.progress.has_ended() {
+                    // A client may pause its upload for any time.
+                    waiting_since = None;
+                } else if waiting_since.is_none() {
+                    waiting_since = Some(Instant::now());
+                }
             }
             let limit = self.response_timeout;
             let deadline = waiting_since
                 .filter(|_| !limit.is_zero())
                 .map(|since| since + limit);
+            // The one timer is set for three events in turn: the watch of the host, the report as overdue, the deadline.
             // Most responses arrive before the watch begins, and cost nothing.
             let watch_from = now + HOST_WATCH_DELAY;
             if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {

@@ -50,6 +50,7 @@ const LINGER: Duration = Duration::from_secs(2);
 const LINGER_MAX: Duration = Duration::from_secs(8);
 /// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
 const PREFACE: &[u8] = b"PRI";
+
 /// Serves a client until either side ends the connection, or connections are cut off.
 pub(super) async fn serve(
     client: TcpStream,
@@ -64,7 +65,8 @@ pub(super) async fn serve(
     let mut is_registered = false;
     poll_fn(|cx| {
         // The wakers are registered only once; after that, checking the flags is cheaper.
-        if !std::mem::replace(&mut is_registered, true) {
+        if !is_registered {
+            is_registered = true;
             // Registers the waker only. The wait for a request checks the flag.
             let _ = closing.as_mut().poll(cx);
             if cut_off.as_mut().poll(cx).is_ready() {
@@ -89,13 +91,13 @@ async fn serve_connection(
     set_socket_options(&client, None);
     let mut is_new = true;
     loop {
-        let is_new = std::mem::take(&mut is_new);
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
             End::Silent => {
                 if let Some(returned) =
                     boxed_cold(foreign::serve_silent(client, caller, port, meter, shared)).await
                 {
                     client = returned;
+                    is_new = false;
                     continue;
                 }
             }

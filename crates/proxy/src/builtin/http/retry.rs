@@ -153,16 +153,15 @@ impl<'a> Attempts<'a> {
         if selected.is_none() && !self.lost.is_empty() {
             // The connection was lost, not necessarily the endpoint: without an alternative it is tried again.
             self.lost.clear();
-            (self.was_repeated, self.is_last_resort) = (true, true);
+            self.was_repeated = true;
+            self.is_last_resort = true;
             selected = pool.pick_for_request(&self.tried, self.now);
         }
-        let is_late = self.now - self.started >= self.shared.limits.connect_deadline;
-        let Some(selected) = selected.filter(|_| !is_late || self.count == 0) else {
-            return Err(match self.tried.len() {
-                _ if self.was_repeated || !self.lost.is_empty() => ProxyError::ConnectionTerminated,
-                0 => ProxyError::NoEndpoint,
-                tried => ProxyError::Unreachable { tried },
-            });
+        // The deadline limits only further attempts.
+        let is_late =
+            self.count > 0 && self.now - self.started >= self.shared.limits.connect_deadline;
+        let Some(selected) = selected.filter(|_| !is_late) else {
+            return Err(self.final_error());
         };
         if self.count > 0 {
             self.port.counts.retries.fetch_add(1, Relaxed);
@@ -178,6 +177,17 @@ impl<'a> Attempts<'a> {
         })
     }
 
+    /// Returns the error for the client when no further attempt is possible.
+    fn final_error(&self) -> ProxyError {
+        if self.was_repeated || !self.lost.is_empty() {
+            return ProxyError::ConnectionTerminated;
+        }
+        match self.tried.len() {
+            0 => ProxyError::NoEndpoint,
+            tried => ProxyError::Unreachable { tried },
+        }
+    }
+
     /// Records a failed attempt.
     ///
     /// # Errors
@@ -190,6 +200,7 @@ impl<'a> Attempts<'a> {
         match failure {
             AttemptError::Unsent | AttemptError::Stale => self.tried.push(upstream.destination),
             AttemptError::Delayed(waited) => {
+                // The endpoint has not failed: the wait counts neither for the deadline nor as an attempt.
                 self.started += waited;
                 self.count -= 1;
                 if self.count > 0 {
@@ -200,9 +211,14 @@ impl<'a> Attempts<'a> {
                 upstream.requests.failed();
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.clear();
-                let is_final = match failure {
-                    AttemptError::Vanished => self.is_last_resort,
-                    _ => std::mem::replace(&mut self.was_repeated, true),
+                let is_final = if matches!(failure, AttemptError::Vanished) {
+                    // Several hosts can vanish together, so each endpoint gets its turn.
+                    self.is_last_resort
+                } else {
+                    // The request may be the cause of the loss, so it is repeated only once.
+                    let was_repeated = self.was_repeated;
+                    self.was_repeated = true;
+                    was_repeated
                 };
                 if is_final || !self.is_repeatable {
                     return Err(ProxyError::ConnectionTerminated);

@@ -82,9 +82,12 @@ impl Tunnels {
         tag: u64,
         patience: Duration,
     ) -> io::Result<Stream> {
-        let new = || Arc::new(Pool::new(self.idle_max));
-        let pool = lock(&self.pools).entry(address).or_insert_with(new).clone();
+        let pool = lock(&self.pools)
+            .entry(address)
+            .or_insert_with(|| Arc::new(Pool::new(self.idle_max)))
+            .clone();
         let gossip_port = self.gossip_port;
+        // Only new connections count: any number of idle ones may have been closed.
         let mut attempts = 0;
         loop {
             let idle = pool.take();
@@ -103,6 +106,7 @@ impl Tunnels {
                     tokio::select! {
                         biased;
                         verdict = request(&channel, Request { tag, gossip_port }) => verdict,
+                        // A firewall cannot have forgotten a connection that was just opened.
                         true = self.is_forgotten(&channel, &pool), if was_idle => {
                             // The request must not arrive later.
                             channel.cut();
@@ -115,8 +119,12 @@ impl Tunnels {
             };
             match requested.await {
                 Ok((channel, verdict)) => {
+                    // Also after a refusal: dropping the stream returns its connection to the pool.
                     let stream = Stream { channel, pool };
-                    return refusal(verdict).map_or(Ok(stream), Err);
+                    return match refusal(verdict) {
+                        Some(error) => Err(error),
+                        None => Ok(stream),
+                    };
                 }
                 Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {
                     // A firewall may reset each of the others, which would take a round trip for each.
@@ -197,14 +205,15 @@ impl Tunnels {
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
             // The first message is ready before the connection, so that the peer's agent need not wait for it.
             let client = client?;
-            let tcp =
-                within(patience, self.connect_tcp(address))
-                    .await
-                    .map_err(|error| match error.kind() {
-                        // A firewall's verdict is none on the key.
-                        ErrorKind::PermissionDenied => io::Error::other(error),
-                        _ => error,
-                    })?;
+            let tcp = match within(patience, self.connect_tcp(address)).await {
+                Ok(tcp) => tcp,
+                // A local firewall also causes `PermissionDenied`. Callers take that kind for a rejected key,
+                // so report another one.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    return Err(io::Error::other(error));
+                }
+                Err(error) => return Err(error),
+            };
             set_socket_options(&tcp, None);
             match queue
                 .wait(patience, Channel::establish(tcp, client, address))
@@ -234,7 +243,8 @@ impl Tunnels {
 
 /// Sends a request, and returns the byte of the verdict.
 async fn request(channel: &Channel, request: Request) -> io::Result<u8> {
-    let (socket, mut verdict) = (Socket::Tunnel(channel), [0]);
+    let socket = Socket::Tunnel(channel);
+    let mut verdict = [0];
     socket.write(&request.encode()).await?;
     match socket.read(&mut verdict).await? {
         0 => Err(ErrorKind::UnexpectedEof.into()),
@@ -283,25 +293,46 @@ impl Drop for Stream {
         if self.channel.is_aborted() {
             return;
         }
-        let (channel, pool) = (self.channel.clone(), self.pool.clone());
         // The server may still be passing a long stream on to a slow instance, and the next request would wait for that. The
         // end of an empty stream shows that it is done.
-        let mut streams = 1 + usize::from(channel.sent_bytes() > BUFFERED_BYTES_MAX);
-        let mut release = move |cx: &mut Context<'_>| {
-            while streams > 0 {
-                if std::task::ready!(channel.poll_finish(cx)).is_err() {
-                    return Poll::Ready(());
-                }
-                streams -= 1;
-            }
-            pool.put(channel.clone());
-            Poll::Ready(())
+        let is_long = self.channel.sent_bytes() > BUFFERED_BYTES_MAX;
+        let mut release = Release {
+            channel: self.channel.clone(),
+            pool: self.pool.clone(),
+            streams: if is_long { 2 } else { 1 },
         };
-        if release(&mut Context::from_waker(Waker::noop())).is_pending()
+        // If the server has ended the stream already, no task is needed.
+        let released = release.poll(&mut Context::from_waker(Waker::noop()));
+        if released.is_pending()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(async move { timeout(FINISH_TIMEOUT, poll_fn(release)).await });
+            runtime.spawn(async move {
+                timeout(FINISH_TIMEOUT, poll_fn(move |cx| release.poll(cx))).await
+            });
         }
+    }
+}
+
+/// Connection on its way back to the pool, after its stream was dropped.
+struct Release {
+    channel: Arc<Channel>,
+    pool: Arc<Pool>,
+    /// Number of streams that both sides have yet to end.
+    streams: usize,
+}
+
+impl Release {
+    /// Completes when the connection is in the pool, or has failed.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.streams > 0 {
+            let finished = std::task::ready!(self.channel.poll_finish(cx));
+            if finished.is_err() {
+                return Poll::Ready(());
+            }
+            self.streams -= 1;
+        }
+        self.pool.put(self.channel.clone());
+        Poll::Ready(())
     }
 }
 
@@ -316,10 +347,14 @@ impl Pool {
         }
     }
 
+    /// Takes the most recently used connection that is still open, and closes the later ones.
     fn take(&self) -> Option<Arc<Channel>> {
-        let mut idle = std::iter::from_fn(|| lock(&self.idle).pop());
-        let quiet = idle.find(|idle| idle.channel.is_quiet())?;
-        Some(quiet.channel.clone())
+        loop {
+            let idle = lock(&self.idle).pop()?;
+            if idle.channel.is_quiet() {
+                return Some(idle.channel.clone());
+            }
+        }
     }
 
     fn put(&self, channel: Arc<Channel>) {
@@ -344,16 +379,21 @@ impl Pool {
     /// Closes connections that have expired or that the server has closed, and lets the others rest. Returns whether anything
     /// is left.
     pub(super) fn sweep(&self, now: Instant) -> bool {
-        let age = |since| now.saturating_duration_since(since);
         let mut idle = lock(&self.idle);
-        idle.retain(|idle| age(idle.since) < IDLE_TIME_MAX && idle.channel.is_quiet());
+        idle.retain(|idle| {
+            now.saturating_duration_since(idle.since) < IDLE_TIME_MAX && idle.channel.is_quiet()
+        });
         for IdleChannel { channel, since } in idle.iter() {
-            if age(*since) >= REST_DELAY && channel.has_other_options.swap(false, Relaxed) {
+            if now.saturating_duration_since(*since) < REST_DELAY {
+                continue;
+            }
+            let had_other_options = channel.has_other_options.swap(false, Relaxed);
+            if had_other_options {
                 set_socket_options(channel.tcp(), None);
             }
         }
         let mut failure = lock(&self.failure);
-        failure.take_if(|(since, _)| age(*since) >= FAILURE_HOLD);
+        failure.take_if(|(since, _)| now.saturating_duration_since(*since) >= FAILURE_HOLD);
         !idle.is_empty() || failure.is_some()
     }
 

@@ -18,7 +18,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::{
     connection, copy,
-    counters::Tally,
+    counters::{PortCounters, Tally},
     link::Socket,
     shared::{Shared, wait_for_turn},
     socket::set_socket_options,
@@ -56,14 +56,16 @@ impl Acceptor {
         self.0.connections.spawn(async move {
             let channel = tokio::select! {
                 // Boxed, so that a handshake takes no room in the task of an established connection.
-                channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, establish(tcp, ip, slot, &shared))) => channel.ok()?,
+                channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, establish(tcp, ip, slot, &shared))) => channel.ok().flatten(),
                 () = evicted.cancelled_owned() => None,
                 () = shared.retiring.cancelled() => None,
-            }?;
+            };
+            let Some(channel) = channel else {
+                return;
+            };
             if let Err(error) = serve(&channel, &shared).await {
                 tracing::debug!(peer = %lock(&channel.peer).address, %error, "a tunnel has ended");
             }
-            Some(())
         });
     }
 }
@@ -83,7 +85,8 @@ async fn establish(
     mut slot: Slot,
     shared: &Shared,
 ) -> Option<Arc<Channel>> {
-    let (tunnels, mut first) = (&shared.tunnels, [0]);
+    let tunnels = &shared.tunnels;
+    let mut first = [0];
     tcp.peek(&mut first).await.ok()?;
     if first != [TLS_HANDSHAKE] {
         Socket::Tcp(&tcp).abort();
@@ -119,11 +122,13 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
             request = timeout(patience, read_request(channel)) => request??,
         };
         drop(idle);
+        // A retired connection, such as one whose key is no longer valid, gets no further stream.
         if channel.is_retired() {
             return Ok(());
         }
         let mut stream = pin!(async {
             if let Some(request) = request {
+                // After a change of the keys, this host asks the peer at that port to prove a valid one.
                 lock(&channel.peer).address.set_port(request.gossip_port);
                 serve_stream(channel, request.tag, shared).await?;
             }
@@ -133,6 +138,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
             biased;
             served = &mut stream => served?,
             () = &mut retiring => {
+                // The stream goes on, but the client must open its next one at the successor.
                 channel.announce_retirement();
                 return tokio::select! {
                     served = stream => served,
@@ -149,7 +155,8 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
 
 /// Returns `None` for an empty stream.
 async fn read_request(channel: &Channel) -> io::Result<Option<Request>> {
-    let (mut bytes, mut filled) = ([0; Request::BYTES], 0);
+    let mut bytes = [0; Request::BYTES];
+    let mut filled = 0;
     while filled < bytes.len() {
         match Socket::Tunnel(channel).read(&mut bytes[filled..]).await? {
             0 if filled == 0 => return Ok(None),
@@ -160,37 +167,41 @@ async fn read_request(channel: &Channel) -> io::Result<Option<Request>> {
     Ok(Some(Request::decode(bytes)))
 }
 
+/// Connects a stream to the port with this `tag`, or refuses it.
 async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::Result<()> {
-    let (counts, client) = (&shared.tunnels.counts, Socket::Tunnel(channel));
+    let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
-    let refuse = async |verdict: Verdict| {
-        counts.unserved.fetch_add(1, Relaxed);
-        client.write(&[verdict as u8]).await
-    };
     let target = lock(&shared.tunnels.targets).get(&tag).cloned();
     let Some((target, upstream)) = target else {
-        return refuse(Verdict::Unknown).await;
+        return refuse(channel, counts, Verdict::Unknown).await;
     };
     let connecting = async {
         let permit = wait_for_turn(target.address, shared).await;
         let instance = match target.protocol {
             Protocol::Tcp => Some(connection::connect_directly(&upstream, shared).await?),
+            // Each session in the stream gets a socket of its own.
             Protocol::Udp => None,
         };
         Ok::<_, io::Error>((permit, instance))
     };
     let Ok(Ok((_permit, instance))) = timeout(shared.limits.connect_timeout_last, connecting).await
     else {
-        return refuse(Verdict::Refused).await;
+        return refuse(channel, counts, Verdict::Refused).await;
     };
     let _open = Tally::new(&counts.open);
     match instance {
         Some(instance) => relay(channel, &instance, &upstream, shared).await,
         None => {
+            let client = Socket::Tunnel(channel);
             client.write(&[Verdict::Connected as u8]).await?;
             Box::pin(datagrams::serve(channel, tag, &upstream, shared)).await
         }
     }
+}
+
+async fn refuse(channel: &Channel, counts: &PortCounters, verdict: Verdict) -> io::Result<()> {
+    counts.unserved.fetch_add(1, Relaxed);
+    Socket::Tunnel(channel).write(&[verdict as u8]).await
 }
 
 /// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.
@@ -203,10 +214,14 @@ async fn relay(
     struct ResetOnDrop<'a>(Option<Socket<'a>>);
     impl Drop for ResetOnDrop<'_> {
         fn drop(&mut self) {
-            self.0.into_iter().for_each(Socket::abort);
+            if let Some(socket) = self.0 {
+                socket.abort();
+            }
         }
     }
-    let (client, instance) = (Socket::Tunnel(channel), Socket::Tcp(instance));
+    let client = Socket::Tunnel(channel);
+    let instance = Socket::Tcp(instance);
+    // A guard, since this future is dropped when connections are cut off.
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[Verdict::Connected as u8]).await?;
     set_socket_options(instance.tcp(), None);
@@ -216,7 +231,9 @@ async fn relay(
     ));
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
-        if channel.take_acknowledgement_request() {
+        // The client waits for the rest of a message, which the instance may hold back: see `Socket::acknowledge`.
+        let is_requested = channel.take_acknowledgement_request();
+        if is_requested {
             instance.acknowledge();
         }
         copied

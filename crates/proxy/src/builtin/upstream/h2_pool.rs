@@ -74,6 +74,14 @@ struct H2Connection {
     used: Instant,
 }
 
+/// Result of a lookup that makes a new connection unnecessary.
+pub(in crate::builtin) enum Known {
+    /// An open connection has room for the request.
+    Stream(ReservedStream),
+    /// The endpoint does not support HTTP/2.
+    Http1Only,
+}
+
 /// Connection with capacity for a request, which counts as in flight until this is dropped.
 #[derive(Debug)]
 pub(in crate::builtin) struct ReservedStream {
@@ -140,28 +148,25 @@ impl H2Pool {
         Some(reserved)
     }
 
-    /// Returns the result if it needs no new connection: an open one, or `Some(None)` for an endpoint without HTTP/2.
-    pub(in crate::builtin) fn known(
-        &self,
-        client: &Arc<LinkOwner>,
-    ) -> Option<Option<ReservedStream>> {
+    /// Looks for a connection for a request of `client`. Returns `None` if it has to open one.
+    pub(in crate::builtin) fn known(&self, client: &Arc<LinkOwner>) -> Option<Known> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         if state.http1_only_until.is_some_and(|until| now < until) {
-            return Some(None);
+            return Some(Known::Http1Only);
         }
         state.links.retain_mut(H2Connection::is_open);
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
         let own = state.links.iter_mut().filter(is_own);
         if let Some(link) = own.into_iter().find(|link| link.has_room()) {
-            return Some(Some(link.reserve(now)));
+            return Some(Known::Stream(link.reserve(now)));
         }
         let is_free = |link: &&mut H2Connection| {
             link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
         };
         let link = state.links.iter_mut().find(is_free)?;
         link.client = Arc::downgrade(client);
-        Some(Some(link.reserve(now)))
+        Some(Known::Stream(link.reserve(now)))
     }
 
     /// Closes the connections to new requests. Requests in flight are completed.

@@ -52,7 +52,9 @@ impl ClientConnection<'_> {
         &mut self,
         pending: PendingRequest,
     ) -> impl Future<Output = NextStep> {
-        let (head, body, counts) = (pending.request, pending.body, &self.port.counts);
+        let head = pending.request;
+        let body = pending.body;
+        let counts = &self.port.counts;
         let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
         let mut exchange = Exchange {
             attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
@@ -138,13 +140,17 @@ impl<'a> Client for H1Client<'a> {
         let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
         if link.login.is_none() {
             // A former login has ended with its connection.
-            let is_login = self.head.authenticates_connection;
-            *self.login = is_login.then(|| link.log_in(attempt.upstream()));
+            *self.login = if self.head.authenticates_connection {
+                Some(link.log_in(attempt.upstream()))
+            } else {
+                None
+            };
         }
         let progress = Progress::new(!request.rest.body.is_over());
         let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
+            // The response broke off after its head, so no retry is possible. `next` is still a reset.
             Ok(None) => return Ok(()),
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
@@ -168,7 +174,8 @@ impl<'a> Client for H1Client<'a> {
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         if !self.interim.is_empty() {
-            let (to, mut sent) = (self.to.half, 0);
+            let to = self.to.half;
+            let mut sent = 0;
             let written = socket::poll_write(cx, to, &self.interim, &mut sent, self.to.counter);
             self.interim.drain(..sent);
             ready!(written).map_err(|_| ProxyError::ClientGone)?;
@@ -240,6 +247,7 @@ impl H1Client<'_> {
         let waiting = exchange.await_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let head = waiting.await?;
         let mut at = exchange.record_head(attempt, head.status);
+        // An upgrade needs a client that has asked for it, and whose request is complete.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
             return Err(ProxyError::ConnectionTerminated.into());
         }
@@ -285,11 +293,14 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
+        // From here on the connection has the options of tcp mode, in which it may be silent for hours.
         set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
         exchange.record_body(0, true);
+        // Dropping the record writes its line now, and not at the end of the connection.
         exchange.record = None;
         let (from, to) = link.split(attempt.upstream());
+        // Either side may have sent bytes of the new protocol together with its head.
         for (early, to) in [(from.buffer, &self.to), (request.rest.from.buffer, &to)] {
             to.write(early.bytes()).await?;
             early.consume(early.bytes().len());
@@ -346,7 +357,8 @@ impl RequestRest<'_> {
     ) -> Result<(), AttemptError> {
         while self.from.buffer.bytes().len() < BUFFER_BYTES {
             let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
-            if reading.await.map_err(|_| ProxyError::ClientGone)? == 0 {
+            let count = reading.await.map_err(|_| ProxyError::ClientGone)?;
+            if count == 0 {
                 let has_waited = waiting_since.elapsed() > HALF_CLOSE_WITHIN;
                 progress.has_given_up.store(has_waited, Relaxed);
                 boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;

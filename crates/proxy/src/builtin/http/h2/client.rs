@@ -138,18 +138,22 @@ impl Client for H2Client<'_> {
         let upstream = attempt.upstream();
         let opening = connection::open(self.links, upstream, attempt.dial());
         let Some(link) = opening.await.map_err(|_| AttemptError::Unsent)? else {
+            // The endpoint supports only HTTP/1.1, where each request takes a connection of its own.
             if self.permit.is_none() {
                 self.acquire_h1(attempt.shared).await?;
             }
             return bridge::forward(self, request, exchange, attempt).await;
         };
         self.permit = None;
-        match endpoint::forward(link, self, request, exchange, attempt).await {
-            Err(AttemptError::Stale) if !request.body.rewind() => {
-                Err(ProxyError::ConnectionTerminated.into())
+        let outcome = endpoint::forward(link, self, request, exchange, attempt).await;
+        if matches!(outcome, Err(AttemptError::Stale)) {
+            // Another connection needs the body from its beginning.
+            let is_rewound = request.body.rewind();
+            if !is_rewound {
+                return Err(ProxyError::ConnectionTerminated.into());
             }
-            outcome => outcome,
         }
+        outcome
     }
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
@@ -171,7 +175,8 @@ impl Client for H2Client<'_> {
     ) -> Option<usize> {
         self.permit = None;
         let sent = self.respond.send_response(error.response(), self.is_head);
-        let (mut to, length) = (sent.ok()?, message.len());
+        let mut to = sent.ok()?;
+        let length = message.len();
         if self.is_head {
             return Some(0);
         }
@@ -237,6 +242,7 @@ impl H2Client<'_> {
         }
         let started = Instant::now();
         let is_full = shared.capacity.permits.available_permits() == 0;
+        // Asks other clients to make room, as a client that waits at a listener does.
         let _waiting = is_full.then(|| Tally::new(&shared.crowded_ports));
         self.permit = tokio::select! {
             biased;

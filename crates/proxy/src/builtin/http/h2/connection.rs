@@ -31,7 +31,7 @@ use crate::{
         link::Link,
         upstream::{
             Upstream,
-            h2_pool::{LinkOwner, ReservedStream},
+            h2_pool::{Known, LinkOwner, ReservedStream},
         },
     },
     lock,
@@ -55,12 +55,17 @@ pub(super) async fn open(
     upstream: &Arc<Upstream>,
     dial: impl Future<Output = io::Result<Link>>,
 ) -> io::Result<Option<ReservedStream>> {
-    if let Some(reserved) = upstream.h2_pool.known(client) {
-        return Ok(reserved);
+    match upstream.h2_pool.known(client) {
+        Some(Known::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(Known::Http1Only) => return Ok(None),
+        None => {}
     }
     let _turn = client.turn.lock().await;
-    if let Some(reserved) = upstream.h2_pool.known(client) {
-        return Ok(reserved);
+    // Another request of the client may have opened a connection during the wait.
+    match upstream.h2_pool.known(client) {
+        Some(Known::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(Known::Http1Only) => return Ok(None),
+        None => {}
     }
     let requests = Arc::<AtomicUsize>::default();
     let sender = handshake(dial.await?, upstream.clone(), requests.clone()).await;
