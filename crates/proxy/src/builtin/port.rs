@@ -22,7 +22,7 @@ use super::{
     EndpointStatus, PortStatus,
     balance::EndpointPool,
     counters::{GENERATED_STATUSES, PortCounters},
-    protocol::Protocol,
+    protocol::ObservedProtocol,
 };
 use crate::{admission::Gate, calls::InstanceName, is_listener, lock};
 
@@ -33,7 +33,7 @@ pub(super) struct Port {
     pub(super) pool: EndpointPool,
     pub(super) gate: Gate,
     pub(super) counts: PortCounters,
-    pub(super) protocol: Protocol,
+    pub(super) protocol: ObservedProtocol,
     owner: Mutex<RouteInfo>,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
     is_closed: AtomicBool,
@@ -58,7 +58,7 @@ impl Port {
             pool: EndpointPool::default(),
             gate: Gate::default(),
             counts: PortCounters::default(),
-            protocol: Protocol::default(),
+            protocol: ObservedProtocol::default(),
             owner: Mutex::default(),
             is_closed: AtomicBool::new(false),
             large_responses: Mutex::default(),

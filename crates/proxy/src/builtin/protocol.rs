@@ -9,14 +9,14 @@ use std::{
 /// request at once, and people hardly notice it.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 
-/// What is known of the protocol of a service.
+/// Observations of the protocol of a service.
 #[derive(Debug, Default)]
-pub(super) struct Protocol {
+pub(super) struct ObservedProtocol {
     is_http: AtomicBool,
     pub(super) speaks_first: AtomicBool,
 }
 
-impl Protocol {
+impl ObservedProtocol {
     /// Time without a word from a new client after which the server may be the one to begin; `None` if it speaks HTTP.
     pub(super) fn silence_max(&self) -> Option<Duration> {
         if self.is_http.load(Relaxed) {

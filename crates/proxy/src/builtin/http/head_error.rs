@@ -1,4 +1,4 @@
-//! Reasons for rejecting the head of an HTTP/1.1 message. Clients of both versions learn of them.
+//! Reasons for rejecting the head of an HTTP/1.1 message.
 
 use hyper::StatusCode;
 

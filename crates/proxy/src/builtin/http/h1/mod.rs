@@ -6,7 +6,7 @@
 //!
 //! - [`request`], [`response`], [`head`], [`chunks`]: parsing and encoding; pure.
 //! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2 clients.
-//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing. [`pool`]: idle
+//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing. [`connection`]:
 //!   connections to endpoints.
 //!
 //! hyper is not used, since it cannot relay informational responses or report that a client has disconnected. With
