@@ -58,7 +58,7 @@ impl ApiEntrance {
 
 #[cfg(target_os = "linux")]
 fn own_addresses() -> Vec<IpAddr> {
-    crate::interfaces::rtnetlink::addresses().unwrap_or_default()
+    crate::linux::rtnetlink::addresses().unwrap_or_default()
 }
 
 #[cfg(not(target_os = "linux"))]

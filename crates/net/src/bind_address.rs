@@ -69,7 +69,7 @@ fn command_to_add(wanted: IpAddr) -> String {
 pub fn may_add() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
-        let tried = super::interfaces::rtnetlink::may_change_addresses();
+        let tried = crate::linux::rtnetlink::may_change_addresses();
         tried.map_err(|error| error.to_string())
     }
     #[cfg(not(target_os = "linux"))]
@@ -104,7 +104,7 @@ pub fn loopback(wanted: IpAddr) -> IpAddr {
 
 #[cfg(target_os = "linux")]
 fn is_assigned(wanted: IpAddr) -> bool {
-    match super::interfaces::rtnetlink::addresses() {
+    match crate::linux::rtnetlink::addresses() {
         Ok(addresses) => addresses.contains(&wanted),
         Err(error) => {
             tracing::debug!(%error, "cannot list addresses; trying to bind {wanted} instead");
@@ -120,7 +120,7 @@ fn is_assigned(wanted: IpAddr) -> bool {
 
 #[cfg(target_os = "linux")]
 fn add(wanted: IpAddr) -> Result<(), String> {
-    super::interfaces::rtnetlink::add_to_loopback(wanted).map_err(|error| error.to_string())?;
+    crate::linux::rtnetlink::add_to_loopback(wanted).map_err(|error| error.to_string())?;
     if can_bind(wanted) {
         Ok(())
     } else {

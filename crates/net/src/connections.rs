@@ -9,6 +9,19 @@ mod tables;
 
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(target_os = "linux")]
+pub use crate::linux::sock_diag::control_group_of;
+
+/// Only Linux has control groups.
+#[cfg(not(target_os = "linux"))]
+pub fn control_group_of(
+    _protocol: catalog::Protocol,
+    _from: SocketAddr,
+    _to: SocketAddr,
+) -> Option<u64> {
+    None
+}
+
 /// A TCP port of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstancePort {

@@ -1,48 +1,20 @@
 //! Network interfaces of this host, and which of them lead to other hosts.
 
-#[cfg(target_os = "linux")]
-pub mod bridge_client;
-#[cfg(target_os = "linux")]
-mod bridge_port;
 mod next_hop;
-#[cfg(target_os = "linux")]
-pub mod rtnetlink;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
+pub use self::next_hop::way_to;
+pub use crate::interface::{Interface, LOOPBACK, NextHop};
 #[cfg(target_os = "linux")]
-pub use self::bridge_port::bridge_port;
-pub use self::next_hop::{NextHop, way_to};
+pub use crate::linux::bridge_port::bridge_port;
+#[cfg(target_os = "linux")]
+use crate::linux::rtnetlink;
 
 /// Returns `None`, as only Linux has bridges with containers.
 #[cfg(not(target_os = "linux"))]
 pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
     None
-}
-
-/// Index of the loopback interface, the first one of every network namespace.
-pub const LOOPBACK: u32 = 1;
-
-/// A network interface.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Interface {
-    /// Number, in the order of creation.
-    pub index: u32,
-    /// Name such as `eth0`.
-    pub name: String,
-    /// Kind of a virtual interface, as `ip -details link` shows it: `bridge`, `veth`, `vxlan`. Empty for a
-    /// physical one.
-    pub kind: String,
-    /// Index of the bridge or bond that this interface is a port of.
-    pub master: Option<u32>,
-    /// Whether it is switched on.
-    pub is_up: bool,
-    /// Whether it is the loopback interface.
-    pub is_loopback: bool,
-    /// Its addresses.
-    pub addresses: Vec<IpAddr>,
-    /// Whether one of its addresses is part of a larger network. Link-local addresses of IPv6 do not count.
-    pub has_network: bool,
 }
 
 /// Likelihood that other hosts reach the addresses of an interface, best first.

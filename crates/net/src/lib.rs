@@ -9,16 +9,15 @@ pub mod connector;
 pub mod half_open;
 pub mod http_client;
 pub mod http_connection;
+mod interface;
 pub mod interfaces;
-pub mod namespace;
 #[cfg(target_os = "linux")]
-pub mod netlink;
+pub mod linux;
+pub mod namespace;
 pub mod pem;
 pub mod port_owner;
 pub mod port_trouble;
 pub mod residence;
-#[cfg(target_os = "linux")]
-pub mod resolved_link;
 pub mod resolver;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_tls;

@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
-use net::netlink::NetlinkError;
+use net::linux::{
+    netlink::NetlinkError,
+    sock_diag::{self, Selection},
+};
 use tokio::net::TcpStream;
-
-use crate::sock_diag::{self, Selection};
 
 /// Interval between checks of one connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

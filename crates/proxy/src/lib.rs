@@ -15,8 +15,6 @@ mod lost_host;
 pub mod nft;
 pub mod plane;
 #[cfg(target_os = "linux")]
-mod sock_diag;
-#[cfg(target_os = "linux")]
 pub mod steering;
 pub mod succession;
 #[cfg(test)]

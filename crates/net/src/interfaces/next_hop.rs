@@ -2,28 +2,7 @@
 
 use std::{io, net::SocketAddr};
 
-/// Way from this host to an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NextHop {
-    /// The address is one of this host.
-    Own,
-    /// The address is on the link of the interface with this index.
-    Direct(u32),
-    /// The address is behind a router on the link of the interface with this index.
-    Routed(u32),
-    /// There is no route to a single machine, or the system does not name its interface.
-    Unknown,
-}
-
-impl NextHop {
-    /// Index of the interface by which packets leave.
-    pub fn interface(self) -> Option<u32> {
-        match self {
-            Self::Direct(index) | Self::Routed(index) => Some(index),
-            Self::Own | Self::Unknown => None,
-        }
-    }
-}
+use crate::interface::NextHop;
 
 /// Returns the way to `destination`, whose port is irrelevant. Needs no privilege.
 ///
@@ -31,7 +10,7 @@ impl NextHop {
 /// When the kernel cannot be asked.
 #[cfg(target_os = "linux")]
 pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
-    super::rtnetlink::way_to(destination).map_err(io::Error::other)
+    crate::linux::rtnetlink::way_to(destination).map_err(io::Error::other)
 }
 
 /// Returns whether `destination` is an address of this host, which then is the source of packets to itself.

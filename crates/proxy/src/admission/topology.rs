@@ -34,7 +34,7 @@ impl Kernel for System {
 
     #[cfg(target_os = "linux")]
     fn interfaces(&mut self) -> io::Result<Vec<Interface>> {
-        interfaces::rtnetlink::interfaces().map_err(io::Error::other)
+        net::linux::rtnetlink::interfaces().map_err(io::Error::other)
     }
 
     #[cfg(not(target_os = "linux"))]

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     calls::{Calls, InstanceCalls, InstanceName, Reading, Readout, Source, Unit, Unseen},
-    kernel, lock,
+    lock,
     plane::Counters,
 };
 
@@ -94,7 +94,7 @@ impl Meters {
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
             }
-            kernel::control_group_of(protocol, client, to)
+            net::connections::control_group_of(protocol, client, to)
                 .map_or(Client::Host, Client::ControlGroup)
         } else {
             Client::Host

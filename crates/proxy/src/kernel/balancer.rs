@@ -23,8 +23,10 @@ use super::{
     round_robin::Turns,
     tables::Tables,
 };
-use crate::sock_diag;
-use net::interfaces::{interfaces, rtnetlink, source_towards};
+use net::{
+    interfaces::{interfaces, source_towards},
+    linux::{rtnetlink, sock_diag},
+};
 use routes::{PortKey, Route, Routes};
 
 /// Attached programs with their routes.

@@ -19,10 +19,12 @@ use aya::maps::MapData;
 use tracing::{debug, warn};
 
 use super::{departures::ServiceEndpoint, tables::decode_endpoint};
-use crate::sock_diag::{self, Identity, Selection};
 use net::{
+    linux::{
+        netlink::{NetlinkError, attributes::AttributeWriter},
+        sock_diag::{self, Identity, Selection},
+    },
     namespace,
-    netlink::{NetlinkError, attributes::AttributeWriter},
     port_owner::processes,
 };
 

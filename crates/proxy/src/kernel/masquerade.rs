@@ -12,11 +12,12 @@ use std::{
 
 use tracing::debug;
 
-use crate::nft::{
+use crate::nft::names::table_name;
+use net::linux::nft::{
     batch::Batch,
     expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
     kept_table::KeptTable,
-    table::{Elements, Ruleset, location, remove_table, table_name},
+    table::{Elements, Ruleset, location, remove_table},
 };
 
 const CHAIN: &str = "postrouting";

@@ -52,8 +52,6 @@ pub use self::{
 pub use crate::plane::status::kernel::{
     KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
 };
-#[cfg(target_os = "linux")]
-pub use crate::sock_diag::close_listener;
 
 /// Static settings.
 #[derive(Debug, Clone)]
@@ -70,15 +68,3 @@ pub struct Settings {
 
 #[cfg(target_os = "linux")]
 pub(crate) use self::{attachment::raise_locked_memory, tables::ip_bytes};
-#[cfg(target_os = "linux")]
-pub(crate) use crate::sock_diag::control_group_of;
-
-/// Only Linux has control groups.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn control_group_of(
-    _protocol: catalog::Protocol,
-    _from: std::net::SocketAddr,
-    _to: std::net::SocketAddr,
-) -> Option<u64> {
-    None
-}

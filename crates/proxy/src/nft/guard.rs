@@ -16,14 +16,15 @@ use std::{
 use catalog::Protocol;
 use tracing::debug;
 
-use super::{
+use super::names::{owner_comment, table_name};
+use net::linux::nft::{
     batch::Batch,
     conntrack::TCP,
     expressions::{SYN, TCP_FLAGS, TRANSPORT_HEADER},
     kept_table::KeptTable,
-    table::{Elements, PROTOCOL_AND_PORT, Ruleset, owner_comment, protocol_and_port, table_name},
+    table::{Elements, PROTOCOL_AND_PORT, Ruleset, protocol_and_port},
 };
-use crate::sock_diag::listening_sockets;
+use net::linux::sock_diag::listening_sockets;
 
 const SET: &str = "steered";
 const CHAIN: &str = "input";

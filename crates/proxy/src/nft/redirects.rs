@@ -24,19 +24,23 @@ use tokio::{sync::watch, task::spawn_blocking};
 use tracing::debug;
 
 use super::{
+    guard::{self, Guard},
+    names::{owner_comment, table_name},
+};
+use net::linux::netlink::{
+    DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
+};
+use net::linux::nft::{
     batch::{Batch, SUBHEAD_BYTES, SUBSYSTEM, kind},
     changes::Changes,
     conntrack::{self, TCP, UDP},
     expressions::{ACK, NETWORK_HEADER, TCP_FLAGS, TRANSPORT_HEADER},
-    guard::{self, Guard},
     kept_table::KeptTable,
     socket::{Nft, NftError},
     table::{
-        self, Elements, PROTOCOL_AND_PORT, Ruleset, location, owner_comment, protocol_and_port,
-        read_location, table_name,
+        self, Elements, PROTOCOL_AND_PORT, Ruleset, location, protocol_and_port, read_location,
     },
 };
-use net::netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER};
 
 const MAP: &str = "ports";
 /// Base chains with their hooks.

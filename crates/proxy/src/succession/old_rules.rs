@@ -19,11 +19,12 @@ use crate::kernel::{
     departures::{Departures, ServiceEndpoint},
     host_test::lost_hosts,
 };
-use crate::nft::{
+use crate::nft::names::table_name;
+use net::linux::nft::{
     batch::kind,
     conntrack::{Connection, TCP},
     socket::{Nft, NftError},
-    table::{elements, read_location, remove_table, table_name},
+    table::{elements, read_location, remove_table},
 };
 use routes::View;
 

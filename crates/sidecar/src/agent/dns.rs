@@ -47,14 +47,14 @@ impl Agent {
         if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised() {
             return;
         }
-        if let Err(error) = net::resolved_link::register("sidecar", server) {
+        if let Err(error) = net::linux::resolved_link::register("sidecar", server) {
             return tracing::info!(%error, "the zone is not registered with systemd-resolved");
         }
         let (leaving, shutdown) = (self.leaving.clone(), self.shutdown.clone());
         self.tasks.spawn(async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                host::task::blocking(net::resolved_link::unregister).await;
+                host::task::blocking(net::linux::resolved_link::unregister).await;
             }
         });
     }

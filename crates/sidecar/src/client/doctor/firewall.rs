@@ -16,8 +16,11 @@ use api::schema::Routes;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
-    interfaces::{Interface, Reach, bridge_client::BridgeClient, interfaces, reach},
-    netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
+    interfaces::{Interface, Reach, interfaces, reach},
+    linux::{
+        bridge_client::BridgeClient,
+        netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
+    },
     resolver::Resolver,
 };
 use problem::{Finding, Problem, shell_word};
@@ -263,7 +266,7 @@ fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) 
 
 #[cfg(test)]
 mod tests {
-    use net::netlink::attributes::AttributeWriter;
+    use net::linux::netlink::attributes::AttributeWriter;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! A small table with fixed rules and one set or map. It has the elements that its owner wants, also after changes by
 //! other programs.
 
-use net::netlink::{CREATE, attributes::AttributeWriter};
+use crate::linux::netlink::{CREATE, attributes::AttributeWriter};
 
 use super::{
     batch::{Batch, kind},
@@ -11,7 +11,7 @@ use super::{
 
 /// The table.
 #[derive(Debug)]
-pub(crate) struct KeptTable {
+pub struct KeptTable {
     ruleset: Ruleset,
     /// Name of the set or map.
     set: &'static str,
@@ -26,7 +26,7 @@ pub(crate) struct KeptTable {
 }
 
 impl KeptTable {
-    pub(crate) fn new(ruleset: Ruleset, set: &'static str, fill: fn(&Ruleset, &mut Batch)) -> Self {
+    pub fn new(ruleset: Ruleset, set: &'static str, fill: fn(&Ruleset, &mut Batch)) -> Self {
         Self {
             ruleset,
             set,
@@ -39,7 +39,7 @@ impl KeptTable {
     }
 
     /// Brings the table to these elements; `None` removes it.
-    pub(crate) fn update(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+    pub fn update(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
         let before = std::mem::replace(&mut self.elements, wanted);
         if self.generation.is_some() && before == self.elements {
             return Ok(());
@@ -55,7 +55,7 @@ impl KeptTable {
     }
 
     /// Makes the table anew if another program has changed it. Returns whether that was necessary.
-    pub(crate) fn restore(&mut self) -> Result<bool, NftError> {
+    pub fn restore(&mut self) -> Result<bool, NftError> {
         if self.is_unchanged()? {
             return Ok(false);
         }
@@ -64,7 +64,7 @@ impl KeptTable {
     }
 
     /// Like [`Self::update`], unless another process has replaced the table.
-    pub(crate) fn replace_own(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+    pub fn replace_own(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
         if self.is_unchanged()? {
             return self.update(wanted);
         }

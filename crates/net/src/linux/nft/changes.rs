@@ -2,7 +2,7 @@
 
 use std::{io, os::fd::AsFd as _, time::Duration};
 
-use net::netlink::{self, protocols::NETLINK_NETFILTER};
+use crate::linux::netlink::{self, protocols::NETLINK_NETFILTER};
 use tokio::{
     net::UdpSocket,
     time::{Instant, sleep_until},
@@ -17,7 +17,7 @@ const MESSAGES_MAX: usize = 4096;
 
 /// A subscription.
 #[derive(Debug)]
-pub(super) struct Changes {
+pub struct Changes {
     /// A netlink socket. The runtime reads it like any other with datagrams.
     socket: UdpSocket,
     quiet_until: Instant,
@@ -25,7 +25,7 @@ pub(super) struct Changes {
 
 impl Changes {
     /// Subscribes, which needs `CAP_NET_ADMIN`.
-    pub(super) fn subscribe() -> io::Result<Self> {
+    pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
         socket.add_membership(GROUP)?;
         // Lost messages are no error: one of them is enough.
@@ -37,7 +37,7 @@ impl Changes {
     }
 
     /// Waits for a change since the last call. Cancel safe.
-    pub(super) async fn next(&mut self) {
+    pub async fn next(&mut self) {
         sleep_until(self.quiet_until).await;
         // The content does not matter, so a short buffer may cut it off.
         let mut buffer = [0; 16];

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::batch::SUBHEAD_BYTES;
-use net::netlink::{
+use crate::linux::netlink::{
     ACK, DUMP, IPV4, IPV6, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
     exchange, ip_bytes,
@@ -15,8 +15,8 @@ use net::netlink::{
 };
 
 /// Numbers of the transport protocols.
-pub(crate) const TCP: u8 = 6;
-pub(crate) const UDP: u8 = 17;
+pub const TCP: u8 = 6;
+pub const UDP: u8 = 17;
 /// `IPCTNL_MSG_CT_GET` and `_DELETE`, with their subsystem.
 const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
@@ -29,22 +29,22 @@ const CLOSED: [u8; 2] = [7, 8];
 
 /// An entry of the connection tracking table.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     /// Number of the transport protocol.
-    pub(crate) protocol: u8,
+    pub protocol: u8,
     /// Source and destination as the client sees them.
-    pub(crate) original: (SocketAddr, SocketAddr),
+    pub original: (SocketAddr, SocketAddr),
     /// Source and destination as the server sees them.
-    pub(crate) translated: (SocketAddr, SocketAddr),
+    pub translated: (SocketAddr, SocketAddr),
     /// Whether it is a TCP connection that has ended.
-    pub(crate) is_closed: bool,
+    pub is_closed: bool,
     /// The kernel's message. It has the entry's ID, so it never matches a later connection with the same ports.
     message: Vec<u8>,
 }
 
 impl Connection {
     /// Lists the selected connections of all address families.
-    pub(crate) fn list(is_selected: impl Fn(&Self) -> bool) -> Result<Vec<Self>, NetlinkError> {
+    pub fn list(is_selected: impl Fn(&Self) -> bool) -> Result<Vec<Self>, NetlinkError> {
         let (mut connections, request) = (Vec::new(), [0; SUBHEAD_BYTES]);
         exchange(NETLINK_NETFILTER, (GET, DUMP), &request, |message| {
             connections.extend(Self::parse(message).filter(&is_selected));
@@ -54,7 +54,7 @@ impl Connection {
 
     /// Ends the translation. The next packet of a TCP client is answered with a reset, and that of a UDP client is
     /// translated anew.
-    pub(crate) fn delete(&self) {
+    pub fn delete(&self) {
         // The entry may have expired.
         let _ = exchange(NETLINK_NETFILTER, (DELETE, ACK), &self.message, |_| {});
     }
@@ -82,7 +82,7 @@ impl Connection {
 /// Returns whether packets from this host to its address `ip` are known to get no entry, and so no translation.
 ///
 /// A socket sends a datagram to itself. The kernel makes the entry before that call returns.
-pub(crate) fn ignores_loopback(ip: IpAddr) -> bool {
+pub fn ignores_loopback(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;
         let address = socket.local_addr()?;

@@ -17,7 +17,7 @@ use super::rtnetlink::{
 };
 use crate::{
     half_open,
-    netlink::{
+    linux::netlink::{
         self, ACK, CREATE, EXCLUSIVE, IPV4, NetlinkError, attributes::AttributeWriter,
         exchange_over, protocols::NETLINK_ROUTE,
     },

@@ -1,37 +1,37 @@
 //! nf_tables messages, and batches of them. nf_tables applies a batch atomically.
 
-use net::netlink::{ACK, attributes::AttributeWriter, write_message};
+use crate::linux::netlink::{ACK, attributes::AttributeWriter, write_message};
 
 /// Message types for tables, chains, rules, sets and their elements.
-pub(crate) mod kind {
-    pub(crate) const NEW_TABLE: u8 = 0;
-    pub(crate) const DELETE_TABLE: u8 = 2;
-    pub(crate) const NEW_CHAIN: u8 = 3;
-    pub(crate) const GET_CHAIN: u8 = 4;
-    pub(crate) const NEW_RULE: u8 = 6;
-    pub(crate) const GET_RULE: u8 = 7;
-    pub(crate) const DELETE_RULE: u8 = 8;
-    pub(crate) const NEW_SET: u8 = 9;
-    pub(crate) const NEW_ELEMENTS: u8 = 12;
-    pub(crate) const GET_ELEMENTS: u8 = 13;
-    pub(crate) const DELETE_ELEMENTS: u8 = 14;
-    pub(crate) const GET_GENERATION: u8 = 16;
+pub mod kind {
+    pub const NEW_TABLE: u8 = 0;
+    pub const DELETE_TABLE: u8 = 2;
+    pub const NEW_CHAIN: u8 = 3;
+    pub const GET_CHAIN: u8 = 4;
+    pub const NEW_RULE: u8 = 6;
+    pub const GET_RULE: u8 = 7;
+    pub const DELETE_RULE: u8 = 8;
+    pub const NEW_SET: u8 = 9;
+    pub const NEW_ELEMENTS: u8 = 12;
+    pub const GET_ELEMENTS: u8 = 13;
+    pub const DELETE_ELEMENTS: u8 = 14;
+    pub const GET_GENERATION: u8 = 16;
 }
 
 /// Family of the agent's table: IPv4 and IPv6.
-pub(crate) const INET: u8 = 1;
+pub const INET: u8 = 1;
 const UNSPECIFIED: u8 = 0;
 
 /// Length of the nfnetlink header after that of the message: family, version, and a resource ID that only batch
 /// delimiters use.
-pub(crate) const SUBHEAD_BYTES: usize = 4;
+pub const SUBHEAD_BYTES: usize = 4;
 /// Subsystem number of nf_tables in nfnetlink.
-pub(crate) const SUBSYSTEM: u16 = 10;
+pub const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
 /// Appends an nf_tables message to `bytes`.
-pub(crate) fn message(
+pub fn message(
     bytes: &mut Vec<u8>,
     kind: u8,
     flags: u16,
@@ -58,7 +58,7 @@ fn raw(
 
 /// Messages that take effect together.
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub struct Batch {
     bytes: Vec<u8>,
     /// Sequence number of the begin delimiter. The messages count up from there.
     first: u32,
@@ -69,7 +69,7 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// Creates an empty batch. `first` is the sequence number of its begin delimiter.
-    pub(crate) fn new(first: u32) -> Self {
+    pub fn new(first: u32) -> Self {
         let mut bytes = Vec::with_capacity(4096);
         edge(&mut bytes, BATCH_BEGIN, first);
         Self {
@@ -80,29 +80,24 @@ impl Batch {
         }
     }
 
-    pub(crate) fn add(
-        &mut self,
-        kind: u8,
-        flags: u16,
-        fill: impl FnOnce(&mut AttributeWriter<'_>),
-    ) {
+    pub fn add(&mut self, kind: u8, flags: u16, fill: impl FnOnce(&mut AttributeWriter<'_>)) {
         self.last = Some(self.bytes.len());
         message(&mut self.bytes, kind, flags, self.next, fill);
         self.next = self.next.wrapping_add(1);
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.last.is_none()
     }
 
     /// Length in bytes so far.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
     /// Returns the bytes to send, the sequence number of the begin delimiter, to which a rejection of
     /// the whole batch refers, and that of the last message, which the kernel acknowledges.
-    pub(crate) fn finish(mut self) -> (Vec<u8>, u32, u32) {
+    pub fn finish(mut self) -> (Vec<u8>, u32, u32) {
         if let Some(last) = self.last {
             let flags = last + 6;
             self.bytes[flags] |= ACK.to_ne_bytes()[0];
@@ -127,7 +122,7 @@ fn edge(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
 
 #[cfg(test)]
 mod tests {
-    use net::netlink::{CREATE, Messages, REQUEST};
+    use crate::linux::netlink::{CREATE, Messages, REQUEST};
 
     use super::*;
 

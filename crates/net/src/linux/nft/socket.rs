@@ -4,7 +4,7 @@
 use std::io;
 
 use super::batch::{self, Batch, SUBHEAD_BYTES, kind};
-use net::netlink::{
+use crate::linux::netlink::{
     self, ACK, DUMP, HEAD_BYTES, Message, Messages, Socket,
     attributes::{AttributeReader, AttributeWriter},
     protocols::NETLINK_NETFILTER,
@@ -27,7 +27,7 @@ const HAS_ATTRIBUTES: u16 = 0x200;
 
 /// Error of an nf_tables request.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NftError {
+pub enum NftError {
     /// The socket to netfilter cannot be opened. Nothing was changed.
     #[error("no netlink socket to netfilter: {0}")]
     Socket(io::Error),
@@ -48,7 +48,7 @@ pub(crate) enum NftError {
 }
 
 /// A connection to nf_tables.
-pub(crate) struct Nft {
+pub struct Nft {
     socket: Socket,
     sequence: u32,
     batch_bytes_max: usize,
@@ -64,7 +64,7 @@ impl std::fmt::Debug for Nft {
 }
 
 impl Nft {
-    pub(crate) fn open() -> Result<Self, NftError> {
+    pub fn open() -> Result<Self, NftError> {
         let socket = netlink::connect(NETLINK_NETFILTER).map_err(NftError::Socket)?;
         // Errors come without the failed message, and with an extended error message if the kernel has
         // one.
@@ -85,17 +85,17 @@ impl Nft {
     }
 
     /// A new batch.
-    pub(crate) fn batch(&self) -> Batch {
+    pub fn batch(&self) -> Batch {
         Batch::new(self.sequence)
     }
 
     /// Maximum length of a batch, in bytes.
-    pub(crate) fn batch_bytes_max(&self) -> usize {
+    pub fn batch_bytes_max(&self) -> usize {
         self.batch_bytes_max
     }
 
     /// Applies a batch atomically.
-    pub(crate) fn commit(&mut self, batch: Batch) -> Result<(), NftError> {
+    pub fn commit(&mut self, batch: Batch) -> Result<(), NftError> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -122,7 +122,7 @@ impl Nft {
     }
 
     /// Generation of nf_tables in this network namespace. Every change increments it.
-    pub(crate) fn generation(&mut self) -> Result<u32, NftError> {
+    pub fn generation(&mut self) -> Result<u32, NftError> {
         let mut generation = None;
         self.ask(
             kind::GET_GENERATION,
@@ -135,7 +135,7 @@ impl Nft {
 
     /// Requests all objects of a type, and retries until no change interrupts the dump. Each attempt
     /// begins with an empty result.
-    pub(crate) fn dump<T: Default>(
+    pub fn dump<T: Default>(
         &mut self,
         kind: u8,
         fill: impl Fn(&mut AttributeWriter<'_>),

@@ -1,24 +1,24 @@
 //! Expressions of nf_tables rules. Each evaluates the packet or registers, and continues or ends the
 //! rule.
 
-use net::netlink::attributes::AttributeWriter;
+use crate::linux::netlink::attributes::AttributeWriter;
 
 /// The first of the 16 registers of four bytes. A longer value also occupies the following ones.
-pub(crate) const REGISTER: u32 = 8;
+pub const REGISTER: u32 = 8;
 
 /// Keys of `meta`: packet properties.
-pub(crate) const META_FAMILY: u32 = 15;
-pub(crate) const META_PROTOCOL: u32 = 16;
-pub(crate) const META_INPUT_KIND: u32 = 26;
+pub const META_FAMILY: u32 = 15;
+pub const META_PROTOCOL: u32 = 16;
+pub const META_INPUT_KIND: u32 = 26;
 
 /// Base of a payload offset.
-pub(crate) const NETWORK_HEADER: u32 = 1;
-pub(crate) const TRANSPORT_HEADER: u32 = 2;
+pub const NETWORK_HEADER: u32 = 1;
+pub const TRANSPORT_HEADER: u32 = 2;
 
 /// Offset of the flags in a TCP header, and two of them (RFC 9293, 3.1).
-pub(crate) const TCP_FLAGS: u32 = 13;
-pub(crate) const SYN: u8 = 0x02;
-pub(crate) const ACK: u8 = 0x10;
+pub const TCP_FLAGS: u32 = 13;
+pub const SYN: u8 = 0x02;
+pub const ACK: u8 = 0x10;
 
 /// `NFT_CMP_EQ`.
 const EQUAL: u32 = 0;
@@ -30,7 +30,7 @@ const DATA_VALUE: u16 = 1;
 
 /// Writes a sequence of expressions.
 #[derive(Debug)]
-pub(crate) struct Expressions<'a, 'b>(pub(crate) &'a mut AttributeWriter<'b>);
+pub struct Expressions<'a, 'b>(pub &'a mut AttributeWriter<'b>);
 
 impl Expressions<'_, '_> {
     fn add(&mut self, name: &str, fill: impl FnOnce(&mut AttributeWriter<'_>)) -> &mut Self {
@@ -41,19 +41,19 @@ impl Expressions<'_, '_> {
         self
     }
 
-    pub(crate) fn meta(&mut self, key: u32) -> &mut Self {
+    pub fn meta(&mut self, key: u32) -> &mut Self {
         self.add("meta", |attributes| {
             attributes.number(1, REGISTER);
             attributes.number(2, key);
         })
     }
 
-    pub(crate) fn payload(&mut self, base: u32, offset: u32, length: u32) -> &mut Self {
+    pub fn payload(&mut self, base: u32, offset: u32, length: u32) -> &mut Self {
         self.payload_into(REGISTER, base, offset, length)
     }
 
     /// Loads a field of the packet into another register than the first.
-    pub(crate) fn payload_into(
+    pub fn payload_into(
         &mut self,
         register: u32,
         base: u32,
@@ -69,13 +69,13 @@ impl Expressions<'_, '_> {
     }
 
     /// Loads the transport protocol and the destination port.
-    pub(crate) fn protocol_and_port(&mut self) -> &mut Self {
+    pub fn protocol_and_port(&mut self) -> &mut Self {
         self.meta(META_PROTOCOL)
             .payload_into(REGISTER + 1, TRANSPORT_HEADER, 2, 2)
     }
 
     /// Continues if the packet is for a socket that listens at all addresses.
-    pub(crate) fn is_for_wildcard_socket(&mut self) -> &mut Self {
+    pub fn is_for_wildcard_socket(&mut self) -> &mut Self {
         self.add("socket", |attributes| {
             // `NFT_SOCKET_WILDCARD`.
             attributes.number(1, 2);
@@ -85,13 +85,13 @@ impl Expressions<'_, '_> {
     }
 
     /// Drops a TCP packet, and answers it with a reset.
-    pub(crate) fn reset(&mut self) -> &mut Self {
+    pub fn reset(&mut self) -> &mut Self {
         // `NFT_REJECT_TCP_RST`.
         self.add("reject", |attributes| attributes.number(1, 1))
     }
 
     /// Continues if the registers have this value.
-    pub(crate) fn equals(&mut self, value: &[u8]) -> &mut Self {
+    pub fn equals(&mut self, value: &[u8]) -> &mut Self {
         self.add("cmp", |attributes| {
             attributes.number(1, REGISTER);
             attributes.number(2, EQUAL);
@@ -100,7 +100,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Continues if the byte in the register has these bits.
-    pub(crate) fn has(&mut self, bits: u8) -> &mut Self {
+    pub fn has(&mut self, bits: u8) -> &mut Self {
         self.add("bitwise", |attributes| {
             attributes.number(1, REGISTER);
             attributes.number(2, REGISTER);
@@ -112,7 +112,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Continues if the set contains the value in the registers.
-    pub(crate) fn is_in(&mut self, set: &str) -> &mut Self {
+    pub fn is_in(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.text(1, set);
             attributes.number(2, REGISTER);
@@ -120,7 +120,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Loads the value that a map has for the key in the registers.
-    pub(crate) fn value_of(&mut self, map: &str) -> &mut Self {
+    pub fn value_of(&mut self, map: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.text(1, map);
             attributes.number(2, REGISTER);
@@ -129,7 +129,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Translates the destination to the address in the registers, and to the port in `port_register` if there is one.
-    pub(crate) fn destination(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
+    pub fn destination(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
         self.add("nat", |attributes| {
             attributes.number(1, 1);
             attributes.number(2, family.into());
@@ -141,7 +141,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Replaces the source with the address of the outgoing interface.
-    pub(crate) fn masquerade(&mut self) -> &mut Self {
+    pub fn masquerade(&mut self) -> &mut Self {
         self.add("masq", |_| {})
     }
 }

@@ -13,14 +13,14 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use catalog::Protocol;
-use net::{
-    netlink::{
+use crate::{
+    linux::netlink::{
         ACK, DUMP, IPV4, IPV6, Messages, NetlinkError, Socket, attributes::AttributeReader,
         connect, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG, read_ip, write_message,
     },
     port_owner::{process_name, processes, socket_inodes},
 };
+use catalog::Protocol;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tracing::debug;
@@ -28,12 +28,12 @@ use tracing::debug;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// Protocol number, requested extensions as bits, and states of sockets as bits.
-pub(crate) type Selection = (u8, u8, u32);
+pub type Selection = (u8, u8, u32);
 /// Sockets that accept connections or datagrams from anyone.
 const TCP_LISTEN: Selection = (6, 0, 1 << 10);
 const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
-pub(crate) type Identity = [u8; 48];
+pub type Identity = [u8; 48];
 /// Its members for the addresses of the socket and its peer, for the interface and for the cookie.
 const SOURCE: usize = 4;
 const DESTINATION: usize = 20;
@@ -57,7 +57,7 @@ const DOCKERD: &str = "dockerd";
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub(crate) fn unaccepted(
+pub fn unaccepted(
     protocol: Protocol,
     mut addresses: BTreeSet<SocketAddr>,
 ) -> Result<BTreeSet<SocketAddr>, NetlinkError> {
@@ -100,18 +100,14 @@ pub fn close_listener(address: SocketAddr) {
 }
 
 /// Closes one socket that listens at exactly this address.
-pub(crate) fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
+pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
     let (family, identity) = identify(address, (Ipv4Addr::UNSPECIFIED, 0).into());
     destroy(family, &identity)
 }
 
 /// Returns the ID of the control group (version 2) of the socket of this host that sends from `from` to `to`. Takes some
 /// microseconds, and needs no privilege.
-pub(crate) fn control_group_of(
-    protocol: Protocol,
-    from: SocketAddr,
-    to: SocketAddr,
-) -> Option<u64> {
+pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     thread_local! {
         static SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
     }
@@ -159,9 +155,7 @@ fn identify(source: SocketAddr, destination: SocketAddr) -> (u8, Identity) {
 }
 
 /// Returns the inodes of all listening sockets by their addresses.
-pub(crate) fn listening_sockets(
-    protocol: Protocol,
-) -> Result<BTreeMap<SocketAddr, u64>, NetlinkError> {
+pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>, NetlinkError> {
     let selection = match protocol {
         Protocol::Tcp => TCP_LISTEN,
         Protocol::Udp => UDP_UNCONNECTED,
@@ -172,7 +166,7 @@ pub(crate) fn listening_sockets(
 }
 
 /// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
-pub(crate) fn list(
+pub fn list(
     selection: Selection,
     attributes: &[u8],
     mut take: impl FnMut(&[u8]),
@@ -186,7 +180,7 @@ pub(crate) fn list(
 }
 
 /// Passes the `inet_diag_msg` of one connection to `take`, in any state.
-pub(crate) fn describe(
+pub fn describe(
     selection: Selection,
     stream: &TcpStream,
     take: impl FnMut(&[u8]),
@@ -202,7 +196,7 @@ pub(crate) fn describe(
 }
 
 /// Closes a TCP socket of any process, in any state.
-pub(crate) fn destroy(family: u8, identity: &Identity) -> Result<(), NetlinkError> {
+pub fn destroy(family: u8, identity: &Identity) -> Result<(), NetlinkError> {
     let request = request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
     exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {})
 }
@@ -214,17 +208,17 @@ fn request(family: u8, (protocol, extensions, states): Selection, identity: &Ide
 }
 
 /// Attributes of an `inet_diag_msg`.
-pub(crate) fn attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
+pub fn attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
     message.get(MESSAGE_BYTES..).map(AttributeReader::new)
 }
 
 /// Family and identity of the socket in an `inet_diag_msg`.
-pub(crate) fn identity(message: &[u8]) -> Option<(u8, Identity)> {
+pub fn identity(message: &[u8]) -> Option<(u8, Identity)> {
     Some((*message.first()?, *message.get(IDENTITY..)?.first_chunk()?))
 }
 
 /// Peer of the socket in an `inet_diag_msg`.
-pub(crate) fn peer(message: &[u8]) -> Option<SocketAddr> {
+pub fn peer(message: &[u8]) -> Option<SocketAddr> {
     let peer = address(message, 2, DESTINATION)?;
     Some(SocketAddr::new(peer.ip().to_canonical(), peer.port()))
 }

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::interfaces::rtnetlink;
+use super::rtnetlink;
 
 const NAME: &str = "sidecar-dns";
 /// The index names the file, which must exist before the interface. The kernel counts up from 1.

@@ -10,7 +10,7 @@ use super::{
     expressions::{Expressions, META_FAMILY, META_PROTOCOL, NETWORK_HEADER, REGISTER},
     socket::{Nft, NftError},
 };
-use net::netlink::{
+use crate::linux::netlink::{
     APPEND, CREATE, IPV4, IPV6,
     attributes::{AttributeReader, AttributeWriter},
     ip_bytes, read_ip,
@@ -26,42 +26,37 @@ const TYPE_BITS: u32 = 6;
 const MAP: u32 = 0x8;
 
 /// Data type and length of the keys or values of a set.
-type DataType = (u32, u32);
-pub(crate) const PROTOCOL_AND_PORT: DataType = (TYPE_PROTOCOL << TYPE_BITS | TYPE_PORT, 8);
+pub type DataType = (u32, u32);
+pub const PROTOCOL_AND_PORT: DataType = (TYPE_PROTOCOL << TYPE_BITS | TYPE_PORT, 8);
 
 /// Keys with their values, as they are in the kernel's registers. Elements of sets have no value.
-pub(crate) type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
+pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Chain, handle and comment of each rule, as the kernel encodes them.
-pub(crate) type Rules = Vec<[Option<Vec<u8>>; 3]>;
+pub type Rules = Vec<[Option<Vec<u8>>; 3]>;
 
 /// Writes the expressions of a rule.
-pub(crate) type Fill<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
-
-/// Name of an agent's table. The gossip port distinguishes agents in one network namespace.
-pub(crate) fn table_name(gossip_port: u16) -> String {
-    format!("sidecar_{gossip_port}")
-}
+pub type Fill<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
 
 /// Identity of an agent's table.
 #[derive(Debug, Clone)]
-pub(crate) struct Ruleset {
-    pub(crate) table: String,
-    pub(crate) bind: IpAddr,
+pub struct Ruleset {
+    pub table: String,
+    pub bind: IpAddr,
 }
 
 impl Ruleset {
-    pub(crate) fn family(&self) -> u8 {
+    pub fn family(&self) -> u8 {
         if self.bind.is_ipv4() { IPV4 } else { IPV6 }
     }
 
     /// Register that follows an address in [`REGISTER`].
-    pub(crate) fn behind_address(&self) -> u32 {
+    pub fn behind_address(&self) -> u32 {
         REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
 
     /// Offset and length of the destination in the network header.
-    pub(crate) fn destination_field(&self) -> (u32, u32) {
+    pub fn destination_field(&self) -> (u32, u32) {
         match self.bind {
             IpAddr::V4(_) => (16, 4),
             IpAddr::V6(_) => (24, 16),
@@ -69,7 +64,7 @@ impl Ruleset {
     }
 
     /// Data type of an address with its port.
-    pub(crate) fn location_type(&self) -> DataType {
+    pub fn location_type(&self) -> DataType {
         match self.bind {
             IpAddr::V4(_) => (TYPE_IPV4 << TYPE_BITS | TYPE_PORT, 8),
             IpAddr::V6(_) => (TYPE_IPV6 << TYPE_BITS | TYPE_PORT, 20),
@@ -77,7 +72,7 @@ impl Ruleset {
     }
 
     /// Continues a rule for packets of a transport protocol to the bind address.
-    pub(crate) fn match_bind_address(&self, protocol: u8, rule: &mut Expressions<'_, '_>) {
+    pub fn match_bind_address(&self, protocol: u8, rule: &mut Expressions<'_, '_>) {
         let (offset, length) = self.destination_field();
         rule.meta(META_FAMILY).equals(&[self.family()]);
         rule.payload(NETWORK_HEADER, offset, length)
@@ -86,7 +81,7 @@ impl Ruleset {
     }
 
     /// Adds a base chain of the type `nat` or `filter`.
-    pub(crate) fn add_chain(
+    pub fn add_chain(
         &self,
         batch: &mut Batch,
         name: &str,
@@ -106,13 +101,7 @@ impl Ruleset {
     }
 
     /// Adds a set, or with a `value` a map.
-    pub(crate) fn add_set(
-        &self,
-        batch: &mut Batch,
-        name: &str,
-        key: DataType,
-        value: Option<DataType>,
-    ) {
+    pub fn add_set(&self, batch: &mut Batch, name: &str, key: DataType, value: Option<DataType>) {
         batch.add(kind::NEW_SET, CREATE, |attributes| {
             attributes.text(1, &self.table);
             attributes.text(2, name);
@@ -127,7 +116,7 @@ impl Ruleset {
         });
     }
 
-    pub(crate) fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &Fill<'_>) {
+    pub fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &Fill<'_>) {
         batch.add(kind::NEW_RULE, CREATE | APPEND, |attributes| {
             attributes.text(1, &self.table);
             attributes.text(2, chain);
@@ -141,7 +130,7 @@ impl Ruleset {
     }
 
     /// Adds or deletes the element of a set or map with this key.
-    pub(crate) fn element(&self, batch: &mut Batch, kind: u8, set: &str, key: &[u8], value: &[u8]) {
+    pub fn element(&self, batch: &mut Batch, kind: u8, set: &str, key: &[u8], value: &[u8]) {
         let is_new = kind == kind::NEW_ELEMENTS;
         let flags = if is_new { CREATE } else { 0 };
         batch.add(kind, flags, |attributes| {
@@ -160,7 +149,7 @@ impl Ruleset {
 }
 
 /// Removes a table. Fails if there is none.
-pub(crate) fn remove_table(name: &str) -> Result<(), NftError> {
+pub fn remove_table(name: &str) -> Result<(), NftError> {
     let mut nft = Nft::open()?;
     let mut batch = nft.batch();
     batch.add(kind::DELETE_TABLE, 0, |table| table.text(1, name));
@@ -174,32 +163,26 @@ fn port_key(port: u16) -> [u8; 4] {
 }
 
 /// Key of the type [`PROTOCOL_AND_PORT`].
-pub(crate) fn protocol_and_port(protocol: u8, port: u16) -> Vec<u8> {
+pub fn protocol_and_port(protocol: u8, port: u16) -> Vec<u8> {
     [[protocol, 0, 0, 0], port_key(port)].concat()
 }
 
-/// Comment for the rules of a proxy. The process ID tells its table from that of a successor, whose rules and elements may
-/// be the same.
-pub(crate) fn owner_comment() -> String {
-    format!("sidecar: service ports of proxy {}", std::process::id())
-}
-
 /// Encodes address and port in register layout.
-pub(crate) fn location(address: SocketAddr) -> Vec<u8> {
+pub fn location(address: SocketAddr) -> Vec<u8> {
     let mut bytes = ip_bytes(address.ip());
     bytes.extend(port_key(address.port()));
     bytes
 }
 
 /// Parses an address with port.
-pub(crate) fn read_location(bytes: &[u8]) -> Option<SocketAddr> {
+pub fn read_location(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, &[high, low, _, _]) = bytes.split_last_chunk()?;
     let port = u16::from_be_bytes([high, low]);
     Some(SocketAddr::new(read_ip(ip)?, port))
 }
 
 /// Reads the rules of a table.
-pub(crate) fn rules(nft: &mut Nft, table: &str) -> Result<Rules, NftError> {
+pub fn rules(nft: &mut Nft, table: &str) -> Result<Rules, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
     nft.dump(kind::GET_RULE, question, |rules: &mut Rules, rule| {
         rules.push([2, 3, 7].map(|number| rule.value(number).map(<[u8]>::to_vec)));
@@ -207,7 +190,7 @@ pub(crate) fn rules(nft: &mut Nft, table: &str) -> Result<Rules, NftError> {
 }
 
 /// Reads the elements of a set or map.
-pub(crate) fn elements(nft: &mut Nft, table: &str, set: &str) -> Result<Elements, NftError> {
+pub fn elements(nft: &mut Nft, table: &str, set: &str) -> Result<Elements, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| {
         attributes.text(1, table);
         attributes.text(2, set);

@@ -6,7 +6,9 @@ use catalog::BridgePort;
 
 use super::rtnetlink::{family_and_bits, read_number};
 use crate::{
-    netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_ROUTE, read_ip},
+    linux::netlink::{
+        DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_ROUTE, read_ip,
+    },
     residence::port_at,
 };
 

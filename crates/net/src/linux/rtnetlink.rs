@@ -6,14 +6,14 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use super::{Interface, LOOPBACK, NextHop};
-use crate::netlink::{
+use super::netlink::{
     ACK, CREATE, DUMP, EXCLUSIVE, IPV4, IPV6, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
     exchange, ip_bytes,
     protocols::NETLINK_ROUTE,
     read_ip,
 };
+use crate::interface::{Interface, LOOPBACK, NextHop};
 
 /// A number that no interface has: the kernel counts up from 1.
 const NO_INTERFACE: u32 = i32::MAX as u32;
@@ -91,12 +91,12 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.
-pub(super) fn way_to(destination: SocketAddr) -> Result<NextHop, NetlinkError> {
+pub(crate) fn way_to(destination: SocketAddr) -> Result<NextHop, NetlinkError> {
     Ok(route_to(destination, read_way)?.unwrap_or(NextHop::Unknown))
 }
 
 /// Returns the source address of the route to `destination`.
-pub(super) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+pub(crate) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     let read = |route: &[u8]| {
         read_ip(AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).value(ROUTE_SOURCE)?)
     };

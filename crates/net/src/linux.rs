@@ -1,0 +1,12 @@
+//! Interfaces of the Linux kernel and of systemd. Modules that also work on other systems are outside of this one.
+//!
+//! `netlink` has the messages. `rtnetlink` uses them for interfaces and routes, `sock_diag` for sockets, and `nft` for the
+//! packet filter.
+
+pub mod bridge_client;
+pub(crate) mod bridge_port;
+pub mod netlink;
+pub mod nft;
+pub mod resolved_link;
+pub mod rtnetlink;
+pub mod sock_diag;

@@ -1,0 +1,16 @@
+//! Tables of nf_tables over netlink. Sources: `linux/netfilter/nf_tables.h` and `nfnetlink.h`, and the output of
+//! `nft --debug=netlink`.
+//!
+//! `batch`, `expressions` and `table` encode messages, `socket` exchanges them with the kernel. `kept_table` keeps a small
+//! table as its owner wants it, and `changes` reports the changes of other programs. `conntrack` reads and deletes the
+//! translations that the kernel remembers.
+//!
+//! Numbers in attributes are in network byte order, those in message headers in host byte order.
+
+pub mod batch;
+pub mod changes;
+pub mod conntrack;
+pub mod expressions;
+pub mod kept_table;
+pub mod socket;
+pub mod table;
