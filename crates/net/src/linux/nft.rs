@@ -2,12 +2,13 @@
 //! `nft --debug=netlink`.
 //!
 //! `batch`, `expressions` and `table` encode messages, `socket` exchanges them with the kernel. `kept_table` keeps a small
-//! table as its owner wants it, and `changes` reports the changes of other programs. `conntrack` reads and deletes the
-//! translations that the kernel remembers.
+//! table as its owner wants it, `changes` reports the changes of other programs, and `chains` lists their chains.
+//! `conntrack` reads and deletes the translations that the kernel remembers.
 //!
 //! Numbers in attributes are in network byte order, those in message headers in host byte order.
 
 pub mod batch;
+pub mod chains;
 pub mod changes;
 pub mod conntrack;
 pub mod expressions;

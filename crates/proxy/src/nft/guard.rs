@@ -19,6 +19,7 @@ use tracing::debug;
 use super::names::{owner_comment, table_name};
 use net::linux::nft::{
     batch::Batch,
+    chains::LOCAL_IN,
     conntrack::TCP,
     expressions::{SYN, TCP_FLAGS, TRANSPORT_HEADER},
     kept_table::KeptTable,
@@ -28,8 +29,6 @@ use net::linux::sock_diag::listening_sockets;
 
 const SET: &str = "steered";
 const CHAIN: &str = "input";
-/// `NF_INET_LOCAL_IN`.
-const HOOK: u32 = 1;
 /// Minimum time between two searches for the listeners of other programs.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 
@@ -107,7 +106,7 @@ pub(super) fn name(gossip_port: u16) -> String {
 
 fn fill(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_set(batch, SET, PROTOCOL_AND_PORT, None);
-    ruleset.add_chain(batch, CHAIN, "filter", HOOK, 0);
+    ruleset.add_chain(batch, CHAIN, "filter", LOCAL_IN, 0);
     ruleset.add_rule(batch, CHAIN, &owner_comment(), &|rule| {
         ruleset.match_bind_address(TCP, rule);
         rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has(SYN);

@@ -27,11 +27,9 @@ use super::{
     guard::{self, Guard},
     names::{owner_comment, table_name},
 };
-use net::linux::netlink::{
-    DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
-};
 use net::linux::nft::{
-    batch::{Batch, SUBHEAD_BYTES, SUBSYSTEM, kind},
+    batch::Batch,
+    chains,
     changes::Changes,
     conntrack::{self, TCP, UDP},
     expressions::{ACK, NETWORK_HEADER, TCP_FLAGS, TRANSPORT_HEADER},
@@ -308,12 +306,9 @@ fn forget_stale_flows(bind: IpAddr, targets: &Targets) {
 /// Returns the names of the tables, of any family, with a base chain of this type. None without the privilege.
 fn tables_with_chain(chain_type: &str) -> Vec<String> {
     let mut tables = Vec::new();
-    let request = (SUBSYSTEM << 8 | u16::from(kind::GET_CHAIN), DUMP);
-    let _ = exchange(NETLINK_NETFILTER, request, &[0; SUBHEAD_BYTES], |message| {
-        let chain = AttributeReader::new(message.get(SUBHEAD_BYTES..).unwrap_or_default());
-        // `NFTA_CHAIN_TYPE` and `_TABLE`.
-        if chain.text(7) == Some(chain_type) {
-            tables.extend(chain.text(1).map(str::to_owned));
+    let _ = chains::list(&mut |chain| {
+        if chain.chain_type == chain_type {
+            tables.push(chain.table.to_owned());
         }
     });
     tables

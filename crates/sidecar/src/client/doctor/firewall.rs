@@ -19,7 +19,11 @@ use net::{
     interfaces::{Interface, Reach, interfaces, reach},
     linux::{
         bridge_client::BridgeClient,
-        netlink::{DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER},
+        netlink::IPV4,
+        nft::{
+            batch::INET,
+            chains::{self, BaseChain, LOCAL_IN},
+        },
     },
     resolver::Resolver,
 };
@@ -42,23 +46,8 @@ const DEFAULT_BRIDGE: &str = "docker0";
 const BRIDGE_PREFIX: &str = "br-";
 /// Beginning of the names of Podman's bridges.
 const PODMAN_PREFIX: &str = "podman";
-/// `NFT_MSG_GETCHAIN` of the subsystem nf_tables.
-const GET_CHAINS: u16 = 10 << 8 | 4;
-/// `struct nfgenmsg`: family, version, resource.
-const CHAIN_HEADER_BYTES: usize = 4;
-/// `NFTA_CHAIN_TABLE`, `_NAME`, `_HOOK` with `NFTA_HOOK_HOOKNUM`, and `_TYPE`.
-const CHAIN_TABLE: u16 = 1;
-const CHAIN_NAME: u16 = 3;
-const CHAIN_HOOK: u16 = 4;
-const HOOK_NUMBER: u16 = 1;
-const CHAIN_TYPE: u16 = 7;
 /// Beginning of the names of the agent's own tables.
 const OWN_TABLES: &str = "sidecar_";
-/// `NFPROTO_INET` and `NFPROTO_IPV4`.
-const INET: u8 = 1;
-const IPV4: u8 = 2;
-/// `NF_INET_LOCAL_IN`.
-const LOCAL_IN: u32 = 1;
 
 /// Returns `None` if there is nothing to test, or this process lacks the privileges.
 pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> Option<Finding> {
@@ -173,32 +162,25 @@ impl InputChain {
 
 /// Returns the chains that filter IPv4 packets to this host; none without the privileges to list them.
 fn input_chains() -> Vec<InputChain> {
-    let mut chains = Vec::new();
-    let every = [0; CHAIN_HEADER_BYTES];
-    let listed = exchange(NETLINK_NETFILTER, (GET_CHAINS, DUMP), &every, |chain| {
-        chains.extend(read_chain(chain));
-    });
+    let mut inputs = Vec::new();
+    let listed = chains::list(&mut |chain| inputs.extend(input_chain(&chain)));
     if let Err(error) = listed {
         tracing::debug!(%error, "cannot list the chains of nf_tables");
     }
-    chains
+    inputs
 }
 
-fn read_chain(chain: &[u8]) -> Option<InputChain> {
-    let (header, attributes) = chain.split_first_chunk::<CHAIN_HEADER_BYTES>()?;
-    let attributes = AttributeReader::new(attributes);
-    let family = match header[0] {
+fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
+    let family = match chain.family {
         INET => "inet",
         IPV4 => "ip",
         _ => return None,
     };
-    let hook = attributes.within(CHAIN_HOOK)?.number(HOOK_NUMBER)?;
-    let is_filter = attributes.text(CHAIN_TYPE)? == "filter";
-    let table = attributes.text(CHAIN_TABLE)?;
-    (is_filter && hook == LOCAL_IN && !table.starts_with(OWN_TABLES)).then_some(InputChain {
+    let filters_input = chain.chain_type == "filter" && chain.hook == LOCAL_IN;
+    (filters_input && !chain.table.starts_with(OWN_TABLES)).then(|| InputChain {
         family,
-        table: table.to_owned(),
-        name: attributes.text(CHAIN_NAME)?.to_owned(),
+        table: chain.table.to_owned(),
+        name: chain.name.to_owned(),
     })
 }
 
@@ -266,8 +248,6 @@ fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) 
 
 #[cfg(test)]
 mod tests {
-    use net::linux::netlink::attributes::AttributeWriter;
-
     use super::*;
 
     fn chain(family: &'static str, table: &str, name: &str) -> InputChain {
@@ -309,29 +289,25 @@ mod tests {
 
     #[test]
     fn only_chains_that_filter_input_are_read() {
-        let message = |family: u8, table: &str, kind: &str, hook: Option<u32>| {
-            let mut message = vec![family, 0, 0, 0];
-            let mut attributes = AttributeWriter::new(&mut message);
-            attributes.text(CHAIN_TABLE, table);
-            attributes.text(CHAIN_NAME, "input");
-            if let Some(hook) = hook {
-                attributes.nested(CHAIN_HOOK, |hooks| hooks.number(HOOK_NUMBER, hook));
-                attributes.text(CHAIN_TYPE, kind);
-            }
-            read_chain(&message)
+        let read = |family, table, chain_type, hook| {
+            input_chain(&BaseChain {
+                family,
+                table,
+                name: "input",
+                chain_type,
+                hook,
+            })
         };
-        let input = message(INET, "filter", "filter", Some(LOCAL_IN));
+        let input = read(INET, "filter", "filter", LOCAL_IN);
         assert_eq!(input, Some(chain("inet", "filter", "input")));
-        for (family, table, kind, hook) in [
-            (10, "filter", "filter", Some(LOCAL_IN)),
-            (INET, "sidecar_7946", "filter", Some(LOCAL_IN)),
-            (IPV4, "nat", "nat", Some(LOCAL_IN)),
-            (IPV4, "filter", "filter", Some(2)),
-            (IPV4, "filter", "filter", None),
+        for (family, table, chain_type, hook) in [
+            (10, "filter", "filter", LOCAL_IN),
+            (INET, "sidecar_7946", "filter", LOCAL_IN),
+            (IPV4, "nat", "nat", LOCAL_IN),
+            (IPV4, "filter", "filter", 2),
         ] {
-            assert_eq!(message(family, table, kind, hook), None);
+            assert_eq!(read(family, table, chain_type, hook), None);
         }
-        assert_eq!(read_chain(&[]), None);
     }
 
     #[test]
