@@ -15,7 +15,7 @@ use net::port_owner::processes;
 
 /// Mount points of control groups. An agent in a container may have those of the host beside its own.
 static ROOTS: LazyLock<Vec<PathBuf>> =
-    LazyLock::new(|| mount_points(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()));
+    LazyLock::new(|| host::control_groups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
 const VISITED_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 64;
@@ -41,16 +41,6 @@ pub fn find_process(id: &str, likely: Option<u32>) -> Option<u32> {
         .into_iter()
         .chain(processes().take(PROCESSES_MAX))
         .find(is_inside)
-}
-
-/// Parses the mount points of version 2 from the text of `mounts`, see fstab(5).
-fn mount_points(mounts: &str) -> Vec<PathBuf> {
-    let points = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        let (path, kind) = (fields.next()?, fields.next()?);
-        (kind == "cgroup2").then(|| path.into())
-    });
-    points.collect()
 }
 
 fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
@@ -120,12 +110,7 @@ mod tests {
         ];
         let of_plain = vec![make(format!("docker/{plain}"))];
         let of_systemd = vec![make(format!("system.slice/docker-{systemd}.scope"))];
-        let mounts = format!(
-            "cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\nnone {} cgroup2 ro 0 0\n",
-            root.path().display()
-        );
-        let roots = mount_points(&mounts);
-        assert_eq!(roots, [root.path()]);
+        let roots = [root.path().to_owned()];
         let ids = [&plain, &systemd, &podman, &absent].map(String::clone);
         let expected = [
             (plain, of_plain),

@@ -265,8 +265,11 @@ fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
 
 /// Root of the control groups, if it is that of the machine.
 fn root_group() -> Result<PathBuf, KernelError> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let path = mounted_groups(&mounts).ok_or(KernelError::NoControlGroups)?;
+    let mount_points = host::control_groups::mount_points()?;
+    let path = mount_points
+        .into_iter()
+        .next()
+        .ok_or(KernelError::NoControlGroups)?;
     // Every group but the root has this file.
     if path.join("cgroup.events").exists() {
         return Err(KernelError::OwnControlGroup);
@@ -276,27 +279,4 @@ fn root_group() -> Result<PathBuf, KernelError> {
         return Err(KernelError::Namespace);
     }
     Ok(path)
-}
-
-/// Mount point of the control groups of version 2 in the text of `mountinfo`, see proc_pid_mountinfo(5).
-pub(super) fn mounted_groups(mounts: &str) -> Option<PathBuf> {
-    let mut mounts = mounts.lines().filter_map(|line| line.split_once(" - "));
-    let (mount, _) = mounts.find(|(_, kind)| kind.starts_with("cgroup2 "))?;
-    Some(mount.split(' ').nth(4)?.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn control_groups_are_found_beside_those_of_version_1() {
-        let mounts = "25 24 0:22 / /sys/fs/cgroup rw shared:4 - tmpfs tmpfs rw,mode=755\n\
-                      26 25 0:23 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
-                      27 25 0:24 / /sys/fs/cgroup/unified rw,nosuid shared:5 - cgroup2 cgroup2 rw\n";
-        let path = mounted_groups(mounts);
-        assert_eq!(path, Some("/sys/fs/cgroup/unified".into()));
-        let without = "25 24 0:22 / /sys rw - sysfs sysfs rw";
-        assert_eq!(mounted_groups(without), None);
-    }
 }
