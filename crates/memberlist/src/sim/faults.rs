@@ -94,7 +94,7 @@ impl Faults {
 
 /// Faults of one direction between two hosts. Times are since the start.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Link {
+pub(super) struct LinkFaults {
     /// Neither datagrams nor streams pass before this time.
     pub(super) cut_until: Duration,
     /// No datagram passes before this time; streams do.
@@ -108,7 +108,7 @@ pub(super) struct Link {
 /// Links with faults, by direction, and the sides of a partition.
 #[derive(Debug, Default)]
 pub(super) struct Links {
-    links: BTreeMap<(HostId, HostId), Link>,
+    links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Side of each host; hosts beyond the end are on side 0.
     sides: Vec<u32>,
     /// Pairs of different sides, from and to, between which traffic still passes: an asymmetric partition.
@@ -116,11 +116,11 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn link_mut(&mut self, from: HostId, to: HostId) -> &mut Link {
+    pub(super) fn link_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.links.entry((from, to)).or_default()
     }
 
-    pub(super) fn link(&self, from: HostId, to: HostId) -> Link {
+    pub(super) fn link(&self, from: HostId, to: HostId) -> LinkFaults {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 

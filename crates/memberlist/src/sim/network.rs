@@ -14,7 +14,7 @@ use super::application::Application;
 use super::catalogue::Catalogue;
 use super::checker::{Checker, Step};
 use super::clock::Clock;
-use super::faults::{Faults, Link, Links};
+use super::faults::{Faults, LinkFaults, Links};
 use super::host::{Delivery, HANDLED_BEFORE_TIMERS, Host, Traffic};
 use super::stats::Tally;
 use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest, Transmit};
@@ -274,7 +274,7 @@ impl<A: Application> Network<A> {
         self.link_mut(from, to).mtu = Some(mtu);
     }
 
-    fn link_mut(&mut self, from: HostId, to: HostId) -> &mut Link {
+    fn link_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.tally.cuts += 1;
         self.links.link_mut(from, to)
     }

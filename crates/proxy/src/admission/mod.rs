@@ -22,7 +22,7 @@ use self::topology::{System, Topology};
 pub use self::{
     gate::Gate,
     named::{NamedClient, NamedClientError},
-    rules::{Arrival, Origin},
+    rules::{Arrival, ClientAddress},
 };
 
 /// The setting that names further clients.
@@ -49,16 +49,16 @@ impl Admission {
 
     /// Returns whether a client is admitted. `host` is the address of this host in the cluster. If the kernel cannot be
     /// asked, the client is refused, and the next call asks again.
-    pub fn admits(&self, origin: Origin, host: Option<IpAddr>) -> bool {
+    pub fn admits(&self, client: ClientAddress, host: Option<IpAddr>) -> bool {
         let now = Instant::now();
         let mut topology = lock(&self.topology);
         topology.forget_stale(now);
-        let verdict = rules::admits(origin, &self.named, host, &mut topology);
+        let verdict = rules::admits(client, &self.named, host, &mut topology);
         drop(topology);
         verdict.unwrap_or_else(|error| {
             let is_first = lock(&self.failure).begins(now);
             if is_first {
-                tracing::warn!(client = %origin.ip(), %error, "cannot find the interface of a client; private services refuse it");
+                tracing::warn!(client = %client.ip(), %error, "cannot find the interface of a client; private services refuse it");
             }
             false
         })

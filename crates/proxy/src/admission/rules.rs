@@ -15,9 +15,9 @@ use super::{
     topology::{Kernel, Topology},
 };
 
-/// Origin of a connection or datagram.
+/// Source address of a connection or datagram, with the evidence for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Origin {
+pub struct ClientAddress {
     /// Source address.
     pub address: SocketAddr,
     /// Arrival of a datagram, if the system reports it.
@@ -33,7 +33,7 @@ pub struct Arrival {
     pub destination: IpAddr,
 }
 
-impl Origin {
+impl ClientAddress {
     /// Source address; that of IPv4 also if the socket is one of IPv6.
     pub fn ip(self) -> IpAddr {
         self.address.ip().to_canonical()
@@ -53,25 +53,25 @@ impl Origin {
 /// # Errors
 /// When the kernel cannot be asked.
 pub(super) fn admits(
-    origin: Origin,
+    client: ClientAddress,
     named: &[NamedClient],
     host: Option<IpAddr>,
     topology: &mut Topology<impl Kernel>,
 ) -> io::Result<bool> {
     let mut rules = Rules {
-        origin,
+        client,
         named,
         host,
         topology,
     };
-    match origin.arrival {
+    match client.arrival {
         Some(arrival) => rules.admits_datagram(arrival),
         None => rules.admits_address(),
     }
 }
 
 struct Rules<'a, K> {
-    origin: Origin,
+    client: ClientAddress,
     named: &'a [NamedClient],
     host: Option<IpAddr>,
     topology: &'a mut Topology<K>,
@@ -106,30 +106,31 @@ impl<K: Kernel> Rules<'_, K> {
         }
         // A datagram of this host to itself is reported at the interface that has its destination.
         let destination = arrival.destination.to_canonical();
-        let link = self.topology.link(index, self.host)?;
-        let has_destination = link.is_some_and(|link| link.addresses.contains(&destination));
+        let interface = self.topology.interface(index, self.host)?;
+        let has_destination =
+            interface.is_some_and(|interface| interface.addresses.contains(&destination));
         Ok(has_destination && self.way()? == NextHop::Own)
     }
 
     fn way(&mut self) -> io::Result<NextHop> {
-        self.topology.way_to(self.origin.address)
+        self.topology.way_to(self.client.address)
     }
 
     fn is_in_named_network(&self) -> bool {
-        let ip = self.origin.ip();
+        let ip = self.client.ip();
         self.named.iter().any(|named| named.has_address(ip))
     }
 
     fn is_named(&mut self, index: u32) -> io::Result<bool> {
-        let Some(link) = self.topology.link(index, self.host)? else {
+        let Some(interface) = self.topology.interface(index, self.host)? else {
             return Ok(false);
         };
         let mut named = self.named.iter();
-        Ok(named.any(|named| named.has_interface(&link.name)))
+        Ok(named.any(|named| named.has_interface(&interface.name)))
     }
 
     fn leads_to_containers(&mut self, index: u32) -> io::Result<bool> {
-        let link = self.topology.link(index, self.host)?;
-        Ok(link.is_some_and(|link| link.leads_to_containers))
+        let interface = self.topology.interface(index, self.host)?;
+        Ok(interface.is_some_and(|interface| interface.leads_to_containers))
     }
 }

@@ -97,27 +97,27 @@ fn topology() -> Topology<MadeUp> {
     })
 }
 
-fn connection(source: &str) -> Origin {
-    Origin {
+fn connection(source: &str) -> ClientAddress {
+    ClientAddress {
         address: (ip(source), 40_000).into(),
         arrival: None,
     }
 }
 
-fn datagram(source: &str, interface: u32, destination: &str) -> Origin {
+fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
     let arrival = Arrival {
         interface,
         destination: ip(destination),
     };
-    Origin {
+    ClientAddress {
         arrival: Some(arrival),
         ..connection(source)
     }
 }
 
-fn admits(origin: Origin, named: &str, topology: &mut Topology<MadeUp>) -> io::Result<bool> {
+fn admits(client: ClientAddress, named: &str, topology: &mut Topology<MadeUp>) -> io::Result<bool> {
     let named = named.split_whitespace().map(|item| item.parse().unwrap());
-    rules::admits(origin, &Vec::from_iter(named), Some(ip(HOST)), topology)
+    rules::admits(client, &Vec::from_iter(named), Some(ip(HOST)), topology)
 }
 
 #[test]
@@ -166,15 +166,15 @@ fn source_of_a_datagram_must_fit_its_interface() {
         ("192.168.122.5", MACHINES, BIND, "192.168.122.0/24", true),
         ("192.168.122.5", LAN, BIND, "192.168.122.0/24", false),
     ] {
-        let origin = datagram(source, interface, destination);
-        let verdict = admits(origin, named, &mut topology());
-        assert_eq!(verdict.unwrap(), expected, "{origin:?} with {named:?}");
+        let client = datagram(source, interface, destination);
+        let verdict = admits(client, named, &mut topology());
+        assert_eq!(verdict.unwrap(), expected, "{client:?} with {named:?}");
     }
 }
 
 #[test]
 fn bind_address_and_loopback_need_no_question() {
-    for (origin, expected) in [
+    for (client, expected) in [
         (connection(BIND), true),
         (connection("::1"), true),
         (connection("::ffff:127.0.0.1"), true),
@@ -182,7 +182,7 @@ fn bind_address_and_loopback_need_no_question() {
         (datagram(BIND, LOOPBACK, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
-        assert_eq!(origin.is_plainly_own(ip(BIND)), expected, "{origin:?}");
+        assert_eq!(client.is_plainly_own(ip(BIND)), expected, "{client:?}");
     }
 }
 

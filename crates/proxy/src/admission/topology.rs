@@ -45,7 +45,7 @@ impl Kernel for System {
 
 /// The part of an interface that decides about its clients.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct ClientInterface {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) leads_to_containers: bool,
@@ -60,7 +60,7 @@ pub(super) struct Topology<K> {
     /// By address with the port 0. The scope of a link-local address is part of it.
     ways: HashMap<SocketAddr, NextHop>,
     /// By index.
-    links: HashMap<u32, Link>,
+    interfaces: HashMap<u32, ClientInterface>,
 }
 
 impl<K: Kernel> Topology<K> {
@@ -69,7 +69,7 @@ impl<K: Kernel> Topology<K> {
             kernel,
             since: None,
             ways: HashMap::new(),
-            links: HashMap::new(),
+            interfaces: HashMap::new(),
         }
     }
 
@@ -80,7 +80,7 @@ impl<K: Kernel> Topology<K> {
             return;
         }
         self.ways.clear();
-        self.links.clear();
+        self.interfaces.clear();
         self.since = Some(now);
     }
 
@@ -98,27 +98,31 @@ impl<K: Kernel> Topology<K> {
 
     /// Returns the interface with this index; `None` if no client can be behind it. `host` is the address of this host in
     /// the cluster.
-    pub(super) fn link(&mut self, index: u32, host: Option<IpAddr>) -> io::Result<Option<&Link>> {
-        if !self.links.contains_key(&index) {
-            self.links = links(&self.kernel.interfaces()?, host);
+    pub(super) fn interface(
+        &mut self,
+        index: u32,
+        host: Option<IpAddr>,
+    ) -> io::Result<Option<&ClientInterface>> {
+        if !self.interfaces.contains_key(&index) {
+            self.interfaces = client_interfaces(&self.kernel.interfaces()?, host);
         }
-        Ok(self.links.get(&index))
+        Ok(self.interfaces.get(&index))
     }
 }
 
 /// Leaves out bridges without a port, so that the kernel is asked again when they have a client: only their first port
 /// shows what they are for.
-fn links(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, Link> {
+fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
     let is_decided = |interface: &&Interface| {
         interface.kind != "bridge" || interfaces::ports(interface, all).next().is_some()
     };
     let entry = |interface: &Interface| {
-        let link = Link {
+        let client_interface = ClientInterface {
             name: interface.name.clone(),
             addresses: interface.addresses.clone(),
             leads_to_containers: interfaces::leads_to_containers(interface, all, host),
         };
-        (interface.index, link)
+        (interface.index, client_interface)
     };
     all.iter().filter(is_decided).map(entry).collect()
 }

@@ -31,7 +31,7 @@ use super::{
     upstream::Upstream,
 };
 use crate::{
-    admission::{Origin, SETTING},
+    admission::{ClientAddress, SETTING},
     lock,
     lost_host::is_host_unreachable,
 };
@@ -48,7 +48,7 @@ impl Caller {
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
     /// the connection was accepted.
     pub(super) fn may_proceed(self, port: &Port, shared: &Shared) -> bool {
-        let origin = Origin {
+        let origin = ClientAddress {
             address: self.address,
             arrival: None,
         };
@@ -57,7 +57,7 @@ impl Caller {
 }
 
 /// Returns whether the private route of `port` admits a client, and records a refusal.
-pub(super) fn admit(origin: Origin, port: &Port, shared: &Shared) -> bool {
+pub(super) fn admit(origin: ClientAddress, port: &Port, shared: &Shared) -> bool {
     if origin.is_plainly_own(port.address.ip()) {
         return true;
     }

@@ -38,7 +38,7 @@ use super::{
     tunnel,
 };
 use crate::{
-    admission::{Arrival, Origin},
+    admission::{Arrival, ClientAddress},
     lock,
     lost_host::is_host_unreachable,
 };
@@ -271,7 +271,7 @@ impl Relay {
         Ok(())
     }
 
-    fn forward(&mut self, client: Client, origin: Origin, datagram: &[u8]) {
+    fn forward(&mut self, client: Client, origin: ClientAddress, datagram: &[u8]) {
         let session = self.sessions.get(&client);
         let is_private = self.port.gate.is_private();
         // A datagram from another interface may only pretend to be part of the session.
@@ -302,7 +302,7 @@ impl Relay {
     fn begin(
         &self,
         client: Client,
-        origin: Origin,
+        origin: ClientAddress,
         is_admitted: bool,
         meter: &Arc<Meter>,
         datagram: &[u8],
@@ -341,9 +341,9 @@ impl Relay {
     }
 }
 
-fn origin_of(meta: &RecvMeta) -> Origin {
+fn origin_of(meta: &RecvMeta) -> ClientAddress {
     let arrival = meta.interface_index.zip(meta.dst_ip);
-    Origin {
+    ClientAddress {
         address: meta.addr,
         arrival: arrival.map(|(interface, destination)| Arrival {
             interface,
@@ -357,7 +357,7 @@ fn origin_of(meta: &RecvMeta) -> Origin {
 struct Session {
     client: Client,
     /// Origin of the first datagram.
-    origin: Origin,
+    origin: ClientAddress,
     /// Whether a private route has admitted that origin. Other routes examine no client.
     is_admitted: bool,
     /// `None` after the end of the session.

@@ -24,7 +24,7 @@ use super::{
     port::Port,
     shared::{Shared, wait_for_turn},
 };
-use crate::{admission::Origin, lock};
+use crate::{admission::ClientAddress, lock};
 
 /// Maximum number of connections that the kernel completes before they are accepted; it caps this at its own limit.
 pub(super) const BACKLOG: i32 = 4096;
@@ -213,7 +213,7 @@ fn start_connection(
     permit: Option<OwnedSemaphorePermit>,
 ) {
     let is_private = port.gate.is_private();
-    let origin = Origin {
+    let origin = ClientAddress {
         address,
         arrival: None,
     };
