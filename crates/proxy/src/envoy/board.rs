@@ -15,7 +15,8 @@ use crate::plane::{
 };
 
 use super::{
-    resources::{Kind, Resources, port_of},
+    names::port_of,
+    resources::{Kind, Resources},
     subscription::{Protocol, Rejection, Subscription},
 };
 

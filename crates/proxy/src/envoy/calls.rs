@@ -12,7 +12,10 @@ use net::percent_encoded;
 use routes::{Route, Routes};
 use serde::Deserialize;
 
-use super::outcomes::Outcomes;
+use super::{
+    names::{is_grpc, route_of_cluster},
+    outcomes::Outcomes,
+};
 use crate::calls::{Calls, Increase, Readout, Unit, Unseen};
 
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
@@ -204,27 +207,6 @@ impl Bucket {
 /// Returns the cluster and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
 fn split_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix("cluster.")?.rsplit_once(".upstream_")
-}
-
-/// Returns whether a cluster of the agent has the gRPC requests. All other names end with a ServicePort.
-pub(super) fn is_grpc(cluster: &str) -> bool {
-    cluster.ends_with("grpc")
-}
-
-/// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
-/// signs in the names of statistics. The cluster of a former service at the port has no route.
-pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
-    const SEPARATORS: [char; 2] = [':', '_'];
-    let of_grpc = cluster.strip_suffix("grpc");
-    let listener = of_grpc.and_then(|rest| rest.strip_suffix(SEPARATORS));
-    let (service, port) = listener.unwrap_or(cluster).rsplit_once(SEPARATORS)?;
-    let port = port.parse().ok()?;
-    let route = routes.by_port.get(&port)?;
-    (letters(service) == letters(&route.service)).then_some((port, route))
-}
-
-fn letters(name: &str) -> String {
-    name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "")
 }
 
 #[cfg(test)]

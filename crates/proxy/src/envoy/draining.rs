@@ -8,7 +8,7 @@ use std::{
 
 use catalog::{Service, Snapshot, Status};
 
-use super::resources::ServiceKey;
+use super::names::ServiceKey;
 use routes::{self, Endpoint};
 
 /// Draining instances of the newest snapshot.

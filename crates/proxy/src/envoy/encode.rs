@@ -70,10 +70,7 @@ use envoy_types::{
 };
 use prost::Message as _;
 
-use super::{
-    resources::{EndpointShare, grpc_cluster_of},
-    service_settings::ServiceSettings,
-};
+use super::{names::grpc_cluster_of, service_settings::ServiceSettings};
 
 /// Connect timeout for endpoints, as in Go Sidecar.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -206,6 +203,16 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
         max_ejection_percent: number(wanted.max_ejection_percent),
         ..OutlierDetection::default()
     })
+}
+
+/// Share of an address in a service's traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct EndpointShare {
+    pub(super) weight: u32,
+    /// Whether the endpoint receives no new traffic and keeps its existing connections.
+    pub(super) drains: bool,
+    /// Whether it receives traffic only when no other endpoint is available.
+    pub(super) is_reserve: bool,
 }
 
 pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointShare>) -> Vec<u8> {

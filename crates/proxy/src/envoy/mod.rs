@@ -1,7 +1,7 @@
 //! Envoy data plane: an xDS v3 server for an Envoy that the operator runs on this host. It uses one
 //! stream, state of the world or delta, as Go Sidecar does.
 //!
-//! - `resources`: builds clusters, endpoints and listeners from routes; `encode`: their messages;
+//! - `resources`: builds clusters, endpoints and listeners from routes; `encode`: their messages; `names`: their names;
 //!   `draining`: draining instances, which routes omit; `service_settings`: settings of this host's operator;
 //! - `subscription`: content and order of the responses on a stream; all these are pure, except for the
 //!   file of `service_settings`;
@@ -17,6 +17,7 @@ mod calls;
 mod draining;
 mod encode;
 mod hostnames;
+mod names;
 mod outcomes;
 pub mod resources;
 mod server;

@@ -13,7 +13,7 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use routes::Routes;
 
-use super::calls::{is_grpc, route_of_cluster};
+use super::names::{is_grpc, route_of_cluster};
 use crate::calls::{InstanceCalls, InstanceName, increase};
 
 /// Counters of one endpoint in one cluster.

@@ -20,7 +20,12 @@ use prost::Name as _;
 use rpds::RedBlackTreeMapSync;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{draining::Draining, encode, service_settings::SettingsByService};
+use super::{
+    draining::Draining,
+    encode::{self, EndpointShare},
+    names::{ServiceKey, grpc_cluster_of},
+    service_settings::SettingsByService,
+};
 use crate::is_listener;
 use routes::{Endpoint, Route, Routes};
 
@@ -96,24 +101,6 @@ impl Resource {
     }
 }
 
-/// End of the names of resources for gRPC requests. All other names end with a ServicePort.
-const GRPC_SUFFIX: &str = ":grpc";
-
-/// Returns the name of the cluster for the gRPC requests of a listener.
-pub(super) fn grpc_cluster_of(listener: &str) -> Arc<str> {
-    format!("{listener}{GRPC_SUFFIX}").into()
-}
-
-/// Returns the name of the listener that uses a cluster.
-pub(super) fn listener_of(cluster: &str) -> &str {
-    cluster.strip_suffix(GRPC_SUFFIX).unwrap_or(cluster)
-}
-
-/// Returns the ServicePort in a resource's name.
-pub(super) fn port_of(name: &str) -> Option<u16> {
-    listener_of(name).rsplit_once(':')?.1.parse().ok()
-}
-
 /// Changes of one publication.
 type ChangeSet = Arc<Vec<(Kind, Arc<str>)>>;
 
@@ -183,9 +170,6 @@ impl Resources {
         true
     }
 }
-
-/// A service at a ServicePort.
-pub(super) type ServiceKey = (u16, String);
 
 /// Builds resources from routes. A change rebuilds only the affected ones.
 #[derive(Debug)]
@@ -364,16 +348,6 @@ impl Composer {
         }
         shares
     }
-}
-
-/// Share of an address in a service's traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EndpointShare {
-    pub(super) weight: u32,
-    /// Whether the endpoint receives no new traffic and keeps its existing connections.
-    pub(super) drains: bool,
-    /// Whether it receives traffic only when no other endpoint is available.
-    pub(super) is_reserve: bool,
 }
 
 #[cfg(test)]

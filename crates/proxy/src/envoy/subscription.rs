@@ -24,7 +24,10 @@ use std::{
 use xxhash_rust::xxh3::Xxh3;
 
 use self::kind_state::{ClientState, KindState, ResourceChange};
-use super::resources::{Kind, Resource, Resources, grpc_cluster_of, listener_of, port_of};
+use super::{
+    names::{grpc_cluster_of, listener_of, port_of},
+    resources::{Kind, Resource, Resources},
+};
 
 /// Maximum length of an Envoy's error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;

@@ -17,7 +17,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    calls::{self, LastStats, Stats, route_of_cluster},
+    calls::{self, LastStats, Stats},
+    names::route_of_cluster,
     outcomes::{EndpointCounts, Endpoints, LastEndpoints},
 };
 use crate::{

@@ -16,12 +16,12 @@ use tracing::{debug, info};
 
 use super::{
     HaproxyConfig,
+    capacity::{Capacity, ProcessLimits},
     config_file::ConfigFile,
     error::HaproxyError,
     instances::{OmissionReason, TemplateCatalog},
-    plane::{Haproxy, Scope},
     process::Process,
-    runtime::{Capacity, ProcessLimits},
+    reconciliation::{Haproxy, Scope},
     template::{self, TemplateSettings},
     without_itself,
 };

@@ -12,7 +12,8 @@ use tokio::{
 use super::{
     HaproxyConfig, HaproxyMode,
     calls::{self, Ledger},
-    runtime::{AdminSession, SocketError, identity, ports_of_pools},
+    runtime::{identity, ports_of_pools},
+    socket::{AdminSession, SocketError},
     stat::ProxyRoutes,
     traffic::{self, Sums},
 };

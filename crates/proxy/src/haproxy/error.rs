@@ -6,7 +6,7 @@ use net::bind_address;
 use problem::Problem;
 use tokio::time::Instant;
 
-use super::runtime::SocketError;
+use super::socket::SocketError;
 
 /// Maximum number of ports in one message.
 const PORTS_NAMED_MAX: usize = 8;

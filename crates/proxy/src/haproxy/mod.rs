@@ -1,6 +1,7 @@
 //! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls it.
 //!
-//! `plane`, `process`, `command`, `error` and `status` serve both modes, which differ in how a change reaches HAProxy:
+//! `plane`, `reconciliation`, `process`, `capacity`, `socket`, `command` and `error` serve both modes, which differ in how a
+//! change reaches HAProxy:
 //! - `config_mode`: a configuration file rendered from a template (Go's template language, Go Sidecar's
 //!   functions), verified, installed and applied by a reload;
 //! - `runtime`: a fixed configuration, and changes over the admin socket.
@@ -12,6 +13,7 @@
 //! HAProxy in runtime mode finish its connections and exit as well. An agent with another data plane ends it (`succession`).
 
 mod calls;
+mod capacity;
 mod command;
 mod config_file;
 mod config_mode;
@@ -20,8 +22,10 @@ mod error;
 mod instances;
 mod plane;
 pub(crate) mod process;
+mod reconciliation;
 pub(crate) mod runtime;
 mod settings;
+mod socket;
 mod stat;
 mod syslog;
 mod template;

@@ -11,6 +11,7 @@ use super::{
     counters::HaproxyCounters,
     error::HaproxyError,
     process::Process,
+    reconciliation::{Haproxy, Scope},
     runtime::{RuntimeMode, needed_by_containers},
     syslog,
 };
@@ -32,30 +33,10 @@ pub struct HaproxyPlane {
     _tasks: JoinSet<()>,
 }
 
-/// State of HAProxy that a mode works on.
-#[derive(Debug)]
-pub(super) struct Haproxy {
-    pub(super) process: Process,
-    pub(super) bind: IpAddr,
-    pub(super) has_syslog: bool,
-    pub(super) status: HaproxyStatus,
-    pub(super) served: Served,
-    pub(super) counters: Arc<HaproxyCounters>,
-}
-
 #[derive(Debug)]
 enum Mode {
     Classic(Box<ClassicMode>),
     Runtime(Box<RuntimeMode>),
-}
-
-/// Scope of a reconciliation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
-    /// A changed view.
-    Change,
-    /// HAProxy's whole state.
-    Whole,
 }
 
 impl HaproxyPlane {

@@ -15,7 +15,7 @@ use catalog::Timestamp;
 use gotemplate::{Functions, Parameter, Record, Template, Value};
 use problem::shell_word;
 
-use super::{instances::TemplateCatalog, runtime::Capacity};
+use super::{capacity::Capacity, instances::TemplateCatalog};
 use catalog::template_context::{Instance, TYPE_NAME, time};
 
 /// Default template.

@@ -34,6 +34,7 @@ use envoy_types::pb::envoy::{
 use prost::{Message, Name};
 
 use super::*;
+use crate::envoy::names::{listener_of, port_of};
 use crate::test_data;
 
 const BIND: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 168, 168));

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use super::{
     plan::{self, Command, DesiredBackends, ObservedState},
-    socket::AdminSession,
     state::{self, CommandOutcome},
 };
-use crate::haproxy::{error::HaproxyError, plane::Scope};
+use crate::haproxy::{error::HaproxyError, reconciliation::Scope, socket::AdminSession};
 
 /// Maximum number of plans per check: the first may free pools for the second.
 const PLANS_PER_CHECK_MAX: usize = 4;

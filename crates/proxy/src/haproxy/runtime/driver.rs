@@ -20,20 +20,21 @@ use tracing::{info, warn};
 
 use super::{
     changes,
-    layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, ProcessLimits, STATISTICS_PORT},
+    layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, STATISTICS_PORT},
     master::READY_PAUSE,
     plan::{self, DesiredBackends, ObservedState, Pool},
     published::{OpenPorts, needed_by_containers},
-    socket::AdminSession,
     start_files,
     state::{self, WorkerIdentity},
 };
 use crate::{
     haproxy::{
         HaproxyConfig,
+        capacity::ProcessLimits,
         error::HaproxyError,
-        plane::{Haproxy, Scope},
         process::{self, Process},
+        reconciliation::{Haproxy, Scope},
+        socket::AdminSession,
         without_itself,
     },
     lock,

@@ -5,12 +5,12 @@ use std::time::Duration;
 use rustix::process::{Pid, test_kill_process};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    layout::Layout,
+use super::{layout::Layout, state};
+use crate::haproxy::{
+    error::HaproxyError,
+    process::Process,
     socket::{AdminSession, send_to_master},
-    state,
 };
-use crate::haproxy::{error::HaproxyError, process::Process};
 
 /// Timeout for a new worker. With thousands of ports it takes a fraction of a second.
 const START_TIMEOUT: Duration = Duration::from_secs(20);

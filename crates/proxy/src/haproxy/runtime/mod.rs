@@ -6,7 +6,7 @@
 //! in the map. So no change of a service needs a reload: only additional ports and pools do.
 //!
 //! - `plan`: computes commands from the current and the desired state, pure;
-//! - `socket`, `state`: queries HAProxy and parses its responses;
+//! - `state`: queries HAProxy and parses its responses;
 //! - `layout`, `start_files`: static settings, and the files from which HAProxy starts;
 //! - `changes`: sends the commands of a plan; `master`: start and reload; `published`: ports that containers need;
 //! - `driver`: the reconciliation that combines these.
@@ -19,15 +19,12 @@ mod layout;
 mod master;
 mod plan;
 mod published;
-mod socket;
 mod start_files;
 mod state;
 
 pub(super) use self::{
     driver::RuntimeMode,
-    layout::{Capacity, ProcessLimits},
     published::needed_by_containers,
-    socket::{AdminSession, SocketError},
     state::{identity, ports_of_pools},
 };
 #[cfg(target_os = "linux")]

@@ -7,10 +7,8 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    plan::{Command, MAP, ObservedServer, ObservedState, Pool, ServerState},
-    socket::{AdminSession, SocketError},
-};
+use super::plan::{Command, MAP, ObservedServer, ObservedState, Pool, ServerState};
+use crate::haproxy::socket::{AdminSession, SocketError};
 
 /// The bit of `srv_admin_state` for maintenance by command.
 const FORCED_MAINTENANCE: u8 = 0x01;

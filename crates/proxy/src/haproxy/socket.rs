@@ -20,7 +20,7 @@ const PROMPT: &[u8] = b"\n> ";
 
 /// Reason why there is no usable response. It is unknown whether HAProxy executed the command.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::haproxy) enum SocketError {
+pub(super) enum SocketError {
     /// The socket has no listener. A retry helps once there is one.
     #[error("HAProxy's socket {0}: {1}")]
     Connect(String, io::Error),
@@ -43,7 +43,7 @@ pub(in crate::haproxy) enum SocketError {
 
 impl SocketError {
     /// Whether the socket has no listener, as opposed to an invalid response.
-    pub(in crate::haproxy) fn is_absence(&self) -> bool {
+    pub(super) fn is_absence(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, Self::Connect(_, error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }
@@ -51,7 +51,7 @@ impl SocketError {
 
 /// An interactive session on the admin socket.
 #[derive(Debug)]
-pub(in crate::haproxy) struct AdminSession {
+pub(super) struct AdminSession {
     stream: UnixStream,
 }
 
@@ -60,7 +60,7 @@ impl AdminSession {
     ///
     /// # Errors
     /// When the socket has no listener, or the listener is not a HAProxy.
-    pub(in crate::haproxy) async fn open(path: &Path) -> Result<Self, SocketError> {
+    pub(super) async fn open(path: &Path) -> Result<Self, SocketError> {
         let stream = connect(path).await?;
         let mut session = Self { stream };
         session.send("prompt").await?;
@@ -71,7 +71,7 @@ impl AdminSession {
     ///
     /// # Errors
     /// When the response is incomplete. The session cannot be used any more then.
-    pub(in crate::haproxy) async fn send(&mut self, command: &str) -> Result<String, SocketError> {
+    pub(super) async fn send(&mut self, command: &str) -> Result<String, SocketError> {
         debug_assert!(!command.contains(['\n', ';']), "{command:?} is one command");
         exchange(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
     }

@@ -1,0 +1,47 @@
+//! Names of resources, and the services and ports that they stand for. Pure.
+
+use std::sync::Arc;
+
+use routes::{Route, Routes};
+
+/// A service at a ServicePort.
+pub(super) type ServiceKey = (u16, String);
+
+/// End of the names of resources for gRPC requests. All other names end with a ServicePort.
+const GRPC_SUFFIX: &str = ":grpc";
+
+/// Returns the name of the cluster for the gRPC requests of a listener.
+pub(super) fn grpc_cluster_of(listener: &str) -> Arc<str> {
+    format!("{listener}{GRPC_SUFFIX}").into()
+}
+
+/// Returns the name of the listener that uses a cluster.
+pub(super) fn listener_of(cluster: &str) -> &str {
+    cluster.strip_suffix(GRPC_SUFFIX).unwrap_or(cluster)
+}
+
+/// Returns the ServicePort in a resource's name.
+pub(super) fn port_of(name: &str) -> Option<u16> {
+    listener_of(name).rsplit_once(':')?.1.parse().ok()
+}
+
+/// Returns whether a cluster of the agent has the gRPC requests. All other names end with a ServicePort.
+pub(super) fn is_grpc(cluster: &str) -> bool {
+    cluster.ends_with("grpc")
+}
+
+/// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
+/// signs in the names of statistics. The cluster of a former service at the port has no route.
+pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
+    const SEPARATORS: [char; 2] = [':', '_'];
+    let of_grpc = cluster.strip_suffix("grpc");
+    let listener = of_grpc.and_then(|rest| rest.strip_suffix(SEPARATORS));
+    let (service, port) = listener.unwrap_or(cluster).rsplit_once(SEPARATORS)?;
+    let port = port.parse().ok()?;
+    let route = routes.by_port.get(&port)?;
+    (letters(service) == letters(&route.service)).then_some((port, route))
+}
+
+fn letters(name: &str) -> String {
+    name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "")
+}

@@ -1,0 +1,134 @@
+//! Connections and threads that fit the limits of the process that runs HAProxy, in both modes.
+
+use std::{fs, num::NonZeroUsize};
+
+use rustix::process::{Pid, Resource, getrlimit};
+
+/// The `maxconn` with which HAProxy takes as many connections as its descriptors allow.
+pub(super) const CONNECTIONS_AUTOMATIC: u64 = 0;
+/// Descriptors that HAProxy needs besides those of listeners and connections, in all and for each thread.
+const DESCRIPTORS_RESERVED: u64 = 256;
+const DESCRIPTORS_PER_THREAD: u64 = 3;
+/// Maximum number of threads of HAProxy, and of thread groups.
+const THREADS_MAX: u64 = 1024;
+const GROUPS_MAX: u64 = 32;
+/// Number of threads that every version keeps in one group. HAProxy 3.4 divides more.
+const GROUP_THREADS_MAX: u64 = 16;
+
+/// Connections and threads for which the descriptors of a HAProxy suffice.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Capacity {
+    /// Maximum number of concurrent connections, or [`CONNECTIONS_AUTOMATIC`].
+    pub(super) connections: u64,
+    /// Number of threads, if HAProxy must not choose it.
+    pub(super) threads: Option<u64>,
+}
+
+/// Limits of the process that runs HAProxy.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProcessLimits {
+    /// Maximum number of open file descriptors.
+    pub(super) descriptors: u64,
+    /// Number of processors.
+    pub(super) processors: u64,
+}
+
+impl ProcessLimits {
+    /// Limits of the running `master`, which reloads keep, or of a process that this agent starts.
+    pub(super) fn of(master: Option<Pid>) -> Self {
+        let own = || getrlimit(Resource::Nofile).maximum;
+        let descriptors = master.and_then(descriptors_of).or_else(own);
+        // HAProxy has a thread for each processor on which it may run, also if a quota gives it less time.
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let processors = allowed_processors(&status).unwrap_or_else(|| {
+            std::thread::available_parallelism().map_or(1, NonZeroUsize::get) as u64
+        });
+        Self {
+            // At most the default maximum of the Linux kernel, also without a limit.
+            descriptors: descriptors.unwrap_or(1 << 20).min(1 << 20),
+            processors,
+        }
+    }
+
+    /// Returns the settings with which HAProxy starts with this number of ports, for `connections` if possible.
+    ///
+    /// HAProxy refuses to start if its descriptors do not suffice for its `maxconn`. It opens every port once for each thread
+    /// group, and only HAProxy knows its threads and groups: they depend on its version and on settings of the operator. So a
+    /// number is set only if it fits in any case.
+    pub(super) fn capacity(self, ports: u64, connections: u64) -> Capacity {
+        let needed =
+            |threads: u64| ports * threads.min(GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads;
+        let always_fits =
+            DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
+        // At least half of the descriptors are for connections.
+        let needs_one_group = needed(self.processors) > self.descriptors / 2;
+        Capacity {
+            connections: if always_fits {
+                connections
+            } else {
+                CONNECTIONS_AUTOMATIC
+            },
+            threads: needs_one_group.then_some(self.processors.clamp(1, GROUP_THREADS_MAX)),
+        }
+    }
+}
+
+/// Counts the processors in the affinity mask of a process, from its `status` in Linux's `/proc`.
+fn allowed_processors(status: &str) -> Option<u64> {
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Cpus_allowed:"))?;
+    let digits = mask.chars().filter_map(|digit| digit.to_digit(16));
+    Some(digits.map(|digit| u64::from(digit.count_ones())).sum())
+}
+
+/// Maximum number of descriptors of a running process, from Linux's `/proc`.
+fn descriptors_of(pid: Pid) -> Option<u64> {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    let mut lines = limits.lines();
+    let line = lines.find(|line| line.starts_with("Max open files"))?;
+    // `Max open files  SOFT  HARD  files`
+    line.split_whitespace().nth(4)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_and_threads_fit_the_descriptors() {
+        for (descriptors, processors, connections, threads) in [
+            (4096, 2, CONNECTIONS_AUTOMATIC, None),
+            (4096, 128, CONNECTIONS_AUTOMATIC, Some(16)),
+            // Enough for two threads, but the operator may have set more.
+            (34_000, 2, CONNECTIONS_AUTOMATIC, None),
+            (40_000, 2, 16_384, None),
+            (1 << 20, 128, 16_384, None),
+        ] {
+            let limits = ProcessLimits {
+                descriptors,
+                processors,
+            };
+            let capacity = limits.capacity(100, 16_384);
+            let seen = (capacity.connections, capacity.threads);
+            assert_eq!(seen, (connections, threads), "{descriptors} {processors}");
+        }
+    }
+
+    #[test]
+    fn limit_of_a_running_process_is_read() {
+        let own = Pid::from_raw(std::process::id().cast_signed());
+        let (read, own_limits) = (ProcessLimits::of(own), ProcessLimits::of(None));
+        assert_eq!(read.descriptors, own_limits.descriptors);
+        let limit = getrlimit(Resource::Nofile).maximum;
+        assert_eq!(own.and_then(descriptors_of), limit, "not the fallback");
+    }
+
+    #[test]
+    fn processors_of_the_affinity_mask_are_counted() {
+        let status =
+            "Name:\tsidecar\nCpus_allowed:\tff,ffffffff,fffffff7\nCpus_allowed_list:\t0-2,4-71\n";
+        assert_eq!(allowed_processors(status), Some(71));
+        assert_eq!(allowed_processors("Name:\tsidecar\n"), None);
+    }
+}
