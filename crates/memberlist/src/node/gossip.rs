@@ -6,19 +6,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::datagram::{COMPOUND_BYTES, GossipTarget, PART_BYTES, USER_TYPE_BYTES};
 use super::queue::{Priority, transmit_limit};
 use super::table::MemberEntry;
-use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, Transmit, UserKey, lazy_push};
-use crate::wire::encode_message;
+use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserKey, lazy_push};
 use crate::wire::limits::COMPOUND_PARTS_MAX;
-use crate::wire::message::{Accusation, Message, MessageRef, NodeState};
-
-/// Header of a compound message: type and count.
-pub(super) const COMPOUND_BYTES: usize = 2;
-/// Overhead of a part of a compound message.
-pub(super) const PART_BYTES: usize = 2;
-/// Type byte of a user message.
-pub(super) const USER_TYPE_BYTES: usize = 1;
+use crate::wire::message::{Message, MessageRef, NodeState};
 
 /// Live members that receive an oversized broadcast by stream. The others receive it by push/pull.
 const STREAM_BROADCAST_TARGETS: usize = 3;
@@ -32,19 +25,6 @@ pub(super) const EAGER_MAX: usize = 1024;
 /// Below this fraction (1/n) of an interval's byte budget, broadcasts are sent at once to twice as
 /// many members.
 const LOW_TRAFFIC_DIVISOR: usize = 64;
-
-/// Protocol version from which a node verifies a checksum in front of a datagram.
-const CRC_VERSION: u8 = 5;
-
-/// Destination of a datagram, and the features that the receiver supports.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct GossipTarget {
-    pub(super) to: SocketAddr,
-    /// Whether it verifies checksums.
-    pub(super) crc: bool,
-    /// Whether it supports lazy push.
-    pub(super) supports_lazy_push: bool,
-}
 
 impl Node {
     /// Sends an application message to all members: at once to a few, then by gossip until its
@@ -210,14 +190,6 @@ impl Node {
         }
     }
 
-    fn target(&self, entry: &MemberEntry) -> GossipTarget {
-        GossipTarget {
-            to: entry.addr(),
-            crc: entry.versions.protocol_max() >= CRC_VERSION,
-            supports_lazy_push: self.supports_lazy_push(entry),
-        }
-    }
-
     /// Random live members.
     pub(super) fn sample_live(&mut self, count: usize) -> Vec<GossipTarget> {
         let us = &self.config.name;
@@ -275,50 +247,5 @@ impl Node {
         self.put_broadcasts_back();
         // Go never adds a checksum here, even if the receiver supports it.
         self.send_packet(to, false);
-    }
-
-    /// Sends the packet to each of `targets` and starts a new one.
-    pub(super) fn send_to_all(&mut self, targets: &[GossipTarget]) {
-        let [mut plain, mut checked]: [Option<Bytes>; 2] = [None, None];
-        for &GossipTarget { to, crc, .. } in targets {
-            if self.replace_gossip_by_exchange(to) {
-                continue;
-            }
-            let cached = if crc { &mut checked } else { &mut plain };
-            let bytes = cached
-                .get_or_insert_with(|| self.packet.finish(self.config.compression, crc).into())
-                .clone();
-            self.transmits.push_back(Transmit { to, bytes });
-        }
-        self.packet.clear();
-    }
-
-    /// Sends the packet and starts a new one.
-    pub(super) fn send_packet(&mut self, to: SocketAddr, crc: bool) {
-        let bytes = self.packet.finish(self.config.compression, crc).into();
-        self.transmits.push_back(Transmit { to, bytes });
-        self.packet.clear();
-    }
-
-    /// Sends encoded messages. The caller has checked their count and size.
-    pub(super) fn send(&mut self, to: SocketAddr, parts: &[Bytes], crc: bool) {
-        for part in parts {
-            let fits = self.packet.push(part);
-            debug_assert!(fits, "parts are measured before they are packed");
-        }
-        self.send_packet(to, crc);
-    }
-
-    /// Encodes an accusation by this node.
-    pub(super) fn encode_suspect(&self, name: &str, incarnation: u32) -> Bytes {
-        self.encode(&Message::Suspect(Accusation {
-            incarnation,
-            node: name.to_owned(),
-            from: self.config.name.clone(),
-        }))
-    }
-
-    pub(super) fn encode(&self, message: &Message) -> Bytes {
-        encode_message(message, &self.config.cluster_name).into()
     }
 }

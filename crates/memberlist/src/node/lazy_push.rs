@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::gossip::{COMPOUND_BYTES, GossipTarget, PART_BYTES, USER_TYPE_BYTES};
+use super::datagram::{COMPOUND_BYTES, GossipTarget, PART_BYTES, USER_TYPE_BYTES};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node, StreamRequest};

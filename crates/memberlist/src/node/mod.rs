@@ -19,6 +19,7 @@
 //! | `probe` | failure detection, and answers to the probes of others |
 //! | `suspicion`, `awareness` | suspicion timeouts and local health |
 //! | `gossip`, `queue` | choice of receivers, and transmit counts of broadcasts |
+//! | `datagram` | sizes, receivers and sending of datagrams |
 //! | `lazy_push` | lazy push: message IDs by gossip, contents on request |
 //! | `conflict_check` | verification of push/pull rows that contradict the local table |
 //! | `udp` | gossip with members that only TCP reaches |
@@ -34,6 +35,7 @@ mod config;
 mod conflict;
 mod conflict_check;
 mod counters;
+mod datagram;
 mod dedup;
 mod digest;
 mod gossip;

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::budget::Reservation;
+use super::budget::{DECODING_KIB, Reservation};
 use super::{StreamError, Streams};
 use crate::wire::message::{PushNode, StreamMessage};
 use crate::wire::{
@@ -17,8 +17,6 @@ use crate::wire::{
 
 /// Maximum number of messages decoded concurrently.
 const CONCURRENT_DECODES_MAX: usize = 2;
-/// Memory for decoding, in KiB: two copies of the largest message, one inflated and one parsed.
-pub(super) const DECODING_KIB: usize = 2 * DECOMPRESSED_STREAM_BYTES_MAX / 1024;
 /// Maximum inflation ratio: a code of twelve bits stands for fewer than 4096 bytes, and a shorter
 /// code for fewer still.
 const INFLATION_MAX: usize = 4096 * 8 / 12 + 1;

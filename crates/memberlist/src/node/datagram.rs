@@ -1,0 +1,85 @@
+//! Outgoing datagrams: the sizes of their parts, their receivers, and their way into the queue of transmits.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use super::table::MemberEntry;
+use super::{Node, Transmit};
+use crate::wire::encode_message;
+use crate::wire::message::{Accusation, Message};
+
+/// Header of a compound message: type and count.
+pub(super) const COMPOUND_BYTES: usize = 2;
+/// Overhead of a part of a compound message.
+pub(super) const PART_BYTES: usize = 2;
+/// Type byte of a user message.
+pub(super) const USER_TYPE_BYTES: usize = 1;
+
+/// Protocol version from which a node verifies a checksum in front of a datagram.
+const CRC_VERSION: u8 = 5;
+
+/// Destination of a datagram, and the features that the receiver supports.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GossipTarget {
+    pub(super) to: SocketAddr,
+    /// Whether it verifies checksums.
+    pub(super) crc: bool,
+    /// Whether it supports lazy push.
+    pub(super) supports_lazy_push: bool,
+}
+
+impl Node {
+    pub(super) fn target(&self, entry: &MemberEntry) -> GossipTarget {
+        GossipTarget {
+            to: entry.addr(),
+            crc: entry.versions.protocol_max() >= CRC_VERSION,
+            supports_lazy_push: self.supports_lazy_push(entry),
+        }
+    }
+
+    /// Sends the packet to each of `targets` and starts a new one.
+    pub(super) fn send_to_all(&mut self, targets: &[GossipTarget]) {
+        let [mut plain, mut checked]: [Option<Bytes>; 2] = [None, None];
+        for &GossipTarget { to, crc, .. } in targets {
+            if self.replace_gossip_by_exchange(to) {
+                continue;
+            }
+            let cached = if crc { &mut checked } else { &mut plain };
+            let bytes = cached
+                .get_or_insert_with(|| self.packet.finish(self.config.compression, crc).into())
+                .clone();
+            self.transmits.push_back(Transmit { to, bytes });
+        }
+        self.packet.clear();
+    }
+
+    /// Sends the packet and starts a new one.
+    pub(super) fn send_packet(&mut self, to: SocketAddr, crc: bool) {
+        let bytes = self.packet.finish(self.config.compression, crc).into();
+        self.transmits.push_back(Transmit { to, bytes });
+        self.packet.clear();
+    }
+
+    /// Sends encoded messages. The caller has checked their count and size.
+    pub(super) fn send(&mut self, to: SocketAddr, parts: &[Bytes], crc: bool) {
+        for part in parts {
+            let fits = self.packet.push(part);
+            debug_assert!(fits, "parts are measured before they are packed");
+        }
+        self.send_packet(to, crc);
+    }
+
+    /// Encodes an accusation by this node.
+    pub(super) fn encode_suspect(&self, name: &str, incarnation: u32) -> Bytes {
+        self.encode(&Message::Suspect(Accusation {
+            incarnation,
+            node: name.to_owned(),
+            from: self.config.name.clone(),
+        }))
+    }
+
+    pub(super) fn encode(&self, message: &Message) -> Bytes {
+        encode_message(message, &self.config.cluster_name).into()
+    }
+}
