@@ -78,6 +78,7 @@ pub use self::identity::{ClusterId, Membership, MembershipCodec};
 pub use self::queue::Priority;
 pub use self::rejoin::Lost;
 pub(crate) use self::sim_acquaint::{SharedRow, SharedTable};
+pub use self::sim_inspect::TableRow;
 pub use self::subnet::{Subnet, SubnetError};
 pub use self::sync::MergeError;
 pub use self::table::Member;

@@ -10,19 +10,21 @@ use crate::wire::message::NodeState;
 
 /// One row of the table. Dead nodes and those that left are included.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TableRow<'a> {
-    pub(crate) name: &'a str,
+pub struct TableRow<'a> {
+    /// Name of the node.
+    pub name: &'a str,
     pub(crate) addr: SocketAddr,
     pub(crate) incarnation: u32,
-    pub(crate) state: NodeState,
+    /// Its state in this table.
+    pub state: NodeState,
     pub(crate) state_change: Instant,
     /// Deadline of a running suspicion.
-    pub(crate) suspected_until: Option<Instant>,
+    pub suspected_until: Option<Instant>,
 }
 
 impl Node {
     /// The table, in no particular order.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = TableRow<'_>> {
+    pub fn rows(&self) -> impl Iterator<Item = TableRow<'_>> {
         self.table.iter().map(|entry| TableRow {
             name: &entry.name,
             addr: entry.addr(),
@@ -42,12 +44,12 @@ impl Node {
     }
 
     /// Whether [`Node::leave`] was called.
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub fn is_leaving(&self) -> bool {
         self.leaving
     }
 
     /// Number of outstanding pings relayed for other members.
-    pub(crate) fn relays_len(&self) -> usize {
+    pub fn relays_len(&self) -> usize {
         self.relays.len()
     }
 

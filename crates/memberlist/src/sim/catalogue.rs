@@ -18,7 +18,7 @@ pub struct Catalogue {
 
 impl Catalogue {
     /// One record as bytes. `padding` makes it longer.
-    pub(super) fn record(key: &str, stamp: u64, padding: usize) -> Bytes {
+    pub fn record(key: &str, stamp: u64, padding: usize) -> Bytes {
         let mut record = format!("{key} {stamp} {}", "x".repeat(padding));
         let sum = crc32fast::hash(record.as_bytes());
         record.push_str(&format!(" {sum:08x}"));
@@ -26,7 +26,7 @@ impl Catalogue {
     }
 
     /// Merges a record. Returns its key if it was new.
-    pub(super) fn merge(&mut self, bytes: &[u8]) -> Option<String> {
+    pub fn merge(&mut self, bytes: &[u8]) -> Option<String> {
         let record = std::str::from_utf8(bytes).ok()?;
         let (content, sum) = record.rsplit_once(' ')?;
         if sum != format!("{:08x}", crc32fast::hash(content.as_bytes())) {
@@ -60,7 +60,8 @@ impl Catalogue {
             .collect()
     }
 
-    pub(super) fn stamp(&self, key: &str) -> Option<u64> {
+    /// Stamp of the newest record of a key.
+    pub fn stamp(&self, key: &str) -> Option<u64> {
         self.records.get(key).copied()
     }
 }

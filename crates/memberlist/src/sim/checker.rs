@@ -65,14 +65,16 @@ pub struct Violation {
 
 /// Temporary demands of the scenario.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Rules {
-    pub(super) no_suspicion: bool,
-    pub(super) no_death: bool,
+pub struct Rules {
+    /// Whether any suspicion is a violation.
+    pub no_suspicion: bool,
+    /// Whether any death is a violation.
+    pub no_death: bool,
     /// Name of the leaving member. In state exchanges the fork sends *left* as *dead*, which is
     /// merged as a suspicion, and such an exchange may overtake the gossip.
-    pub(super) leaver: Option<String>,
+    pub leaver: Option<String>,
     /// Names that must not return.
-    pub(super) gone: BTreeSet<String>,
+    pub gone: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -110,7 +112,7 @@ struct NodeView {
 
 /// State of the invariant checks.
 #[derive(Debug, Default)]
-pub(super) struct Checker {
+pub struct Checker {
     views: Vec<NodeView>,
     /// Whether a name belongs to a running host, and its cluster.
     running: BTreeMap<String, bool>,
@@ -119,12 +121,15 @@ pub(super) struct Checker {
     genuine: BTreeMap<String, u32>,
     /// Whether datagrams are damaged in transit, so that their contents may match no real announcement.
     damaged: bool,
-    pub(super) rules: Rules,
-    pub(super) violation: Option<Violation>,
+    /// Current demands of the scenario.
+    pub rules: Rules,
+    /// The first violated invariant.
+    pub violation: Option<Violation>,
 }
 
 impl Checker {
-    pub(super) fn new(damaged: bool) -> Self {
+    /// Creates a checker. `damaged` tells whether the network damages datagrams.
+    pub fn new(damaged: bool) -> Self {
         Self {
             damaged,
             ..Self::default()
@@ -135,7 +140,8 @@ impl Checker {
         self.violation.is_some()
     }
 
-    pub(super) fn fail(&mut self, invariant: &'static str, at: Duration, detail: String) {
+    /// Records a violation, unless there is an earlier one.
+    pub fn fail(&mut self, invariant: &'static str, at: Duration, detail: String) {
         self.violation.get_or_insert(Violation {
             invariant,
             at,
@@ -166,18 +172,18 @@ impl Checker {
     }
 
     /// Records that a running host has this name, although a second host of the same name has stopped.
-    pub(super) fn runs(&mut self, name: &str) {
+    pub fn runs(&mut self, name: &str) {
         self.running.insert(name.to_owned(), true);
     }
 
     /// Records that the scenario accuses or announces a name at an incarnation it has never had.
-    pub(super) fn forged(&mut self, name: &str, incarnation: u32) {
+    pub fn forged(&mut self, name: &str, incarnation: u32) {
         let highest = self.genuine.entry(name.to_owned()).or_default();
         *highest = (*highest).max(incarnation);
     }
 
     /// Returns a running host and a live member of its table that it has not pinged directly since `since`.
-    pub(super) fn not_pinged(&self, since: Duration) -> Option<(String, String)> {
+    pub fn not_pinged(&self, since: Duration) -> Option<(String, String)> {
         let running = |view: &&NodeView| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
             let live = view.rows.iter().filter(|(name, row)| {
@@ -193,7 +199,7 @@ impl Checker {
     }
 
     /// Time of the last direct ping of a host for its own probes.
-    pub(super) fn last_ping(&self, id: HostId) -> Option<Duration> {
+    pub fn last_ping(&self, id: HostId) -> Option<Duration> {
         self.views.get(id)?.pinged.values().max().copied()
     }
 
@@ -664,7 +670,7 @@ fn check_death(
 }
 
 /// Returns the shortest and longest suspicion in a table of this many rows.
-pub(super) fn suspicion_span(config: &Config, rows: usize) -> (Duration, Duration) {
+pub fn suspicion_span(config: &Config, rows: usize) -> (Duration, Duration) {
     let scale = (1000.0 * (rows.max(1) as f64).log10().max(1.0)) as u32;
     let shortest = config.probe_interval * config.suspicion_mult * scale / 1000;
     (shortest, shortest * config.suspicion_max_timeout_mult)
@@ -679,7 +685,7 @@ fn is_live(state: NodeState) -> bool {
 }
 
 /// Whether the message belongs to a probe round or its relaying, not to gossip.
-pub(super) fn is_probing(message: &Message) -> bool {
+pub fn is_probing(message: &Message) -> bool {
     use Message::{Ack, IndirectPing, Nack, Ping};
     matches!(message, Ping(_) | IndirectPing(_) | Ack(_) | Nack(_))
 }

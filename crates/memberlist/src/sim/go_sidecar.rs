@@ -72,7 +72,7 @@ const ALIVE: Fields = &[
 const COMPRESS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
 
 /// Checks a datagram of a simulated node, and returns its messages.
-pub(super) fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
+pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
     let content = check_datagram(datagram, &config.cluster_name)?;
     let packet = decode_packet(&content, &config.cluster_filter());
     // Permitted by the format, but no node has a reason to send them.

@@ -5,10 +5,9 @@
 //! of the real shell are not modelled; they belong to the driver. Time jumps to the next event, so
 //! that a minute of a small cluster takes milliseconds.
 //!
-//! [`Network`] is for tests of one particular sequence of events. [`Scenario`] draws a complete run
-//! from its seed: a cluster with its settings, a phase of chaos, a calm phase, and fault
-//! scenarios with bounds. Named invariants are checked throughout. The same seed gives the same run, bit for bit,
-//! so a seed is a bug report.
+//! [`Network`] runs a sequence of events, and its [`Checker`] checks named invariants throughout.
+//! The same seed gives the same run, bit for bit. The scenarios that draw complete runs from a seed
+//! are in `tests/simulation`.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -17,10 +16,9 @@
 //! | `streams`, `digest_exchange` | connections and state exchanges |
 //! | `application`, `catalogue` | applications on top of the nodes |
 //! | `checker`, `go_sidecar` | invariants after every step |
-//! | `options`, `nemesis` | choice of settings and faults |
-//! | `scenario`, `fault_scenarios`, `relay_scenario` | course of a run, and the conditions at its end |
 //!
-//! Verified properties and the modules that check them. The name of every invariant begins with its number.
+//! Verified properties and the modules that check them, here and in `tests/simulation`. The name
+//! of every invariant begins with its number.
 //!
 //! | property | checked by |
 //! | --- | --- |
@@ -52,27 +50,19 @@ mod catalogue;
 mod checker;
 mod clock;
 mod digest_exchange;
-mod fault_scenarios;
 mod faults;
 pub mod go_sidecar;
 mod host;
-mod nemesis;
 mod network;
-mod options;
-mod relay_scenario;
-mod scenario;
 mod stats;
 mod streams;
 
 pub use self::application::Application;
 pub use self::catalogue::Catalogue;
-pub use self::checker::Violation;
-pub use self::fault_scenarios::FaultScenario;
+pub use self::checker::{Checker, Rules, Violation, is_probing, suspicion_span};
 pub use self::faults::Faults;
 pub use self::host::Traffic;
 pub use self::network::Network;
-pub use self::options::{FaultKinds, Options};
-pub use self::scenario::{Report, Scenario};
 pub use self::stats::Tally;
 
 /// Number of a host, in the order of [`Network::add`].

@@ -210,6 +210,14 @@ impl<A: Application> Network<A> {
         self.reschedule(id);
     }
 
+    /// Lets a host that is frozen or busy continue at once.
+    pub fn resume(&mut self, id: HostId) {
+        let host = &mut self.hosts[id];
+        host.busy_until = host.busy_until.min(self.now);
+        host.frozen_until = host.frozen_until.min(self.now);
+        self.act(id, Step::Api, |_, _| ());
+    }
+
     /// Sets the processing time of a datagram to `handling` and the length of the inbox to `inbox_max`.
     pub fn set_processor(&mut self, id: HostId, handling: Duration, inbox_max: usize) {
         let host = &mut self.hosts[id];
@@ -352,6 +360,12 @@ impl<A: Application> Network<A> {
         self.hosts[id].application.as_ref()
     }
 
+    /// Gives access to the application of a host. Unlike [`Network::set_application`], this does not
+    /// schedule its timers.
+    pub fn application_mut(&mut self, id: HostId) -> &mut Option<A> {
+        &mut self.hosts[id].application
+    }
+
     /// Calls `act` with a running application and its node, and opens the connections that it requests.
     pub fn with_application(
         &mut self,
@@ -432,6 +446,31 @@ impl<A: Application> Network<A> {
         tally
     }
 
+    /// Returns the counters of the network itself, for the events that only its user knows.
+    pub fn tally_mut(&mut self) -> &mut Tally {
+        &mut self.tally
+    }
+
+    /// Checks the invariants after every step. Hosts must be added afterwards.
+    pub fn set_checker(&mut self, checker: Checker) {
+        self.checker = Some(Box::new(checker));
+    }
+
+    /// Returns the checker, if one is set.
+    pub fn checker(&self) -> Option<&Checker> {
+        self.checker.as_deref()
+    }
+
+    /// Like [`Network::checker`], for changes.
+    pub fn checker_mut(&mut self) -> Option<&mut Checker> {
+        self.checker.as_deref_mut()
+    }
+
+    /// Returns how often a host has started.
+    pub fn generation(&self, id: HostId) -> u64 {
+        self.hosts[id].generation
+    }
+
     /// Returns a hash of all datagrams and wake-ups so far, with their order and times.
     pub fn trace_hash(&self) -> u64 {
         self.trace
@@ -484,7 +523,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Like [`Network::run_while_waiting`], with one check per `period`.
-    pub(super) fn run_until(
+    pub fn run_until(
         &mut self,
         until: Duration,
         period: Duration,

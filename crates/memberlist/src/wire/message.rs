@@ -99,7 +99,7 @@ pub struct Ping<Name = String> {
 
 impl<Name> Ping<Name> {
     /// A probe of this node. The ack returns to the source of the message.
-    pub(crate) fn new(seq_no: u32, node: Name) -> Self {
+    pub fn new(seq_no: u32, node: Name) -> Self {
         Self {
             seq_no,
             node,

@@ -7,20 +7,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use memberlist::node::Node;
+use memberlist::sim::{
+    Catalogue, Checker, Faults, HostId, Network, Rules, Tally, Violation, suspicion_span,
+};
+use memberlist::wire::encode_message;
+use memberlist::wire::message::{Message, NodeState};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-use super::HostId;
-use super::catalogue::Catalogue;
-use super::checker::{Checker, Rules, Violation, suspicion_span};
-use super::faults::Faults;
-use super::network::Network;
 use super::options::Options;
-use super::stats::Tally;
-use crate::node::Node;
-use crate::wire::encode_message;
-use crate::wire::message::{Message, NodeState};
 
 /// Number of hosts that all others know as seeds. They never move and are up in calm phases.
 pub(super) const SEEDS: usize = 3;
@@ -37,7 +34,7 @@ pub(super) type CheckResult = Result<(), (&'static str, String)>;
 
 /// A run that has not started yet. See the module documentation.
 #[derive(Debug, Clone)]
-pub struct Scenario {
+pub(super) struct Scenario {
     seed: u64,
     options: Options,
     rng: Pcg64Mcg,
@@ -45,26 +42,26 @@ pub struct Scenario {
 
 /// Result of a run.
 #[derive(Debug, Clone)]
-pub struct Report {
+pub(super) struct Report {
     /// Its seed.
-    pub seed: u64,
+    pub(super) seed: u64,
     /// Options drawn from the seed.
-    pub options: Options,
+    pub(super) options: Options,
     /// The first violated invariant.
-    pub violation: Option<Violation>,
+    pub(super) violation: Option<Violation>,
     /// Event counters of the run.
-    pub tally: Tally,
+    pub(super) tally: Tally,
     /// Virtual time at the end.
-    pub elapsed: Duration,
+    pub(super) elapsed: Duration,
     /// Hash of all events in order. See [`Network::trace_hash`].
-    pub trace_hash: u64,
+    pub(super) trace_hash: u64,
     /// Log of the scenario, line by line.
-    pub log: Vec<String>,
+    pub(super) log: Vec<String>,
 }
 
 impl Scenario {
     /// Draws the scenario of a seed.
-    pub fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let mut rng = Pcg64Mcg::seed_from_u64(seed ^ 0x5eed_0000_0000_0000);
         Self {
             seed,
@@ -74,14 +71,14 @@ impl Scenario {
     }
 
     /// Options drawn from the seed.
-    pub fn options(&self) -> &Options {
+    pub(super) fn options(&self) -> &Options {
         &self.options
     }
 
     /// Runs the scenario to its end, or to the first violation.
-    pub fn run(self) -> Report {
+    pub(super) fn run(self) -> Report {
         let mut network = Network::new(self.seed, Instant::now());
-        network.checker = Some(Box::new(Checker::new(self.options.damages())));
+        network.set_checker(Checker::new(self.options.damages()));
         network.set_recording(false);
         network.set_brief(self.options.brief);
         let mut run = ScenarioRun {
@@ -94,8 +91,8 @@ impl Scenario {
             log: Vec::new(),
         };
         if let Err((invariant, detail)) = run.run_phases() {
-            let now = run.network.now;
-            if let Some(checker) = &mut run.network.checker {
+            let now = run.network.elapsed();
+            if let Some(checker) = run.network.checker_mut() {
                 checker.fail(invariant, now, detail);
             }
         }
@@ -103,9 +100,8 @@ impl Scenario {
             seed: self.seed,
             violation: run
                 .network
-                .checker
-                .take()
-                .and_then(|checker| checker.violation),
+                .checker()
+                .and_then(|checker| checker.violation.clone()),
             tally: run.network.tally(),
             elapsed: run.network.elapsed(),
             trace_hash: run.network.trace_hash(),
@@ -173,7 +169,7 @@ impl ScenarioRun {
                 self.network.set_clock(id, offset, rate);
                 self.restart(id);
             } else {
-                self.network.hosts[id].application = Some(Catalogue::default());
+                *self.network.application_mut(id) = Some(Catalogue::default());
                 self.join_seeds(id);
             }
             let pause = Duration::from_millis(self.rng.random_range(0..200));
@@ -186,7 +182,7 @@ impl ScenarioRun {
     /// Starts a host without its memory and joins the seeds.
     pub(super) fn restart(&mut self, id: HostId) {
         self.left.remove(&id);
-        self.network.hosts[id].application = Some(Catalogue::default());
+        *self.network.application_mut(id) = Some(Catalogue::default());
         let started = self.network.restart(id);
         debug_assert!(started.is_ok(), "settings that were valid once");
         self.join_seeds(id);
@@ -231,13 +227,9 @@ impl ScenarioRun {
     pub(super) fn repair_all(&mut self) {
         self.network.set_faults(Faults::default());
         self.network.repair();
-        let now = self.network.now;
         for id in 0..self.network.hosts_len() {
             self.network.reset_processor(id);
-            let host = &mut self.network.hosts[id];
-            host.busy_until = host.busy_until.min(now);
-            host.frozen_until = host.frozen_until.min(now);
-            self.network.act(id, super::checker::Step::Api, |_, _| ());
+            self.network.resume(id);
         }
         for (id, _) in std::mem::take(&mut self.left) {
             self.network.crash(id);
@@ -264,7 +256,7 @@ impl ScenarioRun {
         condition: &str,
         done: impl FnMut(&Network) -> bool,
     ) -> CheckResult {
-        let until = self.network.now + time;
+        let until = self.network.elapsed() + time;
         let period = CHECK_INTERVAL.min(time / 100);
         let reached = self.network.run_until(until, period, done);
         self.check_violation()?;
@@ -277,8 +269,7 @@ impl ScenarioRun {
     fn check_violation(&self) -> CheckResult {
         match self
             .network
-            .checker
-            .as_ref()
+            .checker()
             .and_then(|checker| checker.violation.as_ref())
         {
             // The checker already holds the details.
@@ -348,10 +339,10 @@ impl ScenarioRun {
     /// Checks that in a quiet cluster no member is suspected and every member is probed.
     fn check_idle_cluster(&mut self) -> CheckResult {
         self.forbid_suspicion();
-        let begin = self.network.now;
+        let begin = self.network.elapsed();
         self.run_for(self.two_cycles())?;
         self.set_rules(Rules::default());
-        let skipped = self.network.checker.as_ref();
+        let skipped = self.network.checker();
         match skipped.and_then(|checker| checker.not_pinged(begin)) {
             Some((prober, member)) => Err((
                 "P1 completeness",
@@ -375,12 +366,13 @@ impl ScenarioRun {
             return Err(("P20 Go-peer safety", detail));
         }
         for (key, (author, generation, stamp)) in &self.written {
-            let host = &self.network.hosts[*author];
-            if host.generation != *generation || host.node.is_none() {
+            if self.network.generation(*author) != *generation
+                || self.network.node(*author).is_none()
+            {
                 continue;
             }
             for id in self.live() {
-                let catalogue = self.network.hosts[id].application.as_ref();
+                let catalogue = self.network.application(id);
                 if catalogue.and_then(|catalogue| catalogue.stamp(key)) < Some(*stamp) {
                     let detail = format!("{} lacks record {key}@{stamp}", name(id));
                     return Err(("P16 user data", detail));
@@ -391,7 +383,7 @@ impl ScenarioRun {
     }
 
     pub(super) fn set_rules(&mut self, rules: Rules) {
-        if let Some(checker) = &mut self.network.checker {
+        if let Some(checker) = self.network.checker_mut() {
             checker.rules = rules;
         }
     }
@@ -401,13 +393,12 @@ impl ScenarioRun {
     pub(super) fn write(&mut self, id: HostId, key: &str, padding: usize) -> u64 {
         self.stamp += 1;
         let record = Catalogue::record(key, self.stamp, padding);
-        let host = &mut self.network.hosts[id];
-        if let Some(catalogue) = &mut host.application {
+        if let Some(catalogue) = self.network.application_mut(id) {
             catalogue.merge(&record);
         }
-        let version = (id, host.generation, self.stamp);
+        let version = (id, self.network.generation(id), self.stamp);
         self.written.insert(key.to_owned(), version);
-        self.network.tally.writes += 1;
+        self.network.tally_mut().writes += 1;
         self.network
             .with(id, |node, _| node.broadcast(Some(key.to_owned()), record));
         self.stamp
@@ -415,7 +406,7 @@ impl ScenarioRun {
 
     /// Delivers a forged message.
     pub(super) fn forge(&mut self, to: HostId, message: &Message) {
-        if let Some(checker) = &mut self.network.checker {
+        if let Some(checker) = self.network.checker_mut() {
             match message {
                 Message::Suspect(word) => checker.forged(&word.node, word.incarnation),
                 Message::Dead(word) => checker.forged(&word.node, word.incarnation),
@@ -490,11 +481,9 @@ fn disagreement(network: &Network, live: &[HostId]) -> Option<String> {
         .iter()
         .filter_map(|id| Some((name(*id), network.node(*id)?)))
         .collect();
-    let first = live.first().map(|id| &network.hosts[*id]);
     for id in live {
-        let host = &network.hosts[*id];
         let us = name(*id);
-        let Some(node) = &host.node else {
+        let Some(node) = network.node(*id) else {
             return Some(format!("{us} is down"));
         };
         let members = node.members();
@@ -510,8 +499,8 @@ fn disagreement(network: &Network, live: &[HostId]) -> Option<String> {
                 return Some(format!("{us} holds {member:?}, itself {own:?}"));
             }
         }
-        if let Some(first) = first
-            && first.application != host.application
+        if let Some(first) = live.first()
+            && network.application(*first) != network.application(*id)
         {
             return Some(format!(
                 "P16: the records of {us} are not those of the first host"

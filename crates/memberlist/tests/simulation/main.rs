@@ -1,5 +1,12 @@
-//! Runs bands of seeds through the simulator. Each seed is a complete scenario, see
-//! `memberlist::sim`.
+//! Runs bands of seeds through the simulator. [`Scenario`] draws a complete run from its seed: a
+//! cluster with its settings, a phase of chaos, a calm phase, and fault scenarios with bounds. The
+//! same seed gives the same run, bit for bit, so a seed is a bug report. `memberlist::sim` lists
+//! the properties.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `options`, `nemesis` | choice of settings and faults |
+//! | `scenario`, `fault_scenarios`, `relay_scenario` | course of a run, and the conditions at its end |
 //!
 //! | variable | effect |
 //! | --- | --- |
@@ -8,9 +15,18 @@
 //! | `SIM_ALL` | continue after a failure, to report all of them |
 //! | `SIM_SEED` | the seed that `replay` prints in full; without it `replay` is ignored |
 
+mod fault_scenarios;
+mod nemesis;
+mod options;
+mod relay_scenario;
+mod scenario;
+
 use std::{ops::Range, sync::mpsc::sync_channel, thread, time::Instant};
 
-use memberlist::sim::{FaultScenario, Report, Scenario, Tally};
+use memberlist::sim::Tally;
+
+use self::fault_scenarios::FaultScenario;
+use self::scenario::{Report, Scenario};
 
 /// Number of seeds in the band of every test run.
 const BAND: u64 = 18;

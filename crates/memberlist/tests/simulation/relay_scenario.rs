@@ -4,13 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist::sim::{HostId, go_sidecar, is_probing};
+use memberlist::wire::message::{Ack, IndirectPing, Message, Nack, Ping, RawIp};
+use memberlist::wire::{PacketBuilder, encode_message};
 
-use super::HostId;
-use super::checker::is_probing;
-use super::go_sidecar;
 use super::scenario::{CheckResult, ScenarioRun, forged_source, name};
-use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, RawIp};
-use crate::wire::{PacketBuilder, encode_message};
 
 const NAME: &str = "P15 etiquette";
 

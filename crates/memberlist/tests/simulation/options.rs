@@ -5,65 +5,65 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use memberlist::node::{Config, Profile};
+use memberlist::sim::Faults;
 use rand::RngExt;
 use rand_pcg::Pcg64Mcg;
 
 use super::fault_scenarios::FaultScenario;
-use super::faults::Faults;
-use crate::node::{Config, Profile};
 
 /// Kinds of faults that the nemesis may inject, each on or off for a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "independent switches")]
-pub struct FaultKinds {
+pub(super) struct FaultKinds {
     /// Partitions of any shape.
-    pub partitions: bool,
+    pub(super) partitions: bool,
     /// Single links that pass nothing, or no datagram, in one direction or both.
-    pub cuts: bool,
+    pub(super) cuts: bool,
     /// Links that lose long datagrams.
-    pub mtu_holes: bool,
+    pub(super) mtu_holes: bool,
     /// Hosts that stop and continue.
-    pub freezes: bool,
+    pub(super) freezes: bool,
     /// Hosts that handle datagrams slowly, with a small inbox.
-    pub slow_processors: bool,
+    pub(super) slow_processors: bool,
     /// Hosts that crash and restart.
-    pub crashes: bool,
+    pub(super) crashes: bool,
     /// Crashed hosts that restart at another address.
-    pub moves: bool,
+    pub(super) moves: bool,
     /// Hosts that leave gracefully.
-    pub leaves: bool,
+    pub(super) leaves: bool,
     /// Forged accusations and announcements.
-    pub forgeries: bool,
+    pub(super) forgeries: bool,
 }
 
 /// Options of a run.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub(super) struct Options {
     /// Hosts of the cluster, 3 to 14.
-    pub hosts: usize,
+    pub(super) hosts: usize,
     /// Hosts of another cluster that try to join this one.
-    pub foreigners: usize,
+    pub(super) foreigners: usize,
     /// Duration of the chaos phase.
-    pub chaos: Duration,
+    pub(super) chaos: Duration,
     /// Mean time between actions of the nemesis.
-    pub fault_interval: Duration,
+    pub(super) fault_interval: Duration,
     /// Faults that it may inject.
-    pub fault_kinds: FaultKinds,
+    pub(super) fault_kinds: FaultKinds,
     /// Network faults during the chaos phase.
-    pub faults: Faults,
+    pub(super) faults: Faults,
     /// Largest deviation of a clock, in parts per million.
-    pub clock_rate_ppm: i32,
+    pub(super) clock_rate_ppm: i32,
     /// Whether hosts omit their tables from state exchanges while the digests match.
-    pub brief: bool,
+    pub(super) brief: bool,
     /// Settings of all hosts, except name, address and seed.
-    pub config: Config,
+    pub(super) config: Config,
     /// Fault scenarios after the chaos phase.
-    pub fault_scenarios: Vec<FaultScenario>,
+    pub(super) fault_scenarios: Vec<FaultScenario>,
 }
 
 impl Options {
     /// Draws the options of a seed.
-    pub fn draw(seed: u64, rng: &mut Pcg64Mcg) -> Self {
+    pub(super) fn draw(seed: u64, rng: &mut Pcg64Mcg) -> Self {
         let hosts = rng.random_range(3..=14);
         let mut options = Self {
             hosts,
@@ -84,7 +84,7 @@ impl Options {
     }
 
     /// Whether datagrams are damaged, so that nodes may receive messages that no host has sent.
-    pub fn damages(&self) -> bool {
+    pub(super) fn damages(&self) -> bool {
         self.faults.corruption > 0.0
     }
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist::sim::HostId;
+use memberlist::wire::message::{Accusation, Alive, Message, RawIp, Versions};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use super::HostId;
 use super::scenario::{CheckResult, SEEDS, ScenarioRun, address, name};
-use crate::wire::message::{Accusation, Alive, Message, RawIp, Versions};
 
 /// Time after which a host that has left is switched off.
 const LEAVE_GRACE: Duration = Duration::from_secs(3);
@@ -35,13 +35,13 @@ enum NemesisAction {
 impl ScenarioRun {
     /// Runs the chaos phase for its configured duration.
     pub(super) fn inject_faults(&mut self) -> CheckResult {
-        let end = self.network.now + self.options.chaos;
+        let end = self.network.elapsed() + self.options.chaos;
         self.network.set_faults(self.options.faults);
         let actions = self.actions();
-        while self.network.now < end {
+        while self.network.elapsed() < end {
             let mean = self.options.fault_interval;
             let pause = mean.mul_f64(-(1.0 - self.rng.random::<f64>()).ln());
-            self.run_for(pause.min(end - self.network.now))?;
+            self.run_for(pause.min(end - self.network.elapsed()))?;
             self.stop_departed_hosts();
             if let Some(action) = actions.choose(&mut self.rng) {
                 self.apply(*action);
@@ -125,9 +125,9 @@ impl ScenarioRun {
             NemesisAction::Restart => self.restart_crashed_host(false),
             NemesisAction::Move => self.restart_crashed_host(true),
             NemesisAction::Leave => {
-                self.network.with(id, crate::node::Node::leave);
-                self.network.tally.leaves += 1;
-                self.left.insert(id, self.network.now);
+                self.network.with(id, memberlist::node::Node::leave);
+                self.network.tally_mut().leaves += 1;
+                self.left.insert(id, self.network.elapsed());
             }
             NemesisAction::Forge => self.forge_random(id, other),
         }
@@ -157,7 +157,7 @@ impl ScenarioRun {
         let Some(&id) = down.choose(&mut self.rng) else {
             return;
         };
-        let generation = self.network.hosts[id].generation;
+        let generation = self.network.generation(id);
         if elsewhere && id >= SEEDS && generation < u64::from(MOVES_MAX) {
             self.network.move_host(id, address(id, generation as u8));
         }
@@ -165,7 +165,7 @@ impl ScenarioRun {
     }
 
     fn stop_departed_hosts(&mut self) {
-        let now = self.network.now;
+        let now = self.network.elapsed();
         let left = self.left.iter();
         let gone: Vec<HostId> = left
             .filter(|(_, since)| now - **since > LEAVE_GRACE)

@@ -5,26 +5,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist::node::Node;
+use memberlist::sim::{Catalogue, Faults, HostId, Rules, suspicion_span};
+use memberlist::wire::encode_message;
+use memberlist::wire::message::{Accusation, Alive, Message, NodeState, RawIp, Versions};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_pcg::Pcg64Mcg;
 
-use super::HostId;
-use super::checker::{Rules, suspicion_span};
-use super::faults::Faults;
 use super::scenario::{
     CheckResult, HEALING_DURATION_MAX, SEEDS, ScenarioRun, address, all_observe, name,
     observed_state,
 };
-use crate::node::Node;
-use crate::wire::encode_message;
-use crate::wire::message::{Accusation, Alive, Message, NodeState, RawIp, Versions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Kind of fault scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FaultScenario {
+pub(super) enum FaultScenario {
     /// A live host is accused. It refutes in time, and the old accusation has no effect after that.
     Accusation,
     /// Each accuser shortens a suspicion once.
@@ -75,7 +73,7 @@ pub enum FaultScenario {
 
 impl FaultScenario {
     /// All fault scenarios. The position of `Flood` gives it a seed with long datagrams in every band.
-    pub const ALL: [Self; 23] = [
+    pub(super) const ALL: [Self; 23] = [
         Self::Accusation,
         Self::Confirmation,
         Self::FalseDeath,
@@ -308,7 +306,7 @@ impl ScenarioRun {
             ..Rules::default()
         });
         self.network.with(leaver, Node::leave);
-        self.network.tally.leaves += 1;
+        self.network.tally_mut().leaves += 1;
         let bound = 15 * self.options.config.gossip_interval + SECOND;
         let (condition, state) = ("the leave everywhere", Some(NodeState::Left));
         self.await_state("P12 leave", bound, condition, leaver, state)?;
@@ -403,9 +401,9 @@ impl ScenarioRun {
         // Slow enough that a ping is in flight when the host stops.
         let latency = Duration::from_millis(90);
         self.set_latency(latency);
-        let begin = self.network.now;
+        let begin = self.network.elapsed();
         self.wait("P1 completeness", 4 * SECOND, "a ping", |network| {
-            let checker = network.checker.as_ref();
+            let checker = network.checker();
             checker.and_then(|checker| checker.last_ping(sleeper)) > Some(begin)
         })?;
         let suspicions = |run: &Self| {
@@ -456,8 +454,7 @@ impl ScenarioRun {
         )?;
         others.shuffle(&mut self.rng);
         for (at, id) in others.iter().enumerate() {
-            let host = &mut self.network.hosts[*id];
-            host.application = Some(super::catalogue::Catalogue::default());
+            *self.network.application_mut(*id) = Some(Catalogue::default());
             let started = self.network.restart(*id);
             debug_assert!(started.is_ok(), "settings that were valid once");
             if let Some(earlier) = at.checked_sub(1) {
@@ -473,7 +470,7 @@ impl ScenarioRun {
             return self.restart_one();
         };
         self.network.crash(mover);
-        let moves = self.network.hosts[mover].generation as u8;
+        let moves = self.network.generation(mover) as u8;
         self.network.move_host(mover, address(mover, moves));
         self.restart(mover);
         self.converge("P5 convergence after a move", self.convergence_bound())
@@ -534,9 +531,9 @@ impl ScenarioRun {
         )?;
         // Agents add their missing seeds again at this interval.
         let again = 40 * SECOND;
-        let end = self.network.now + time;
-        while self.network.now < end {
-            self.run_for(again.min(end - self.network.now))?;
+        let end = self.network.elapsed() + time;
+        while self.network.elapsed() < end {
+            self.run_for(again.min(end - self.network.elapsed()))?;
             for &id in &live {
                 self.join_seeds(id);
             }
@@ -564,7 +561,7 @@ impl ScenarioRun {
         let bound = 20 * self.options.config.gossip_interval + SECOND;
         self.wait("P16 user data", bound, "a record everywhere", |network| {
             live.iter().all(|id| {
-                let catalogue = network.hosts[*id].application.as_ref();
+                let catalogue = network.application(*id);
                 catalogue.and_then(|catalogue| catalogue.stamp(key)) >= Some(stamp)
             })
         })
@@ -593,7 +590,7 @@ impl ScenarioRun {
         self.run_for(10 * SECOND)?;
         let conflicts = self.network.tally().conflicts - before;
         self.network.crash(id);
-        if let Some(checker) = &mut self.network.checker {
+        if let Some(checker) = self.network.checker_mut() {
             checker.runs(&name(owner));
         }
         if conflicts == 0 {
