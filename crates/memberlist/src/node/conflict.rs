@@ -120,6 +120,7 @@ impl Node {
     }
 
     /// Whether a conflict is under examination in which this address is pinged.
+    #[cfg(feature = "sim")]
     pub(crate) fn is_disputed_addr(&self, addr: SocketAddr) -> bool {
         self.address_conflicts.values().any(|conflict| {
             let new = conflict.new.as_ref();
@@ -128,6 +129,7 @@ impl Node {
     }
 
     /// Conflicts under examination.
+    #[cfg(feature = "sim")]
     pub(crate) fn address_conflicts_len(&self) -> usize {
         self.address_conflicts.len()
     }

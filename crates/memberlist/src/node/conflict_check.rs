@@ -64,6 +64,7 @@ pub(super) struct ConflictChecks {
 
 impl ConflictChecks {
     /// Whether answers of accused members are outstanding.
+    #[cfg(feature = "sim")]
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }

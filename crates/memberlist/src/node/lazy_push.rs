@@ -96,6 +96,7 @@ pub(super) struct LazyPush {
 
 impl LazyPush {
     /// Whether requested messages are outstanding.
+    #[cfg(feature = "sim")]
     pub(super) fn has_pending(&self) -> bool {
         !self.requested.is_empty()
     }

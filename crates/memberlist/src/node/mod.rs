@@ -47,7 +47,9 @@ mod probe;
 mod queue;
 mod rejoin;
 mod seed_choice;
+#[cfg(feature = "sim")]
 mod sim_acquaint;
+#[cfg(feature = "sim")]
 mod sim_inspect;
 mod subnet;
 mod suspicion;
@@ -77,7 +79,9 @@ pub use self::counters::Counters;
 pub use self::identity::{ClusterId, Membership, MembershipCodec};
 pub use self::queue::Priority;
 pub use self::rejoin::Lost;
+#[cfg(feature = "sim")]
 pub(crate) use self::sim_acquaint::{SharedRow, SharedTable};
+#[cfg(feature = "sim")]
 pub use self::sim_inspect::TableRow;
 pub use self::subnet::{Subnet, SubnetError};
 pub use self::sync::MergeError;

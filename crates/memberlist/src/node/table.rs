@@ -223,6 +223,7 @@ impl MemberTable {
     }
 
     /// Replaces all entries. Their names must be unique, and `name_index` must be their index.
+    #[cfg(feature = "sim")]
     pub(super) fn replace_entries(
         &mut self,
         entries: Vec<MemberEntry>,
