@@ -1,8 +1,12 @@
 //! Gossip rounds, broadcasts that are piggybacked on other messages, and broadcasts that are sent
 //! at once. After `gossip` in `state.go` and `sendMsg` in `net.go` of the memberlist fork.
+//!
+//! A broadcast of the application takes two ways. [`Node::send_eager`] sends it at once to a few
+//! members. [`Node::gossip`] then repeats it in each round: its ID for members with lazy push, and
+//! its content if a receiver of the round has none.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -26,6 +30,14 @@ pub(super) const EAGER_MAX: usize = 1024;
 /// many members.
 const LOW_TRAFFIC_DIVISOR: usize = 64;
 
+/// A broadcast to send before the next gossip round.
+#[derive(Debug)]
+pub(super) struct EagerBroadcast {
+    pub(super) encoded: Bytes,
+    /// Whether it is a short form, which only members with lazy push understand.
+    pub(super) lazy_push_only: bool,
+}
+
 impl Node {
     /// Sends an application message to all members: at once to a few, then by gossip until its
     /// transmit count is sufficient for the size of the cluster. A message with a `key` replaces an
@@ -41,37 +53,52 @@ impl Node {
         if payload.is_empty() {
             return;
         }
-        let key = key.map_or_else(
-            || {
-                self.user_unnamed += 1;
-                UserKey::Unnamed(self.user_unnamed)
-            },
-            UserKey::Named,
-        );
-        let brief = priority.brief.as_ref();
-        let brief = brief.filter(|_| !self.user.is_for_all_members(&key));
-        let lazy_push_only = brief.is_some();
-        let payload = brief.cloned().unwrap_or(payload);
-        let part = USER_TYPE_BYTES + payload.len();
-        if COMPOUND_BYTES + PART_BYTES + part > self.packet_budget {
+        let key = self.user_key(key);
+        // A receiver that has missed the queued full message could not apply the short form.
+        let (payload, lazy_push_only) = match &priority.brief {
+            Some(brief) if !self.user.is_for_all_members(&key) => (brief.clone(), true),
+            _ => (payload, false),
+        };
+        let datagram_bytes = COMPOUND_BYTES + PART_BYTES + USER_TYPE_BYTES + payload.len();
+        if datagram_bytes > self.packet_budget {
+            // This message does not enter the queue, but still replaces the older one there.
             self.user.remove(&key);
             self.broadcast_by_stream(&payload, lazy_push_only);
             return;
         }
         let message_id = lazy_push::message_id(&payload);
+        // Other members relay the message, and the application must not receive it back.
         self.note_seen(message_id);
         let encoded = self.encode(&Message::User(payload));
-        let at = if priority.urgent {
-            self.eager_urgent
-        } else {
-            self.eager.len()
+        let eager = EagerBroadcast {
+            encoded: encoded.clone(),
+            lazy_push_only,
         };
-        self.eager.insert(at, (encoded.clone(), lazy_push_only));
-        self.eager_urgent += usize::from(priority.urgent);
+        if priority.urgent {
+            self.eager.insert(self.eager_urgent, eager);
+            self.eager_urgent += 1;
+        } else {
+            self.eager.push_back(eager);
+        }
         self.truncate_eager();
         self.user
             .push_fair(key, encoded, message_id, lazy_push_only, priority);
         self.wake_gossip();
+        self.truncate_user_queue();
+    }
+
+    /// Returns the key of a broadcast in the queue. One without a name gets a number of its own, so
+    /// that it replaces no other.
+    fn user_key(&mut self, name: Option<String>) -> UserKey {
+        if let Some(name) = name {
+            return UserKey::Named(name);
+        }
+        self.user_unnamed += 1;
+        UserKey::Unnamed(self.user_unnamed)
+    }
+
+    /// Drops the broadcasts with the most transmits until the queue is within its limits.
+    fn truncate_user_queue(&mut self) {
         while self.user.len() > self.config.broadcasts_max
             || self.user.bytes() > USER_QUEUE_BYTES_MAX
         {
@@ -111,42 +138,41 @@ impl Node {
     /// announced, which re-arms the timer.
     pub(super) fn gossip(&mut self, now: Instant) -> bool {
         self.counters.gossip_rounds += 1;
+        // Both budgets are for one interval between rounds.
         self.eager_bytes_spent = 0;
         self.lazy_push.bytes_served = 0;
         if !self.has_broadcasts() {
             return false;
         }
-        let keep = self.config.gossip_to_the_dead;
-        let us = &self.config.name;
-        let chosen: Vec<&MemberEntry> =
-            self.table
-                .sample(&mut self.rng, self.config.gossip_nodes, |entry| {
-                    let reachable = match entry.state {
-                        NodeState::Alive | NodeState::Suspect => true,
-                        // It may be alive and must learn that it is considered dead.
-                        NodeState::Dead => {
-                            now.saturating_duration_since(entry.state_change) <= keep
-                        }
-                        NodeState::Left => false,
-                    };
-                    reachable && entry.name != *us
-                });
-        let all: Vec<GossipTarget> = chosen.into_iter().map(|entry| self.target(entry)).collect();
-        if all.is_empty() {
+        let targets = self.sample_for_round(now);
+        if targets.is_empty() {
             return false;
         }
-        if all.iter().any(|target| !target.supports_lazy_push) {
+        // Members with lazy push request the contents that they lack. The others need them all.
+        if targets.iter().any(|target| !target.supports_lazy_push) {
             for _ in 0..self.config.gossip_messages {
                 self.add_broadcasts(self.packet_budget - COMPOUND_BYTES);
                 if self.packet.is_empty() {
                     break;
                 }
-                self.send_to_all(&all);
+                self.send_to_all(&targets);
             }
         }
-        self.advertise_ids(&all);
+        self.advertise_ids(&targets);
+        // Only now, so that the round takes no broadcast twice.
         self.put_broadcasts_back();
         true
+    }
+
+    /// Random receivers for a gossip round.
+    fn sample_for_round(&mut self, now: Instant) -> Vec<GossipTarget> {
+        let keep = self.config.gossip_to_the_dead;
+        let us = &self.config.name;
+        let count = self.config.gossip_nodes;
+        let sample = self.table.sample(&mut self.rng, count, |entry| {
+            receives_gossip(entry, now, keep) && entry.name != *us
+        });
+        sample.into_iter().map(|entry| self.target(entry)).collect()
     }
 
     /// Sends broadcasts that should not wait for the gossip round, within the byte budget of this
@@ -156,19 +182,12 @@ impl Node {
             return;
         }
         let budget = self.config.eager_bytes_per_interval;
+        // Enough members for the larger fanout below.
         let sample = self.sample_live(2 * self.config.gossip_nodes);
+        // The loop leaves no broadcast waiting, urgent or not.
         self.eager_urgent = 0;
-        while let Some((first, lazy_push_only)) = self.eager.pop_front() {
-            let mut size = COMPOUND_BYTES + PART_BYTES + first.len();
-            self.packet.push(&first);
-            while let Some((next, next_lazy_push_only)) = self.eager.front()
-                && *next_lazy_push_only == lazy_push_only
-                && size + PART_BYTES + next.len() <= self.packet_budget
-                && self.packet.push(next)
-            {
-                size += PART_BYTES + next.len();
-                self.eager.pop_front();
-            }
+        while let Some(first) = self.eager.pop_front() {
+            let size = self.pack_eager(&first);
             // If all members relay to three others, one in twenty receives nothing before the next
             // round. With six it is one in four hundred. At low traffic the additional cost is
             // small.
@@ -176,10 +195,11 @@ impl Node {
             let fanout = self.config.gossip_nodes * if is_low_traffic { 2 } else { 1 };
             let fitting = sample
                 .iter()
-                .filter(|target| target.supports_lazy_push || !lazy_push_only);
+                .filter(|target| target.supports_lazy_push || !first.lazy_push_only);
             let targets: Vec<GossipTarget> = fitting.take(fanout).copied().collect();
             let cost = size * targets.len();
             if sample.is_empty() || self.eager_bytes_spent + cost > budget {
+                // The broadcasts are also in the queues, so the gossip rounds send them.
                 self.packet.clear();
                 self.eager.clear();
                 return;
@@ -188,6 +208,26 @@ impl Node {
             self.counters.eager_datagrams += targets.len() as u64;
             self.send_to_all(&targets);
         }
+    }
+
+    /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
+    /// have the same receivers. Returns the size of the datagram in bytes.
+    fn pack_eager(&mut self, first: &EagerBroadcast) -> usize {
+        let mut size = COMPOUND_BYTES + PART_BYTES + first.encoded.len();
+        self.packet.push(&first.encoded);
+        while let Some(next) = self.eager.front() {
+            let size_with_next = size + PART_BYTES + next.encoded.len();
+            if next.lazy_push_only != first.lazy_push_only || size_with_next > self.packet_budget {
+                break;
+            }
+            let is_added = self.packet.push(&next.encoded);
+            if !is_added {
+                break;
+            }
+            size = size_with_next;
+            self.eager.pop_front();
+        }
+        size
     }
 
     /// Random live members.
@@ -224,14 +264,14 @@ impl Node {
     fn put_broadcasts_back(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.put_back(limit);
-        // A member without lazy push is only occasionally among the receivers of a round.
-        let all = self.all_support_lazy_push();
-        let limit = if all {
+        // A member without lazy push is only occasionally among the receivers of a round, so it
+        // needs the full number of transmits.
+        let user_limit = if self.all_support_lazy_push() {
             self.advertise_limit(limit)
         } else {
             limit
         };
-        self.user.put_back(limit);
+        self.user.put_back(user_limit);
     }
 
     /// Sends a message and fills the rest of its datagram with broadcasts.
@@ -240,6 +280,7 @@ impl Node {
         let used = self.packet.bytes() + COMPOUND_BYTES;
         let free = self.packet_budget.saturating_sub(used);
         if self.all_support_lazy_push() {
+            // The rounds advertise the application's broadcasts, and members request them.
             self.add_protocol_broadcasts(free);
         } else {
             self.add_broadcasts(free);
@@ -247,5 +288,15 @@ impl Node {
         self.put_broadcasts_back();
         // Go never adds a checksum here, even if the receiver supports it.
         self.send_packet(to, false);
+    }
+}
+
+/// Whether a member may be the receiver of a gossip round. A dead one may for the time `keep`.
+fn receives_gossip(entry: &MemberEntry, now: Instant, keep: Duration) -> bool {
+    match entry.state {
+        NodeState::Alive | NodeState::Suspect => true,
+        // It may be alive and must learn that it is considered dead.
+        NodeState::Dead => now.saturating_duration_since(entry.state_change) <= keep,
+        NodeState::Left => false,
     }
 }

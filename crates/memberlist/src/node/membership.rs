@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt;
 
+use super::gossip::EagerBroadcast;
 use super::suspicion::{Suspicion, SuspicionTimeouts};
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -495,7 +496,10 @@ impl Node {
             .into_boxed_slice()
             .into();
         if urgency == Urgency::Immediate {
-            self.eager.push_front((encoded.clone(), false));
+            self.eager.push_front(EagerBroadcast {
+                encoded: encoded.clone(),
+                lazy_push_only: false,
+            });
             self.eager_urgent += 1;
             self.truncate_eager();
         }

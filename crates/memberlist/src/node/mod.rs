@@ -91,6 +91,7 @@ pub use self::udp::UdpClosed;
 use self::awareness::Awareness;
 use self::conflict::AddressConflict;
 use self::conflict_check::ConflictChecks;
+use self::gossip::EagerBroadcast;
 use self::lazy_push::LazyPush;
 use self::membership::AccusationSource;
 pub use self::probe::TcpOutcome;
@@ -258,9 +259,8 @@ pub struct Node {
     membership: TransmitQueue<String>,
     user: TransmitQueue<UserKey>,
     user_unnamed: u64,
-    /// Encoded broadcasts to send before the next gossip round, system ones in front. The flag
-    /// restricts a broadcast to members that support lazy push.
-    eager: VecDeque<(Bytes, bool)>,
+    /// Encoded broadcasts to send before the next gossip round, system ones in front.
+    eager: VecDeque<EagerBroadcast>,
     /// Number of urgent broadcasts in `eager`, which are in front.
     eager_urgent: usize,
     eager_bytes_spent: usize,
