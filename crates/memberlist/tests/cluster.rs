@@ -1,5 +1,5 @@
 //! Scenarios with whole clusters on the virtual network, with fixed seeds. Crashes, leaves, pauses
-//! and partitions are fault scenarios of the simulator, see `simulation.rs`.
+//! and partitions are fault scenarios of the simulator, see `simulation/`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
