@@ -52,7 +52,7 @@ pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub(crate) fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
+pub fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     let mut lost = BTreeSet::new();
     sock_diag::list(OPEN, &[], |message| {
         if Acknowledgements::of(message).is_some_and(Acknowledgements::are_missing) {

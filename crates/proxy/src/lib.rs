@@ -1,24 +1,20 @@
-//! Data planes, which carry the traffic of the routes.
+//! The contract of data planes, and those that are part of this program: the built-in proxy and the kernel.
 
 #[cfg(target_os = "linux")]
-mod acknowledgements;
+pub mod acknowledgements;
 pub mod admission;
 pub mod builtin;
 pub mod calls;
 pub mod closed_ports;
-pub mod envoy;
-pub mod haproxy;
 pub mod kernel;
-pub mod kinds;
 mod lost_host;
 #[cfg(target_os = "linux")]
 pub mod nft;
 pub mod plane;
 #[cfg(target_os = "linux")]
 pub mod steering;
-pub mod succession;
-#[cfg(test)]
-mod test_data;
+#[cfg(any(test, feature = "testing"))]
+pub mod test_data;
 pub mod traffic;
 #[cfg(target_os = "linux")]
 pub mod worker;
@@ -29,7 +25,7 @@ use host::lock;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.
-fn is_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
+pub fn is_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
     let same_host =
         |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && ip.is_loopback());
     endpoint.port() == listener.port() && same_host(endpoint.ip())

@@ -1,5 +1,7 @@
 //! Routes, catalogs, timeouts and assertions for tests.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},
@@ -9,20 +11,20 @@ use catalog::{Access, Author, Now, Port, ProxyMode, Service, Snapshot, State, St
 use routes::{Endpoint, Route, Routes};
 
 /// Timeout of each step, far longer than any of them takes; reached only when something hangs.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub const PATIENCE: Duration = Duration::from_secs(20);
 
 #[track_caller]
-pub(crate) fn assert_contains(text: &str, part: &str) {
+pub fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in {text:?}");
 }
 
-pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     let outcome = tokio::time::timeout(PATIENCE, future).await;
     outcome.unwrap_or_else(|_| panic!("timeout while waiting for {what}"))
 }
 
 /// Polls a condition that has no notification.
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
         assert!(
@@ -33,7 +35,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-pub(crate) fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
+pub fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
     Endpoint {
         hostname: "node".into(),
         id: id.into(),
@@ -45,7 +47,7 @@ pub(crate) fn endpoint(id: &str, address: SocketAddr, weight: u8) -> Endpoint {
 }
 
 /// A route to endpoints of equal weight.
-pub(crate) fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) -> Route {
+pub fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) -> Route {
     let endpoints = addresses
         .iter()
         .map(|address| endpoint(&address.to_string(), *address, 100));
@@ -58,7 +60,7 @@ pub(crate) fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) ->
 }
 
 /// Routes without endpoints, as ServicePort, service and mode.
-pub(crate) fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
+pub fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     let mut routes = Routes::default();
     for (port, service, mode) in services {
         routes
@@ -68,7 +70,7 @@ pub(crate) fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     routes
 }
 
-pub(crate) fn now() -> Now {
+pub fn now() -> Now {
     Now {
         wall: "2026-02-03T09:15:27.123456789Z".parse().unwrap(),
         monotonic: Instant::now(),
@@ -76,7 +78,7 @@ pub(crate) fn now() -> Now {
 }
 
 /// An alive instance in http mode at 10.0.0.1, with ports as ServicePort and real port.
-pub(crate) fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
+pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
     let port = |&(service_port, port): &(u16, u16)| Port {
         kind: "tcp".into(),
         port,
@@ -101,7 +103,7 @@ pub(crate) fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) ->
 }
 
 /// The catalog of the host `here`, with the hosts of these instances as members.
-pub(crate) fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
+pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = State::new("here", "test");
     for service in services {
         state.member_up(&service.hostname, Upkeep::Membership, now());

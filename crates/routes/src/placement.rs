@@ -16,7 +16,7 @@
 //! The built-in proxy *steers* its TCP ports where the host allows that, and then takes no number at all. [`Listen`] stays
 //! its way if the kernel refuses, and that of a released proxy that takes over.
 //!
-//! The order in which proxies release and take a port is in `proxy::succession`.
+//! The order in which proxies release and take a port is in `control::succession`.
 
 use catalog::{LocalHost, Protocol, Service};
 use serde::{Deserialize, Serialize};

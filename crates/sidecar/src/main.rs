@@ -3,8 +3,8 @@
 use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser as _};
+use control::envoy::bootstrap::Bootstrap;
 use host::process;
-use proxy::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
 use proxy::worker;
 use sidecar::{

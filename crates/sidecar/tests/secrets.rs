@@ -19,6 +19,7 @@ use api::{
     api_tokens,
     http::{Tls, TlsFiles},
 };
+use control::envoy::service_settings::SettingsByService;
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
     docker::{Encryption, Endpoint, ping_engine},
@@ -35,7 +36,6 @@ use proptest::{
     strategy::{Strategy, ValueTree as _},
     test_runner::TestRunner,
 };
-use proxy::envoy::service_settings::SettingsByService;
 use serde_json::{Value, json};
 use sidecar::{
     config::{Config, Flags, LogFormat},

@@ -55,14 +55,14 @@ queued lines of the access log | proxy/src/builtin/access_log.rs LINES_MAX
 UDP session without a datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT
 the same after only one datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT_SINGLE
 datagrams waiting in a socket | proxy/src/builtin/datagrams.rs SOCKET_BUFFER_BYTES
-HAProxy, runtime mode: pools of each kind | proxy/src/haproxy/settings.rs MAX
-HAProxy, runtime mode: connections | proxy/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
-HAProxy, classic mode: time for a command | proxy/src/haproxy/command.rs COMMAND_TIMEOUT
+HAProxy, runtime mode: pools of each kind | control/src/haproxy/settings.rs MAX
+HAProxy, runtime mode: connections | control/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
+HAProxy, classic mode: time for a command | control/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | proxy/src/kernel/tables.rs SERVICES_MAX
 kernel: endpoints | proxy/src/kernel/tables.rs ENDPOINTS_MAX
 kernel: turns of all services, by weight | proxy/src/kernel/tables.rs TURNS_MAX
 kernel: turns of one service | proxy/src/kernel/round_robin.rs TURNS_MAX
-connected Envoys | proxy/src/envoy/server.rs STREAMS_MAX
+connected Envoys | control/src/envoy/server.rs STREAMS_MAX
 connections | api/src/http/limits.rs CONNECTIONS_MAX
 event streams | api/src/http/limits.rs WATCHERS_MAX
 changes kept for streams and webhooks | api/src/http/v2/event_log.rs CHANGES_MAX

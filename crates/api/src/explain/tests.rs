@@ -131,7 +131,7 @@ fn private_port_without_a_key_names_the_command() {
 fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
     let mut world = world();
     world.overview.proxy.plane = "haproxy".into();
-    world.local.haproxy = Some(proxy::haproxy::HaproxyStatus {
+    world.local.haproxy = Some(control::haproxy::HaproxyStatus {
         trouble: Some("it does not start".into()),
         ..Default::default()
     });

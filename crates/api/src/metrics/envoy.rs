@@ -1,7 +1,7 @@
 //! Metrics of the xDS server.
 
 use super::{Metrics, MetricsText};
-use proxy::envoy::resources::Kind;
+use control::envoy::resources::Kind;
 
 impl Metrics {
     pub(super) fn envoy(&self, text: &mut MetricsText) {

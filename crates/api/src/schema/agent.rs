@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
+use control::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
-use proxy::{envoy::EnvoyStatus, haproxy::HaproxyStatus, kernel::KernelStatus};
+use proxy::kernel::KernelStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +57,7 @@ pub struct AgentStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Plane {
-    #[schemars(extend("enum" = proxy::kinds::Kind::ALL.map(proxy::kinds::Kind::name)))]
+    #[schemars(extend("enum" = control::kinds::Kind::ALL.map(control::kinds::Kind::name)))]
     pub plane: String,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,

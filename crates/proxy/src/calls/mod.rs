@@ -80,7 +80,7 @@ impl Readout {
 }
 
 impl InstanceName {
-    pub(crate) fn of(route: &Route, endpoint: &Endpoint) -> Self {
+    pub fn of(route: &Route, endpoint: &Endpoint) -> Self {
         Self {
             service: route.service.clone(),
             host: endpoint.hostname.clone(),
@@ -89,7 +89,7 @@ impl InstanceName {
     }
 
     /// Returns the instance that has an address in a route.
-    pub(crate) fn at(route: &Route, address: SocketAddr) -> Option<Self> {
+    pub fn at(route: &Route, address: SocketAddr) -> Option<Self> {
         let endpoint = route
             .instances()
             .find(|endpoint| endpoint.address == address)?;
@@ -97,7 +97,7 @@ impl InstanceName {
     }
 
     /// Returns the instance that has received the calls to an address between two readings with these routes.
-    pub(crate) fn between(
+    pub fn between(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
         address: SocketAddr,
@@ -110,7 +110,7 @@ impl InstanceName {
     }
 
     /// Returns the only holder of an address at two readings. If there were two, a counter does not show whose calls it has.
-    pub(crate) fn sole(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
+    pub fn sole(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
             (earlier, current) => current.or(earlier),
@@ -160,13 +160,13 @@ pub struct Reading<'a> {
 }
 
 /// Returns the increase of a counter since it was `earlier`. One that has fallen was reset, by a restart or by an operator.
-pub(crate) fn increase(count: u64, earlier: u64) -> u64 {
+pub fn increase(count: u64, earlier: u64) -> u64 {
     count.checked_sub(earlier).unwrap_or(count)
 }
 
 /// Converter from counters that only grow to their increase between two readings.
 #[derive(Debug)]
-pub(crate) struct Increase<K>(Option<BTreeMap<K, u64>>);
+pub struct Increase<K>(Option<BTreeMap<K, u64>>);
 
 impl<K> Default for Increase<K> {
     fn default() -> Self {
@@ -176,7 +176,7 @@ impl<K> Default for Increase<K> {
 
 impl<K: Ord + Clone> Increase<K> {
     /// Returns the counters that have grown, with their increase. The first reading has none: its counts are of any age.
-    pub(crate) fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
+    pub fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let Some(before) = self.0.replace(counters) else {
             return Vec::new();
         };

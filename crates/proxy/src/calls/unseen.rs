@@ -27,14 +27,14 @@ impl Unseen {
     pub const OLDER_AGENT: Self = Self(1 << 0);
     /// All errors.
     pub const KERNEL: Self = Self(1 << 1);
-    pub(crate) const REFUSALS: Self = Self(1 << 2);
-    pub(crate) const BUILTIN_CONTENT: Self = Self(1 << 3);
-    pub(crate) const HAPROXY_CONTENT: Self = Self(1 << 4);
-    pub(crate) const HAPROXY_GRPC: Self = Self(1 << 5);
-    pub(crate) const HAPROXY_ABORTS: Self = Self(1 << 6);
-    pub(crate) const ENVOY_CONTENT: Self = Self(1 << 7);
-    pub(crate) const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);
-    pub(crate) const ENVOY_ENDPOINTS: Self = Self(1 << 9);
+    pub const REFUSALS: Self = Self(1 << 2);
+    pub const BUILTIN_CONTENT: Self = Self(1 << 3);
+    pub const HAPROXY_CONTENT: Self = Self(1 << 4);
+    pub const HAPROXY_GRPC: Self = Self(1 << 5);
+    pub const HAPROXY_ABORTS: Self = Self(1 << 6);
+    pub const ENVOY_CONTENT: Self = Self(1 << 7);
+    pub const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);
+    pub const ENVOY_ENDPOINTS: Self = Self(1 << 9);
 
     /// Adds the kinds of another set.
     pub fn add(&mut self, other: Self) {

@@ -21,13 +21,13 @@ const DEAD_ENDPOINTS_MAX: usize = 8192;
 const CLOSINGS: u8 = 2;
 
 /// An endpoint with its service.
-pub(crate) type ServiceEndpoint = (PortKey, SocketAddr);
+pub type ServiceEndpoint = (PortKey, SocketAddr);
 /// An instance: its host and its ID.
 type InstanceKey = (String, String);
 
 /// Lingering and dead endpoints.
 #[derive(Debug, Default)]
-pub(crate) struct Departures {
+pub struct Departures {
     lingering: BTreeMap<ServiceEndpoint, InstanceKey>,
     /// Dead endpoints, with the time of their death.
     dead: BTreeMap<ServiceEndpoint, Instant>,
@@ -42,7 +42,7 @@ impl Departures {
     }
 
     /// Adds the endpoints of an earlier agent, whose instances are not known.
-    pub(crate) fn adopt(
+    pub fn adopt(
         &mut self,
         endpoints: BTreeSet<ServiceEndpoint>,
         snapshot: &Snapshot,
@@ -65,12 +65,7 @@ impl Departures {
     }
 
     /// Rechecks the instances of lingering endpoints. Those on `lost_hosts` have died.
-    pub(crate) fn recheck(
-        &mut self,
-        snapshot: &Snapshot,
-        lost_hosts: &BTreeSet<IpAddr>,
-        now: Instant,
-    ) {
+    pub fn recheck(&mut self, snapshot: &Snapshot, lost_hosts: &BTreeSet<IpAddr>, now: Instant) {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip()) || !holds(snapshot, instance, *address)
         });
@@ -91,7 +86,7 @@ impl Departures {
     }
 
     /// Returns the endpoints whose connections are to be closed now.
-    pub(crate) fn next_closing(&mut self) -> BTreeSet<ServiceEndpoint> {
+    pub fn next_closing(&mut self) -> BTreeSet<ServiceEndpoint> {
         let endpoints = self.closings.keys().copied().collect();
         self.closings.retain(|_, remaining| {
             *remaining -= 1;
@@ -106,7 +101,7 @@ impl Departures {
     }
 
     /// Hosts of lingering endpoints that have no agent.
-    pub(crate) fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
+    pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| !has_agent(snapshot, host));
         orphaned.map(|((_, address), _)| address.ip()).collect()

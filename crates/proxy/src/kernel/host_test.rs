@@ -11,7 +11,7 @@ use crate::lost_host::is_host_silent;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns those of the hosts that do not answer.
-pub(crate) async fn lost_hosts(hosts: BTreeSet<IpAddr>, gossip_port: u16) -> BTreeSet<IpAddr> {
+pub async fn lost_hosts(hosts: BTreeSet<IpAddr>, gossip_port: u16) -> BTreeSet<IpAddr> {
     let tests = hosts.into_iter().map(|host| async move {
         let is_silent = is_host_silent((host, gossip_port).into(), ANSWER_TIMEOUT).await;
         is_silent.then_some(host)

@@ -24,7 +24,7 @@ mod calls;
 #[cfg(target_os = "linux")]
 mod closing;
 #[cfg(target_os = "linux")]
-pub(crate) mod departures;
+pub mod departures;
 #[cfg(target_os = "linux")]
 mod driver;
 #[cfg(target_os = "linux")]
@@ -32,7 +32,7 @@ mod eligibility;
 #[cfg(target_os = "linux")]
 mod error;
 #[cfg(target_os = "linux")]
-pub(crate) mod host_test;
+pub mod host_test;
 #[cfg(target_os = "linux")]
 mod masquerade;
 #[cfg(target_os = "linux")]

@@ -2,7 +2,7 @@
 //! encodes and keeps them.
 
 mod guard;
-pub(crate) mod names;
+pub mod names;
 pub(crate) mod redirects;
 
-pub use self::redirects::can_redirect;
+pub use self::redirects::{can_redirect, remove_abandoned};

@@ -248,7 +248,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 }
 
 /// Removes the tables that no proxy keeps: those of a killed one, or those that a firewall has restored from a file.
-pub(crate) fn remove_abandoned(gossip_port: u16) {
+pub fn remove_abandoned(gossip_port: u16) {
     for (name, chain_type) in [
         (name(gossip_port), "nat"),
         (guard::name(gossip_port), "filter"),

@@ -8,8 +8,9 @@
 //! serves the oldest routes that one of them reports.
 
 mod counters;
+mod predecessor;
 mod report;
-pub(crate) mod status;
+pub mod status;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     counters::Counters,
+    predecessor::Predecessor,
     report::{Report, Reports, Served},
     status::Detail,
 };

@@ -34,8 +34,8 @@ use crate::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     calls::Readout,
     kernel,
+    plane::Predecessor,
     plane::{Counters, NextCheck, Plane, Report},
-    succession::Predecessor,
 };
 use host::process::ends_with_parent;
 use host::{backoff::Backoff, repeated_failure::RepeatedFailure};

@@ -3,15 +3,18 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use api::schema;
+use control::{
+    envoy::{self, EnvoyPlane},
+    kinds::{Kind, Setup, Share},
+    succession::{self, Relay, Succession},
+};
 use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::{Problem, Reporter};
 use proxy::{
     builtin,
-    envoy::{self, EnvoyPlane},
-    kinds::{Kind, Setup, Share},
+    plane::Predecessor,
     plane::{Plane, Planes},
-    succession::{self, Predecessor, Relay, Succession},
 };
 use routes::View;
 use tokio::sync::watch;

@@ -86,7 +86,7 @@ pub struct Config {
     /// `SIDECAR_BIND_IP`.
     pub bind_ip: IpAddr,
     /// `SIDECAR_PROXY`.
-    pub proxy: proxy::kinds::Kind,
+    pub proxy: control::kinds::Kind,
     /// `SIDECAR_CGROUP`; `None` for the root.
     pub control_group: Option<PathBuf>,
     /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
@@ -98,7 +98,7 @@ pub struct Config {
     /// `SIDECAR_PRIVATE_CLIENTS`.
     pub private_clients: Vec<proxy::admission::NamedClient>,
     /// `HAPROXY_CONFIG_FILE` and related variables.
-    pub haproxy: proxy::haproxy::HaproxyConfig,
+    pub haproxy: control::haproxy::HaproxyConfig,
     /// `ENVOY_USE_GRPC_API` and related variables.
     pub envoy: EnvoyConfig,
     /// `SIDECAR_DNS_BIND` and related variables.
@@ -355,7 +355,7 @@ impl Config {
         let mut names = Vec::from_iter(self.changed().map(|setting| setting.name));
         names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
         let names = names.join(", ");
-        (self.proxy != proxy::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
+        (self.proxy != control::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
             format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
         })
     }

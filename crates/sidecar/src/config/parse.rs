@@ -12,6 +12,10 @@ use std::{
 };
 
 use catalog::Locality;
+use control::{
+    haproxy::{HaproxyMode, HaproxyPools},
+    kinds::Kind,
+};
 use discovery::{
     SourceName,
     docker::{Endpoint, Naming},
@@ -20,11 +24,7 @@ use host::values::{parse_bool, parse_duration, parse_int, parse_list};
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
 use net::{connector::Address, http_client::check_url};
-use proxy::{
-    admission::NamedClient,
-    haproxy::{HaproxyMode, HaproxyPools},
-    kinds::Kind,
-};
+use proxy::admission::NamedClient;
 use tracing::Level;
 
 /// Placeholder for a secret.

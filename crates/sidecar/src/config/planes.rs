@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use proxy::{
+use control::{
     haproxy::{HaproxyConfig, HaproxyMode},
     kinds::Kind,
 };

@@ -1,8 +1,8 @@
 use std::net::Ipv4Addr;
 
+use control::haproxy::{HaproxyMode, HaproxyPools};
 use discovery::{SourceName, docker::Encryption, kubernetes::Access};
 use expect_test::expect;
-use proxy::haproxy::{HaproxyMode, HaproxyPools};
 
 use super::*;
 

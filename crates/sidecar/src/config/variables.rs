@@ -9,15 +9,15 @@ use std::{
 };
 
 use api::api_tokens::{self, Tokens};
+use control::{
+    haproxy::{HaproxyMode, HaproxyPools},
+    kinds::Kind,
+};
 use discovery::SourceName;
 use keys::token::JoinToken;
 use memberlist::{CLUSTER_NAME_BYTES_MAX, Keyring, Subnet, wire::LABEL_BYTES_MAX};
 use net::connector::Address;
-use proxy::{
-    admission::NamedClient,
-    haproxy::{HaproxyMode, HaproxyPools},
-    kinds::Kind,
-};
+use proxy::admission::NamedClient;
 use tracing::Level;
 
 use super::{

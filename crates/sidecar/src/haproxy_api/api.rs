@@ -21,7 +21,7 @@ use super::{
     mirror::{ApplyOutcome, PostedState, StateMirror},
     source::STATE_BYTES_MAX,
 };
-use proxy::haproxy::State;
+use control::haproxy::State;
 
 /// State that requests read and change.
 #[derive(Debug, Clone)]

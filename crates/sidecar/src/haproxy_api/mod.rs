@@ -2,7 +2,7 @@
 //! HAProxy on a laptop follows a remote agent.
 //!
 //! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the agent, or follows the
-//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`proxy::haproxy`]). The last applied
+//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`control::haproxy`]). The last applied
 //! state stays in force until a better one arrives: an agent that is unreachable, not ready or sends invalid data
 //! takes nothing out of service. Nor does the end of the companion, which leaves HAProxy as it is.
 
@@ -35,13 +35,14 @@ use self::{
 };
 use crate::{agent::bind_ip, signals::Signals};
 use catalog::LocalHost;
+use control::haproxy::HaproxyPlane;
 use host::process::raise_descriptor_limit;
 use net::{
     connector::Dialer,
     http_client::{HttpClient, without_credentials},
     resolver::Resolver,
 };
-use proxy::{haproxy::HaproxyPlane, plane::Planes};
+use proxy::plane::Planes;
 use routes::{RouteDeriver, View};
 
 /// Timeout for open requests during shutdown.

@@ -19,8 +19,8 @@ use crate::config::{
     row::{Row, row},
     variables as agent,
 };
+use control::haproxy::HaproxyConfig;
 use host::{invisible, user_file};
-use proxy::haproxy::HaproxyConfig;
 
 /// Default configuration file; it may be missing.
 pub const DEFAULT_FILE: &str = "haproxy-api.toml";
@@ -243,7 +243,7 @@ fn authority(text: &str) -> Option<String> {
 mod tests {
     use super::*;
     use crate::config::tests::environment;
-    use proxy::haproxy::HaproxyMode;
+    use control::haproxy::HaproxyMode;
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
         let flags = HaproxyApiFlags::default();

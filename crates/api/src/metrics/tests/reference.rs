@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};
+use control::haproxy::HaproxyStatus;
 use health::{CheckResults, Checks};
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
     },
-    haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
     plane::{Detail, Report, Reports},
 };

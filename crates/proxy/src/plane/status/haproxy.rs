@@ -37,7 +37,7 @@ pub struct HaproxyStatus {
 
 impl HaproxyStatus {
     /// Counts a start or reload. A revival is the start of a HAProxy that had died.
-    pub(crate) fn count_reload(&mut self, is_revival: bool) {
+    pub fn count_reload(&mut self, is_revival: bool) {
         self.reloads += 1;
         self.last_reload = Some(jiff::Timestamp::now().to_string());
         if is_revival {

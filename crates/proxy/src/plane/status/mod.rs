@@ -1,8 +1,8 @@
 //! Status of each kind of data plane: values for display only. The data planes export them.
 
 pub(crate) mod builtin;
-pub(crate) mod envoy;
-pub(crate) mod haproxy;
+pub mod envoy;
+pub mod haproxy;
 pub(crate) mod kernel;
 
 use std::sync::Arc;

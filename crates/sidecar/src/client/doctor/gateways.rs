@@ -5,9 +5,9 @@
 
 use std::{fs, net::IpAddr, time::Duration};
 
+use control::kinds::Kind;
 use discovery::docker::{ClientContainer, Gateway, client_containers};
 use problem::{Finding, Mark, Problem, shell_word};
-use proxy::kinds::Kind;
 
 use crate::{
     client::{api::Agent, settings::Settings},

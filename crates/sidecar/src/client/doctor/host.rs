@@ -3,9 +3,9 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
+use control::kinds::Kind;
 use net::{bind_address, port_trouble::AgentPort};
 use problem::{Finding, Problem};
-use proxy::kinds::Kind;
 
 use crate::{agent::advertise_address, config::Config};
 
@@ -109,5 +109,5 @@ async fn haproxy(name: &str) -> Finding {
             Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
         };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
-    proxy::haproxy::missing_program(problem, name).into()
+    control::haproxy::missing_program(problem, name).into()
 }

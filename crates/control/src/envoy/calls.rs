@@ -1,0 +1,293 @@
+//! Calls that Envoy has counted, by service, from the statistics of its clusters (`/stats` of its administration interface).
+//!
+//! A cluster counts the responses of Envoy itself as well, and the agent configures no retries. Envoy measures whole
+//! milliseconds until the end of a response, and adds them to its histograms every 5 s.
+//!
+//! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response: see [`super::outcomes`].
+
+use std::{collections::BTreeMap, time::Duration};
+
+use catalog::ProxyMode;
+use net::percent_encoded;
+use routes::{Route, Routes};
+use serde::Deserialize;
+
+use super::{
+    names::{is_grpc, route_of_cluster},
+    outcomes::Outcomes,
+};
+use proxy::calls::{Calls, Increase, Readout, Unit, Unseen};
+
+/// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
+const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
+
+/// Statistics at the last reading, by name. Buckets of histograms have their time as well.
+pub(super) type LastStats = Increase<(String, Option<Duration>)>;
+
+/// Response of `/stats?format=json`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Stats {
+    stats: Vec<Stat>,
+}
+
+/// A counter, a gauge, or all histograms.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Stat {
+    name: String,
+    value: u64,
+    histograms: Histograms,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Histograms {
+    details: Vec<Histogram>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Histogram {
+    name: String,
+    #[serde(default)]
+    totals: Vec<Bucket>,
+}
+
+/// Times in milliseconds.
+#[derive(Debug, Deserialize)]
+struct Bucket {
+    lower_bound: f64,
+    width: f64,
+    count: u64,
+}
+
+/// Returns the path of the statistics. Envoy before 1.27 has no buckets, and rejects the request for them.
+pub(super) fn path(with_buckets: bool) -> String {
+    let buckets = if with_buckets {
+        "&histogram_buckets=detailed"
+    } else {
+        ""
+    };
+    format!(
+        "/stats?format=json&usedonly&filter={}{buckets}",
+        percent_encoded(FILTER)
+    )
+}
+
+impl Stats {
+    /// Returns the calls since the `last` reading, with the `outcomes` at the endpoints if those could be read.
+    pub(super) fn take_calls(
+        self,
+        last: &mut LastStats,
+        outcomes: Option<Outcomes>,
+        routes: &Routes,
+    ) -> Readout {
+        let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
+        for stat in self.stats {
+            for Histogram { name, totals } in stat.histograms.details {
+                for bucket in totals {
+                    *counters.entry((name.clone(), bucket.middle())).or_default() += bucket.count;
+                }
+            }
+            if !stat.name.ends_with("_active") {
+                counters.insert((stat.name, None), stat.value);
+            } else if stat.value > 0 {
+                gauges.push(((stat.name, None), stat.value));
+            }
+        }
+        limit_protocol_errors(&mut counters);
+        include_cancelled_grpc(&mut counters);
+        let mut clusters = BTreeMap::<u16, [Calls; 2]>::new();
+        for ((name, time), count) in last.advance(counters).into_iter().chain(gauges) {
+            let Some((cluster, stat)) = split_name(&name) else {
+                continue;
+            };
+            let Some((port, route)) = route_of_cluster(cluster, routes) else {
+                continue;
+            };
+            let (total, errors, open) = match (unit_of(route), stat) {
+                (Unit::Requests, "rq_completed") | (Unit::Connections, "cx_total") => (count, 0, 0),
+                (Unit::Requests, "rq_5xx" | "cx_protocol_error")
+                | (Unit::Connections, "cx_connect_fail") => (0, count, 0),
+                (Unit::Requests, "rq_active") | (Unit::Connections, "cx_active") => (0, 0, count),
+                // Envoy has tried no endpoint.
+                (Unit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
+                (Unit::Requests, "rq_time") => (0, 0, 0),
+                _ => continue,
+            };
+            let calls = &mut clusters.entry(port).or_default()[usize::from(is_grpc(cluster))];
+            calls.total += total;
+            calls.errors += errors;
+            calls.open += open;
+            if let Some(time) = time {
+                calls.latency.record(time, count);
+            }
+        }
+        let has_outcomes = outcomes.is_some();
+        let Outcomes { by_port, instances } = outcomes.unwrap_or_default();
+        for (port, outcome) in by_port {
+            let [plain, grpc] = clusters.entry(port).or_default();
+            plain.total += outcome.given_up;
+            plain.errors += outcome.given_up;
+            // Both have the failed connects, and only the cluster has the requests that reach no endpoint.
+            grpc.errors = grpc.errors.max(outcome.grpc_errors);
+        }
+        let mut calls = Vec::new();
+        for (port, [plain, grpc]) in clusters {
+            let Some(route) = routes.by_port.get(&port) else {
+                continue;
+            };
+            let unit = unit_of(route);
+            let both = [(plain, Unseen::NONE), (grpc, Unseen::ENVOY_GRPC_ABORTS)];
+            let used = both
+                .into_iter()
+                .filter(|(counts, _)| *counts != Calls::default());
+            calls.extend(used.map(|(counts, unseen)| Calls {
+                service: route.service.clone(),
+                unit,
+                unseen: match unit {
+                    Unit::Connections => Unseen::ENVOY_CONTENT,
+                    Unit::Requests if has_outcomes => unseen,
+                    Unit::Requests => Unseen::ENVOY_ENDPOINTS,
+                },
+                ..counts
+            }));
+        }
+        Readout { calls, instances }
+    }
+}
+
+/// Leaves the protocol errors that may be bodies cut off after a successful head. The others have a status from 500.
+fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+    let mut limited = Vec::new();
+    for (key, count) in &*counters {
+        if let Some(prefix) = key.0.strip_suffix("cx_protocol_error") {
+            let successful = counters.get(&(format!("{prefix}rq_2xx"), None));
+            limited.push((key.clone(), *count.min(successful.unwrap_or(&0))));
+        }
+    }
+    counters.extend(limited);
+}
+
+/// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows them, and a service that
+/// hangs would seem to have no callers.
+fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+    // A call is sent, or has no endpoint, or its connect fails.
+    const BEGUN: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
+    let mut begun = BTreeMap::<_, u64>::new();
+    for ((name, _), count) in &*counters {
+        if let Some((cluster, stat)) = split_name(name)
+            && is_grpc(cluster)
+            && BEGUN.contains(&stat)
+        {
+            let key = (format!("cluster.{cluster}.upstream_rq_completed"), None);
+            *begun.entry(key).or_default() += count;
+        }
+    }
+    for (key, count) in begun {
+        let completed = counters.entry(key).or_default();
+        *completed = count.max(*completed);
+    }
+}
+
+fn unit_of(route: &Route) -> Unit {
+    match route.mode {
+        ProxyMode::Tcp => Unit::Connections,
+        ProxyMode::Http | ProxyMode::Ws => Unit::Requests,
+    }
+}
+
+impl Bucket {
+    /// Envoy rounds times down, so a bucket is at least a millisecond wide.
+    fn middle(&self) -> Option<Duration> {
+        let millis = self.lower_bound + self.width.max(1.0) / 2.0;
+        Duration::try_from_secs_f64(millis / 1e3).ok()
+    }
+}
+
+/// Returns the cluster and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
+fn split_name(name: &str) -> Option<(&str, &str)> {
+    name.strip_prefix("cluster.")?.rsplit_once(".upstream_")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(last: &mut LastStats, counters: &[(&str, u64)], histograms: &Value) -> Vec<Calls> {
+        let web = (80, "acme/web:1.2", ProxyMode::Http);
+        let routes = proxy::test_data::routes(&[web, (5432, "db", ProxyMode::Tcp)]);
+        let stat = |(name, value): &(&str, u64)| json!({"name": format!("cluster.{name}"), "value": value});
+        let histograms = json!({"histograms": histograms});
+        let stats = counters.iter().map(stat).chain([histograms]);
+        let stats = Stats::deserialize(json!({"stats": Value::from_iter(stats)})).unwrap();
+        stats.take_calls(last, None, &routes).calls
+    }
+
+    #[test]
+    fn clusters_are_counted_by_the_mode_of_their_service() {
+        let mut last = LastStats::default();
+        // The histograms of an Envoy without buckets.
+        let summary = json!({"supported_quantiles": [50], "computed_quantiles": []});
+        let earlier = [("acme/web_1.2_80.upstream_rq_completed", 100)];
+        assert_eq!(read(&mut last, &earlier, &summary), []);
+        let counters = [
+            ("acme/web_1.2_80.upstream_rq_completed", 110),
+            ("acme/web_1.2_80.upstream_rq_5xx", 2),
+            ("acme/web_1.2_80.upstream_rq_2xx", 8),
+            ("acme/web_1.2_80.upstream_cx_protocol_error", 1),
+            ("acme/web_1.2_80.upstream_cx_none_healthy", 2),
+            ("acme/web_1.2_80.upstream_cx_active", 9),
+            ("acme/web_1.2_80_grpc.upstream_rq_completed", 5),
+            ("acme/web_1.2_80_grpc.upstream_rq_active", 1),
+            ("former_80.upstream_rq_completed", 50),
+            ("db_5432.upstream_cx_total", 7),
+            ("db_5432.upstream_cx_connect_fail", 1),
+            ("db_5432.upstream_cx_none_healthy", 3),
+            ("db_5432.upstream_cx_active", 4),
+        ];
+        let calls = read(&mut last, &counters, &summary);
+        let figures = calls
+            .iter()
+            .map(|calls| (calls.unit, calls.total, calls.errors, calls.open));
+        let expected = [
+            (Unit::Requests, 10, 3, 0),
+            (Unit::Requests, 5, 0, 1),
+            (Unit::Connections, 10, 4, 4),
+        ];
+        assert_eq!(Vec::from_iter(figures), expected);
+        assert_eq!(calls[0].service, "acme/web:1.2");
+    }
+
+    #[test]
+    fn grpc_calls_without_a_response_are_calls() {
+        let mut last = LastStats::default();
+        read(&mut last, &[], &json!({}));
+        let hanging = [("acme/web_1.2_80_grpc.upstream_rq_total", 10)];
+        assert_eq!(read(&mut last, &hanging, &json!({}))[0].total, 10);
+        let answered = [
+            ("acme/web_1.2_80_grpc.upstream_rq_total", 13),
+            ("acme/web_1.2_80_grpc.upstream_rq_completed", 3),
+        ];
+        assert_eq!(read(&mut last, &answered, &json!({}))[0].total, 3);
+    }
+
+    #[test]
+    fn latency_is_the_increase_of_the_buckets() {
+        let mut last = LastStats::default();
+        let histograms = |fast: u64, slow: u64| {
+            let totals = json!([
+                {"lower_bound": 0, "width": 0, "count": fast},
+                {"lower_bound": 120, "width": 10, "count": slow},
+            ]);
+            json!({"details": [{"name": "cluster.acme/web_1.2_80.upstream_rq_time", "totals": totals}]})
+        };
+        read(&mut last, &[], &histograms(10, 1000));
+        let calls = read(&mut last, &[], &histograms(13, 1001));
+        let mut expected = proxy::calls::Histogram::default();
+        expected.record(Duration::from_micros(500), 3);
+        expected.record(Duration::from_millis(125), 1);
+        assert_eq!(calls[0].latency, expected);
+    }
+}

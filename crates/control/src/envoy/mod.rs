@@ -1,0 +1,189 @@
+//! Envoy data plane: an xDS v3 server for an Envoy that the operator runs on this host. It uses one
+//! stream, state of the world or delta, as Go Sidecar does.
+//!
+//! - `resources`: builds clusters, endpoints and listeners from routes; `encode`: their messages; `names`: their names;
+//!   `draining`: draining instances, which routes omit; `service_settings`: settings of this host's operator;
+//! - `subscription`: content and order of the responses on a stream; all these are pure, except for the
+//!   file of `service_settings`;
+//! - `hostnames`: host name resolution;
+//! - `server`: the gRPC service; `status`: its status; `traffic`: Envoy's traffic counters;
+//!   `bootstrap`: Envoy's bootstrap file.
+//!
+//! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
+
+mod board;
+pub mod bootstrap;
+mod calls;
+mod draining;
+mod encode;
+mod hostnames;
+mod names;
+mod outcomes;
+pub mod resources;
+mod server;
+pub mod service_settings;
+pub mod subscription;
+mod traffic;
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::OptionFuture;
+use net::resolver::Resolver;
+use problem::{Problem, Reporter};
+use routes::View;
+use tokio::time::Instant;
+
+pub use self::traffic::Admin;
+use self::{
+    hostnames::{HostResolver, LOOKUP_TTL},
+    resources::Composer,
+    server::XdsServer,
+    service_settings::SettingsFile,
+};
+pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
+use proxy::plane::{Detail, NextCheck, Plane, Report};
+
+/// Time within which an Envoy that starts together with the agent connects.
+const EXPECTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// Settings of the xDS server.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Name of this agent's host. Every Envoy is served, regardless of its node ID.
+    pub node: String,
+    /// Port on 127.0.0.1.
+    pub port: u16,
+    /// Address of the listeners.
+    pub bind: IpAddr,
+    /// Resolver for the names of hosts, if endpoints use the resolved addresses instead of their own.
+    pub hostnames: Option<Resolver>,
+    /// File with the settings of services.
+    pub settings_file: Option<PathBuf>,
+    /// Whether the services of this host depend on an Envoy, so that one has to connect.
+    pub is_needed: bool,
+}
+
+/// Serves routes and draining instances by xDS. Sends no responses before the first view, so that an Envoy keeps the
+/// resources of an earlier agent.
+#[derive(Debug)]
+pub struct EnvoyPlane {
+    server: XdsServer,
+    composer: Composer,
+    hosts: Option<HostResolver>,
+    settings_file: Option<SettingsFile>,
+    is_needed: bool,
+    /// Number of the last routes, and the time at which resources were published for them.
+    published: Option<(u64, Instant)>,
+    /// Time by which an Envoy should have connected.
+    expected: Instant,
+    /// Problems that leave the routes as they are.
+    reporter: Reporter,
+}
+
+impl EnvoyPlane {
+    /// Creates the data plane. Its server listens from the first check on.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
+            composer: Composer::new(settings.bind),
+            hosts: settings.hostnames.map(HostResolver::new),
+            settings_file: settings.settings_file.map(SettingsFile::new),
+            is_needed: settings.is_needed,
+            published: None,
+            expected: Instant::now() + EXPECTED_WITHIN,
+            reporter: Reporter::default(),
+        }
+    }
+
+    /// Applies the settings of services if their file has changed. Returns whether resources have changed.
+    async fn read_settings(&mut self) -> bool {
+        let Some(file) = &mut self.settings_file else {
+            return false;
+        };
+        let changed = file.read_if_changed().await;
+        changed.is_some_and(|settings| self.composer.update_service_settings(&Arc::new(settings)))
+    }
+
+    /// Beside another data plane, a closed port is a warning, and no Envoy is expected.
+    fn connection_problem(&self) -> Option<Problem> {
+        if !self.is_needed {
+            return self.server.problem.clone().map(Problem::demoted);
+        }
+        let (address, is_absent) = (self.server.address, self.server.board.served().is_absent);
+        (is_absent && self.expected <= Instant::now()).then(|| {
+            Problem::failed("envoy", format!("no Envoy has connected to {address}"))
+                .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
+                .fix("start one")
+                .run("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
+        })
+    }
+
+    fn publish(&mut self, routes: u64) {
+        if let Some(hosts) = &mut self.hosts {
+            hosts.want(&self.composer.hostnames());
+            self.composer.set_hosts(Arc::new(hosts.addresses()));
+        }
+        self.server.publish(routes, self.composer.resources());
+        self.published = Some((routes, Instant::now()));
+    }
+}
+
+impl Plane for EnvoyPlane {
+    const NAME: &'static str = "envoy";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        if self.published.is_none() {
+            self.read_settings().await;
+        }
+        // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
+        let routes = &match self.is_needed {
+            true => view.routes.direct(),
+            false => Arc::new(view.routes.without_tunnels()),
+        };
+        self.composer.follow(routes, &view.catalog);
+        if let Some(hosts) = &mut self.hosts {
+            hosts.want(&self.composer.hostnames());
+            hosts.settle().await;
+        }
+        self.publish(routes.number);
+        None
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        self.server.listen().await;
+        self.reporter.set(self.connection_problem());
+        let (routes, time) = self.published?;
+        if self.read_settings().await || time.elapsed() >= LOOKUP_TTL {
+            self.publish(routes);
+        }
+        None
+    }
+
+    /// Ends the streams. Each Envoy keeps its resources.
+    async fn end(self, _leaving: bool) {
+        drop(self.server);
+    }
+
+    fn report(&self) -> Report {
+        let board = &self.server.board;
+        Report {
+            served: self.is_needed.then(|| board.served()),
+            trouble: self.server.problem.clone().filter(|_| self.is_needed),
+            detail: Detail::Envoy(Arc::new(board.status())),
+        }
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        let lookup = OptionFuture::from(self.hosts.as_mut().map(HostResolver::next));
+        tokio::select! {
+            () = self.server.board.progress.notified() => {}
+            Some(()) = lookup => self.publish(self.published?.0),
+        }
+        None
+    }
+}

@@ -1,0 +1,151 @@
+//! Outcomes of the calls to each endpoint, from the counters in Envoy's `/clusters`. Pure.
+//!
+//! `rq_success` and `rq_error` count at the head of a response, and for gRPC at its status. A request that has neither and is
+//! not active was given up by its client. Active requests include streams whose head has arrived, so that number is a lower
+//! bound: each open stream hides one such request until it ends. A cancelled gRPC stream has neither outcome as well, so
+//! nothing follows for gRPC.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::SocketAddr,
+};
+
+use catalog::{Protocol, ProxyMode};
+use routes::Routes;
+
+use super::names::{is_grpc, route_of_cluster};
+use proxy::calls::{InstanceCalls, InstanceName, increase};
+
+/// Counters of one endpoint in one cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct EndpointCounts {
+    pub(super) connections: u64,
+    pub(super) failed_connects: u64,
+    /// Requests that were sent.
+    pub(super) requests: u64,
+    pub(super) active: u64,
+    pub(super) successes: u64,
+    /// Also of requests whose connect failed.
+    pub(super) errors: u64,
+}
+
+/// Counters by cluster and address.
+pub(super) type Endpoints = HashMap<(String, SocketAddr), EndpointCounts>;
+
+/// Outcomes since the last reading.
+#[derive(Debug, Default)]
+pub(super) struct Outcomes {
+    pub(super) by_port: BTreeMap<u16, PortOutcome>,
+    pub(super) instances: Vec<InstanceCalls>,
+}
+
+/// Errors that the statistics of the clusters lack.
+#[derive(Debug, Default)]
+pub(super) struct PortOutcome {
+    pub(super) given_up: u64,
+    pub(super) grpc_errors: u64,
+}
+
+/// State of the last reading.
+#[derive(Debug, Default)]
+pub(super) struct LastEndpoints {
+    /// Each with the number of given up requests that are reported. `None` before the first reading.
+    counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
+    routes: Routes,
+}
+
+impl EndpointCounts {
+    /// Requests without an outcome: those that were given up, and those that still wait.
+    fn unanswered(self) -> u64 {
+        (self.requests + self.failed_connects).saturating_sub(self.successes + self.errors)
+    }
+}
+
+impl LastEndpoints {
+    pub(super) fn advance(&mut self, endpoints: Endpoints, routes: &Routes) -> Outcomes {
+        let (mut outcomes, mut kept) = (Outcomes::default(), HashMap::new());
+        for (key, now) in endpoints {
+            let (earlier, reported) = match &self.counts {
+                // The counts of the first reading are of any age.
+                None => (now, now.unanswered()),
+                Some(counts) => {
+                    let known = counts.get(&key).copied();
+                    // Otherwise the endpoint is new, or Envoy is.
+                    known
+                        .filter(|(earlier, _)| earlier.requests <= now.requests)
+                        .unwrap_or_default()
+                }
+            };
+            let at_least = now.unanswered().saturating_sub(now.active).max(reported);
+            kept.insert(key.clone(), (now, at_least));
+            let (cluster, address) = key;
+            let Some((port, route)) = route_of_cluster(&cluster, routes) else {
+                continue;
+            };
+            let outcome = outcomes.by_port.entry(port).or_default();
+            let mut errors = increase(now.errors, earlier.errors);
+            let mut total = errors + increase(now.successes, earlier.successes);
+            if route.mode == ProxyMode::Tcp {
+                total = increase(now.connections, earlier.connections);
+                errors = increase(now.failed_connects, earlier.failed_connects);
+            } else if is_grpc(&cluster) {
+                outcome.grpc_errors += errors;
+            } else {
+                let given_up = at_least - reported;
+                outcome.given_up += given_up;
+                total += given_up;
+                errors += given_up;
+            }
+            if (total > 0 || errors > 0)
+                && let Some(name) =
+                    InstanceName::between([&self.routes, routes], (Protocol::Tcp, port), address)
+            {
+                outcomes.instances.push(InstanceCalls {
+                    name,
+                    total,
+                    errors,
+                    ..InstanceCalls::default()
+                });
+            }
+        }
+        self.counts = Some(kept);
+        self.routes = routes.clone();
+        outcomes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proxy::test_data::route;
+
+    #[test]
+    fn requests_without_an_outcome_were_given_up_but_streams_were_not() {
+        let address = SocketAddr::from(([10, 0, 0, 1], 80));
+        let mut routes = Routes::default();
+        routes
+            .by_port
+            .insert(80, route("web", ProxyMode::Http, &[address]).into());
+        let mut last = LastEndpoints::default();
+        for (case, [requests, active, successes], given_up) in [
+            ("before the agent, with a stream", [9, 1, 5], 0),
+            ("the stream ends", [9, 0, 5], 0),
+            ("two requests wait", [11, 2, 5], 0),
+            ("one is answered", [11, 0, 6], 1),
+            ("a stream begins", [12, 1, 7], 0),
+            ("it is cancelled", [12, 0, 7], 0),
+            ("Envoy restarts", [2, 0, 0], 2),
+        ] {
+            let counts = EndpointCounts {
+                requests,
+                active,
+                successes,
+                ..EndpointCounts::default()
+            };
+            let outcomes = last.advance([(("web:80".to_owned(), address), counts)].into(), &routes);
+            assert_eq!(outcomes.by_port[&80].given_up, given_up, "{case}");
+            let errors: u64 = outcomes.instances.iter().map(|calls| calls.errors).sum();
+            assert_eq!(errors, given_up, "{case}");
+        }
+    }
+}

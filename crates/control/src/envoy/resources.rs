@@ -1,0 +1,354 @@
+//! xDS resources: one cluster, one set of endpoints and one listener for each service and ServicePort,
+//! all three with the name `<service>:<ServicePort>`. Pure.
+//!
+//! gRPC needs HTTP/2, and most other instances support only HTTP/1.1. An Envoy cluster uses one version
+//! for all requests, so gRPC requests have a cluster of their own, `<service>:<ServicePort>:grpc`. It has
+//! its own endpoints resource, too: Envoy does not request a resource again for another cluster, which
+//! would then wait for it until a timeout of 15 s.
+//!
+//! A resource is encoded only when its inputs change, and all streams share it. Its version is a hash
+//! of its bytes, so the same content has the same version on every host and after every restart.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use catalog::{ProxyMode, Snapshot};
+use prost::Name as _;
+use rpds::RedBlackTreeMapSync;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    draining::Draining,
+    encode::{self, EndpointShare},
+    names::{ServiceKey, grpc_cluster_of},
+    service_settings::SettingsByService,
+};
+use proxy::is_listener;
+use routes::{Endpoint, Route, Routes};
+
+/// Number of publications with remembered changes. A stream that is further behind compares all
+/// resources.
+const CHANGE_SETS_MAX: usize = 64;
+
+/// Type of resource, in the order in which new ones are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub enum Kind {
+    /// `Cluster`: a service.
+    #[default]
+    Cluster,
+    /// `ClusterLoadAssignment`: the endpoints of the service.
+    Endpoints,
+    /// `Listener`: the port of the service.
+    Listener,
+}
+
+impl Kind {
+    /// All types.
+    pub const ALL: [Self; 3] = [Self::Cluster, Self::Endpoints, Self::Listener];
+
+    /// Identifier for programs: `cluster`, `endpoints` or `listener`.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Endpoints => "endpoints",
+            Self::Listener => "listener",
+        }
+    }
+
+    /// Returns the type URL.
+    pub fn type_url(self) -> String {
+        use envoy_types::pb::envoy::config::{
+            cluster::v3::Cluster, endpoint::v3::ClusterLoadAssignment, listener::v3::Listener,
+        };
+        match self {
+            Self::Cluster => Cluster::type_url(),
+            Self::Endpoints => ClusterLoadAssignment::type_url(),
+            Self::Listener => Listener::type_url(),
+        }
+    }
+
+    /// Returns the type with this URL.
+    pub fn of_type_url(url: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.type_url() == url)
+    }
+
+    pub(super) fn index(self) -> usize {
+        self as usize
+    }
+}
+
+/// An encoded resource.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Resource {
+    /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
+    pub name: Arc<str>,
+    /// Hash of `encoded`, 16 hexadecimal digits.
+    pub version: String,
+    /// The message, without its type URL.
+    pub encoded: Vec<u8>,
+}
+
+impl Resource {
+    pub(super) fn new(name: &Arc<str>, encoded: Vec<u8>) -> Self {
+        Self {
+            name: name.clone(),
+            version: format!("{:016x}", xxh3_64(&encoded)),
+            encoded,
+        }
+    }
+}
+
+/// Changes of one publication.
+type ChangeSet = Arc<Vec<(Kind, Arc<str>)>>;
+
+/// All resources at one time. Cloning is cheap: consecutive versions share unchanged resources.
+#[derive(Debug, Clone, Default)]
+pub struct Resources {
+    /// Incremented with every publication.
+    pub number: u64,
+    by_kind: [RedBlackTreeMapSync<Arc<str>, Arc<Resource>>; 3],
+    /// Changes of the latest publications, newest last.
+    steps: VecDeque<ChangeSet>,
+}
+
+impl Resources {
+    /// Returns the resource with this type and name.
+    pub fn get(&self, kind: Kind, name: &str) -> Option<&Arc<Resource>> {
+        self.by_kind[kind.index()].get(name)
+    }
+
+    /// Returns all resources of a type, by name.
+    pub fn all(&self, kind: Kind) -> impl Iterator<Item = &Arc<Resource>> {
+        self.by_kind[kind.index()].values()
+    }
+
+    /// Returns the number of resources of a type.
+    pub fn count(&self, kind: Kind) -> usize {
+        self.by_kind[kind.index()].size()
+    }
+
+    /// Returns the changes since the publication with this number; `None` if they are no longer
+    /// remembered.
+    pub(super) fn changed_since(
+        &self,
+        number: u64,
+    ) -> Option<impl Iterator<Item = &(Kind, Arc<str>)>> {
+        let behind = usize::try_from(self.number.checked_sub(number)?).ok()?;
+        let first = self.steps.len().checked_sub(behind)?;
+        Some(self.steps.range(first..).flat_map(|step| step.iter()))
+    }
+
+    /// Adds, replaces or removes resources. Returns whether anything has changed.
+    pub(super) fn apply(
+        &mut self,
+        changes: impl IntoIterator<Item = (Kind, Arc<str>, Option<Resource>)>,
+    ) -> bool {
+        let mut step = Vec::new();
+        for (kind, name, resource) in changes {
+            let resources = &mut self.by_kind[kind.index()];
+            match resource {
+                Some(resource) if resources.get(&name).map(Arc::as_ref) == Some(&resource) => {
+                    continue;
+                }
+                Some(resource) => resources.insert_mut(name.clone(), Arc::new(resource)),
+                None if !resources.remove_mut(&name) => continue,
+                None => {}
+            }
+            step.push((kind, name));
+        }
+        if step.is_empty() {
+            return false;
+        }
+        self.number += 1;
+        self.steps.push_back(Arc::new(step));
+        if self.steps.len() > CHANGE_SETS_MAX {
+            self.steps.pop_front();
+        }
+        true
+    }
+}
+
+/// Builds resources from routes. A change rebuilds only the affected ones.
+#[derive(Debug)]
+pub struct Composer {
+    bind: IpAddr,
+    routes: Arc<Routes>,
+    draining: Draining,
+    service_settings: Arc<SettingsByService>,
+    /// Addresses of hosts, in hostname mode.
+    hosts: Arc<BTreeMap<String, IpAddr>>,
+    resources: Resources,
+}
+
+impl Composer {
+    /// Creates a composer without resources. Its listeners will use the address `bind`.
+    pub fn new(bind: IpAddr) -> Self {
+        Self {
+            bind,
+            routes: Arc::default(),
+            draining: Draining::default(),
+            service_settings: Arc::default(),
+            hosts: Arc::default(),
+            resources: Resources::default(),
+        }
+    }
+
+    /// Returns the current resources.
+    pub fn resources(&self) -> &Resources {
+        &self.resources
+    }
+
+    /// Applies newer routes and a snapshot that is at least as new. Returns whether resources have
+    /// changed.
+    pub fn follow(&mut self, routes: &Arc<Routes>, snapshot: &Arc<Snapshot>) -> bool {
+        let mut touched = self.draining.follow(snapshot);
+        for (port, _) in routes.by_port.changes_since(&self.routes.by_port) {
+            for routes in [&self.routes, routes] {
+                let route = routes.by_port.get(&port);
+                touched.extend(route.map(|route| (port, route.service.clone())));
+            }
+        }
+        self.routes = routes.clone();
+        self.compose(touched)
+    }
+
+    /// Applies new settings of services. Returns whether resources have changed.
+    pub fn update_service_settings(&mut self, service_settings: &Arc<SettingsByService>) -> bool {
+        if self.service_settings == *service_settings {
+            return false;
+        }
+        self.service_settings = service_settings.clone();
+        self.compose(self.all_keys())
+    }
+
+    /// Applies new addresses of hosts. Returns whether resources have changed.
+    pub fn set_hosts(&mut self, hosts: Arc<BTreeMap<String, IpAddr>>) -> bool {
+        let differs = |endpoint: &Endpoint| {
+            self.hosts.get(&endpoint.hostname) != hosts.get(&endpoint.hostname)
+        };
+        let routed = self.routes.by_port.iter();
+        let routed = routed.filter(|(_, route)| route.instances().any(differs));
+        let mut touched: BTreeSet<ServiceKey> = routed
+            .map(|(port, route)| (*port, route.service.clone()))
+            .collect();
+        touched.extend(self.draining.keys().cloned());
+        self.hosts = hosts;
+        self.compose(touched)
+    }
+
+    /// Returns the host names of all instances.
+    pub(super) fn hostnames(&self) -> BTreeSet<&str> {
+        let routed = self.routes.by_port.values();
+        let routed = routed.flat_map(|route| route.instances());
+        let all = routed.chain(self.draining.endpoints());
+        all.map(|endpoint| endpoint.hostname.as_str()).collect()
+    }
+
+    fn all_keys(&self) -> BTreeSet<ServiceKey> {
+        let routed = self.routes.by_port.iter();
+        let routed = routed.map(|(port, route)| (*port, route.service.clone()));
+        routed.chain(self.draining.keys().cloned()).collect()
+    }
+
+    fn compose(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
+        let changes: Vec<_> = keys.iter().flat_map(|key| self.of_service(key)).collect();
+        self.resources.apply(changes)
+    }
+
+    /// Builds the resources of a service at a port. Resources that it does not have are `None`.
+    fn of_service(&self, key: &ServiceKey) -> [(Kind, Arc<str>, Option<Resource>); 5] {
+        let (port, service) = key;
+        let name: Arc<str> = format!("{service}:{port}").into();
+        let grpc_name = grpc_cluster_of(&name);
+        let route = self.routes.by_port.get(port);
+        let route = route.filter(|route| route.service == *service);
+        let service_settings = self.service_settings.of(service);
+        let endpoints = self.endpoints(*port, route, self.draining.of(key));
+        let has_cluster = !endpoints.is_empty() || route.is_some_and(|route| route.is_vacant());
+        // Without a route, the clusters stay for the connections of the earlier listener.
+        let has_grpc = has_cluster
+            && route.map_or_else(
+                || self.resources.get(Kind::Cluster, &grpc_name).is_some(),
+                |route| route.mode != ProxyMode::Tcp,
+            );
+        // Without an available endpoint, Envoy answers requests with 503, and connections are refused.
+        let has_listener = |mode: &ProxyMode| {
+            has_cluster
+                && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.drains))
+        };
+        let listener = route
+            .map(|route| route.mode)
+            .filter(has_listener)
+            .map(|mode| {
+                let address = SocketAddr::new(self.bind, *port);
+                encode::listener(&name, service, address, mode, &service_settings)
+            });
+        let resource = |kind, name: &Arc<str>, encoded: Option<Vec<u8>>| {
+            let resource = encoded.map(|encoded| Resource::new(name, encoded));
+            (kind, name.clone(), resource)
+        };
+        let upstream = |name: &Arc<str>, exists: bool, is_grpc| {
+            let cluster = exists.then(|| encode::cluster(name, is_grpc, &service_settings));
+            let assignment = exists.then(|| encode::assignment(name, &endpoints));
+            [
+                resource(Kind::Cluster, name, cluster),
+                resource(Kind::Endpoints, name, assignment),
+            ]
+        };
+        let [cluster, assignment] = upstream(&name, has_cluster, false);
+        let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, has_grpc, true);
+        let listener = resource(Kind::Listener, &name, listener);
+        [cluster, assignment, grpc_cluster, grpc_assignment, listener]
+    }
+
+    /// Returns the endpoints by address, which is their only identity in Envoy. Instances that share an
+    /// address become one endpoint with their largest weight. An endpoint that is the listener itself
+    /// is left out, as in all data planes.
+    fn endpoints(
+        &self,
+        port: u16,
+        route: Option<&Arc<Route>>,
+        draining: &BTreeSet<Endpoint>,
+    ) -> BTreeMap<SocketAddr, EndpointShare> {
+        let listener = SocketAddr::new(self.bind, port);
+        let mut shares = BTreeMap::<SocketAddr, EndpointShare>::new();
+        let alive = route.into_iter().flat_map(|route| {
+            let endpoints = route.endpoints.iter().map(|endpoint| (endpoint, false));
+            endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
+        });
+        let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
+        // Draining endpoints would count as failed ones among those that clients prefer.
+        let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
+        let alive = alive.map(|(endpoint, is_reserve)| (endpoint, false, is_reserve));
+        let leaving = draining
+            .iter()
+            .map(|endpoint| (endpoint, true, has_reserve));
+        for (endpoint, drains, is_reserve) in alive.chain(leaving) {
+            let mut address = endpoint.address;
+            if is_listener(listener, address) {
+                continue;
+            }
+            if let Some(ip) = self.hosts.get(&endpoint.hostname)
+                && !net::api_entrance::is_entrance(address.ip())
+            {
+                address.set_ip(*ip);
+            }
+            let weight = u32::from(endpoint.weight);
+            let share = shares.entry(address).or_insert(EndpointShare {
+                weight: 0,
+                drains,
+                is_reserve,
+            });
+            if share.drains == drains {
+                share.weight = share.weight.max(weight);
+            }
+        }
+        shares
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,307 @@
+//! Traffic counters of Envoy, read from its administration interface: `/clusters` by endpoint, and
+//! response times by cluster from `/stats/prometheus`. `calls` interprets its `/stats`.
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+    sync::Mutex,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use catalog::ProxyMode;
+use futures_util::future::BoxFuture;
+use net::http_client::HttpClient;
+use routes::Routes;
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::time::Instant;
+
+use super::{
+    calls::{self, LastStats, Stats},
+    names::route_of_cluster,
+    outcomes::{EndpointCounts, Endpoints, LastEndpoints},
+};
+use host::lock;
+use proxy::{
+    calls::{Reading, Readout},
+    plane::Counters,
+    traffic::{EndpointTraffic, Traffic},
+};
+
+/// Timeout for all requests of a reading.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of a response, in bytes: 1.5 KiB for each of 10,000 endpoints, in both clusters of a port.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// Sum of the response time histogram, in milliseconds.
+const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
+
+/// Administration interface of an Envoy on this host, whichever API gives it its routes.
+#[derive(Debug)]
+pub struct Admin {
+    /// `host:port`; `None` if there is no such interface.
+    address: Option<String>,
+    client: HttpClient,
+    last_stats: Mutex<LastStats>,
+    last_endpoints: Mutex<LastEndpoints>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Clusters {
+    #[serde(default)]
+    cluster_statuses: Vec<Cluster>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Cluster {
+    name: String,
+    #[serde(default)]
+    host_statuses: Vec<Host>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Host {
+    address: Address,
+    #[serde(default)]
+    stats: Vec<Stat>,
+    #[serde(default)]
+    health_status: Health,
+}
+
+#[derive(Debug, Deserialize)]
+struct Address {
+    socket_address: Option<SocketAddress>,
+}
+
+#[derive(Debug, Deserialize)]
+struct SocketAddress {
+    address: IpAddr,
+    port_value: u16,
+}
+
+/// A counter with its value as text. A missing value is 0.
+#[derive(Debug, Deserialize)]
+struct Stat {
+    name: String,
+    #[serde(default)]
+    value: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Health {
+    #[serde(default)]
+    failed_outlier_check: bool,
+}
+
+impl Host {
+    fn stat(&self, name: &str) -> u64 {
+        let stat = self.stats.iter().find(|stat| stat.name == name);
+        stat.and_then(|stat| stat.value.parse().ok()).unwrap_or(0)
+    }
+}
+
+impl Counters for Admin {
+    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            match self.read().await {
+                Ok((clusters, times)) => clusters.count(&times, routes, traffic),
+                Err(trouble) => traffic.trouble = Some(trouble),
+            }
+        })
+    }
+
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        Box::pin(async move {
+            let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
+            let stats = stats?;
+            // The list of endpoints is far longer than the statistics, which are of use without it.
+            let endpoints = clusters.ok().map(|clusters| clusters.endpoints());
+            let outcomes = endpoints
+                .map(|endpoints| lock(&self.last_endpoints).advance(endpoints, reading.routes));
+            Ok(stats.take_calls(&mut lock(&self.last_stats), outcomes, reading.routes))
+        })
+    }
+}
+
+impl Admin {
+    /// Creates a reader of the interface at `host:port`; `None` if Envoy has none.
+    pub fn new(address: Option<String>, client: HttpClient) -> Self {
+        Self {
+            address,
+            client,
+            last_stats: Mutex::default(),
+            last_endpoints: Mutex::default(),
+        }
+    }
+
+    async fn read(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
+        let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
+        let (clusters, (_, times)) =
+            tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;
+        Ok((clusters, sums(&String::from_utf8_lossy(&times))))
+    }
+
+    async fn read_clusters(&self) -> Result<Clusters, String> {
+        let (_, body) = self.get("/clusters?format=json", RESPONSE_TIMEOUT).await?;
+        self.decode("/clusters", &body)
+    }
+
+    async fn read_stats(&self) -> Result<Stats, String> {
+        let began = Instant::now();
+        let (status, mut body) = self.get(&calls::path(true), RESPONSE_TIMEOUT).await?;
+        if status != 200 {
+            let left = RESPONSE_TIMEOUT.saturating_sub(began.elapsed());
+            (_, body) = self.get(&calls::path(false), left).await?;
+        }
+        self.decode("/stats", &body)
+    }
+
+    /// Returns the status and the body of a response.
+    async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Bytes), String> {
+        let admin = self
+            .address
+            .as_ref()
+            .ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
+        let url = format!("http://{admin}{path}");
+        let response = self
+            .client
+            .get_document(&url, RESPONSE_BYTES_MAX, limit)
+            .await;
+        response.map_err(|error| {
+            let query = path.find('?').map_or("", |start| &path[start..]);
+            let error = error.to_string().replace(query, "");
+            format!("{error}; SIDECAR_ENVOY_ADMIN must be the address of Envoy's administration interface")
+        })
+    }
+
+    fn decode<T: DeserializeOwned>(&self, page: &str, body: &[u8]) -> Result<T, String> {
+        let admin = self.address.as_deref().unwrap_or_default();
+        serde_json::from_slice(body)
+            .map_err(|error| format!("http://{admin}{page} does not answer as Envoy: {error}"))
+    }
+}
+
+impl Clusters {
+    fn endpoints(&self) -> Endpoints {
+        let mut endpoints = Endpoints::new();
+        for cluster in &self.cluster_statuses {
+            for host in &cluster.host_statuses {
+                let Some(at) = &host.address.socket_address else {
+                    continue;
+                };
+                let counts = EndpointCounts {
+                    connections: host.stat("cx_total"),
+                    failed_connects: host.stat("cx_connect_fail"),
+                    requests: host.stat("rq_total"),
+                    active: host.stat("rq_active"),
+                    successes: host.stat("rq_success"),
+                    errors: host.stat("rq_error"),
+                };
+                let address = SocketAddr::new(at.address, at.port_value);
+                endpoints.insert((cluster.name.clone(), address), counts);
+            }
+        }
+        endpoints
+    }
+
+    fn count(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
+        for cluster in &self.cluster_statuses {
+            let Some((number, route)) = route_of_cluster(&cluster.name, routes) else {
+                continue;
+            };
+            let is_tcp = route.mode == ProxyMode::Tcp;
+            let hosts = cluster.host_statuses.iter();
+            let port = traffic.port(number);
+            for endpoint in hosts.filter_map(|host| endpoint(host, is_tcp)) {
+                port.add(endpoint, is_tcp);
+            }
+            // Envoy replaces colons in the names of statistics.
+            if !is_tcp && let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {
+                *port.sum_ms.get_or_insert_default() += sum_ms;
+            }
+        }
+    }
+}
+
+/// Returns `None` for an endpoint without an IP address, such as a pipe.
+fn endpoint(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
+    let at = host.address.socket_address.as_ref()?;
+    let [total, open, failed] = if is_tcp {
+        ["cx_total", "cx_active", "cx_connect_fail"]
+    } else {
+        ["rq_total", "rq_active", "rq_error"]
+    };
+    Some(EndpointTraffic {
+        address: SocketAddr::new(at.address, at.port_value),
+        via: None,
+        requests_total: host.stat(total),
+        in_flight: Some(host.stat(open)),
+        failed: Some(host.stat(failed)),
+        sum_ms: None,
+        avoided: host.health_status.failed_outlier_check,
+    })
+}
+
+/// Parses the total response time by cluster from lines such as
+/// `envoy_cluster_upstream_rq_time_sum{envoy_cluster_name="web_80"} 12`.
+fn sums(metrics: &str) -> HashMap<String, f64> {
+    let sum = |line: &str| {
+        let labels = line.strip_prefix(RESPONSE_TIME_METRIC)?;
+        let (name, value) = labels
+            .strip_prefix("{envoy_cluster_name=\"")?
+            .split_once("\"} ")?;
+        Some((name.to_owned(), value.trim().parse().ok()?))
+    };
+    metrics.lines().filter_map(sum).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_times_are_parsed_from_the_metrics() {
+        let times = sums(
+            "# TYPE envoy_cluster_upstream_rq_time histogram\n\
+             envoy_cluster_upstream_rq_time_bucket{envoy_cluster_name=\"web_80\",le=\"0.5\"} 1\n\
+             envoy_cluster_upstream_rq_time_sum{envoy_cluster_name=\"web_80\"} 12.5\n\
+             envoy_cluster_upstream_rq_time_count{envoy_cluster_name=\"web_80\"} 3\n",
+        );
+        assert_eq!(times, HashMap::from([("web_80".to_owned(), 12.5)]));
+    }
+
+    #[test]
+    fn missing_counters_are_zero() {
+        let host = r#"{
+            "address": { "socket_address": { "address": "10.0.0.1", "port_value": 80 } },
+            "stats": [{ "name": "rq_total" }, { "name": "rq_error", "value": "2" }],
+            "health_status": { "eds_health_status": "HEALTHY" }
+        }"#;
+        let host: Host = serde_json::from_str(host).unwrap();
+        let endpoint = endpoint(&host, false).expect("it has an address");
+        assert_eq!((endpoint.requests_total, endpoint.failed), (0, Some(2)));
+        assert!(!endpoint.avoided);
+    }
+
+    #[test]
+    fn requests_of_both_clusters_of_a_port_are_added() {
+        let cluster = |name: &str, requests: u64| {
+            serde_json::json!({ "name": name, "host_statuses": [{
+                "address": { "socket_address": { "address": "10.0.0.1", "port_value": 80 } },
+                "stats": [{ "name": "rq_total", "value": requests.to_string() }],
+            }] })
+        };
+        let clusters = serde_json::json!({ "cluster_statuses": [
+            cluster("web:80", 2), cluster("web:80:grpc", 3), cluster("xds_cluster", 9),
+        ] });
+        let clusters: Clusters = serde_json::from_value(clusters).unwrap();
+        let times = HashMap::from([("web_80".to_owned(), 1.5), ("web_80_grpc".to_owned(), 2.0)]);
+        let routes = proxy::test_data::routes(&[(80, "web", ProxyMode::Http)]);
+        let mut traffic = Traffic::default();
+        clusters.count(&times, &routes, &mut traffic);
+        assert_eq!(traffic.ports.len(), 1);
+        let port = &traffic.ports[&80];
+        assert_eq!((port.requests_total, port.sum_ms), (5, Some(3.5)));
+        assert_eq!(port.endpoints.len(), 1);
+        assert_eq!(port.endpoints[0].requests_total, 5);
+    }
+}

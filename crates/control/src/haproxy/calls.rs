@@ -1,0 +1,409 @@
+//! Calls that HAProxy has counted, by service.
+//!
+//! A backend counts each request or connection once, whatever its retries, and also its own 503. The counters belong to
+//! one process: a new one begins at zero, and the last calls of its predecessor are lost unless they were collected before.
+//!
+//! No counter has the clients that give up. `cli_abrt` also has those that cancel a download; but only for the former does the
+//! backend count a status 4xx that no server has sent.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    time::Duration,
+};
+
+use routes::Route;
+use tokio::time::Instant;
+
+use super::stat::{Row, Table, named_port};
+use proxy::calls::{Calls, InstanceCalls, InstanceName, Readout, Unit, Unseen, increase};
+
+/// First version that ends a request when its client closes the connection (`option abortonclose` by default).
+const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
+
+/// State of the last reading.
+#[derive(Debug)]
+pub(super) struct Ledger {
+    /// Process ID and uptime of the process that was read.
+    process: Option<(u32, Duration)>,
+    read_at: Instant,
+    /// ServicePorts by pool, in runtime mode.
+    pub(super) pools: HashMap<String, u16>,
+    /// By the name of the backend, or of a frontend without one.
+    proxies: HashMap<String, Counts>,
+    /// Calls that no reader has taken yet, by service.
+    untaken: BTreeMap<String, Calls>,
+    /// Their total and errors by instance.
+    untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Counts {
+    service: Option<String>,
+    unit: Unit,
+    unseen: Unseen,
+    open: u64,
+    figures: Figures,
+    /// By name.
+    servers: HashMap<String, (Option<InstanceName>, Figures)>,
+}
+
+/// Counters of a proxy or a server, or their increase.
+#[derive(Debug, Clone, Copy, Default)]
+struct Figures {
+    total: u64,
+    /// Responses with such a status. Those of a backend include HAProxy's own.
+    status_4xx: u64,
+    status_5xx: u64,
+    /// Other failures, which have no such status there.
+    broken: u64,
+    client_aborts: u64,
+}
+
+impl Figures {
+    fn of(row: &Row<'_>) -> Self {
+        let failed = row.number("econ") + row.number("eresp");
+        let (total, broken) = match (row.text("svname"), row.text("mode")) {
+            ("FRONTEND", "http") => (row.number("req_tot"), 0),
+            ("BACKEND", "http") => {
+                // The end of a WebSocket is no error, and a response with a status from 500 is one already.
+                let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
+                let cut_off = row.number("srv_abrt").min(successful);
+                // A request has no status at all if its client gives up while HAProxy tries to connect.
+                (row.number("stot"), cut_off + row.number("hrsp_other"))
+            }
+            ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
+            // A server counts each attempt.
+            _ => {
+                let repeated = row.number("wretr") + row.number("wredis");
+                (row.number("stot").saturating_sub(repeated), failed)
+            }
+        };
+        Self {
+            total,
+            status_4xx: row.number("hrsp_4xx"),
+            status_5xx: row.number("hrsp_5xx"),
+            broken,
+            client_aborts: row.number("cli_abrt"),
+        }
+    }
+
+    fn since(self, earlier: Self) -> Self {
+        Self {
+            total: increase(self.total, earlier.total),
+            status_4xx: increase(self.status_4xx, earlier.status_4xx),
+            status_5xx: increase(self.status_5xx, earlier.status_5xx),
+            broken: increase(self.broken, earlier.broken),
+            client_aborts: increase(self.client_aborts, earlier.client_aborts),
+        }
+    }
+}
+
+impl Counts {
+    /// Returns total and errors since the `earlier` counts, and adds those of the servers to the `instances`.
+    fn since(
+        &self,
+        earlier: &Self,
+        instances: &mut BTreeMap<InstanceName, (u64, u64)>,
+    ) -> (u64, u64) {
+        let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, figures))| {
+            let (former, before) = earlier.servers.get(name).cloned().unwrap_or_default();
+            (
+                InstanceName::sole(former, instance.clone()),
+                figures.since(before),
+            )
+        }));
+        let all = self.figures.since(earlier.figures);
+        let sent_4xx = servers.iter().map(|(_, server)| server.status_4xx).sum();
+        let sent_5xx = servers.iter().map(|(_, server)| server.status_5xx).sum();
+        let given_up = all
+            .status_4xx
+            .saturating_sub(sent_4xx)
+            .min(all.client_aborts);
+        let errors = all.status_5xx + all.broken + given_up;
+        // The counters of a server may have one failure twice.
+        let mut unassigned = errors.saturating_sub(sent_5xx);
+        for (instance, server) in servers {
+            let failed = unassigned.min(server.broken + server.client_aborts.min(given_up));
+            unassigned -= failed;
+            let server_errors = server.status_5xx + failed;
+            if let Some(instance) = instance.filter(|_| server.total > 0 || server_errors > 0) {
+                let sums = instances.entry(instance).or_default();
+                *sums = (sums.0 + server.total, sums.1 + server_errors);
+            }
+        }
+        (all.total, errors)
+    }
+}
+
+impl Default for Ledger {
+    fn default() -> Self {
+        Self {
+            process: None,
+            read_at: Instant::now(),
+            pools: HashMap::new(),
+            proxies: HashMap::new(),
+            untaken: BTreeMap::new(),
+            untaken_instances: BTreeMap::new(),
+        }
+    }
+}
+
+impl Ledger {
+    pub(super) fn has_reader(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Whether the last reading was of this process. In a container, a new process may have the ID of the last one.
+    pub(super) fn is_of(&self, (pid, uptime): (u32, Duration)) -> bool {
+        self.process
+            .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
+    }
+
+    /// Enters a reading that `began` at this time. If it `is_partial`, the other proxies have no service and no new calls.
+    pub(super) fn enter(
+        &mut self,
+        process: (u32, Duration),
+        began: Instant,
+        proxies: HashMap<String, Counts>,
+        is_partial: bool,
+    ) {
+        let is_same = self.is_of(process);
+        // The counts of an older process, such as a replaced one that still answers, are of any age.
+        let is_recent = is_same || process.1 <= self.read_at.elapsed();
+        (self.process, self.read_at) = (Some(process), began);
+        if !is_same {
+            self.proxies.clear();
+        }
+        for calls in self.untaken.values_mut() {
+            calls.open = 0;
+        }
+        for (name, counts) in proxies.iter().filter(|_| is_recent) {
+            let earlier = self.proxies.get(name).cloned().unwrap_or_default();
+            let service = match (earlier.service.clone(), &counts.service) {
+                // The counters do not show which calls were made before the proxy changed its service.
+                (Some(former), Some(service)) if former != *service => continue,
+                (Some(service), _) => service,
+                (None, Some(service)) => service.clone(),
+                (None, None) => continue,
+            };
+            let calls = self.untaken.entry(service).or_default();
+            let (total, errors) = counts.since(&earlier, &mut self.untaken_instances);
+            calls.total += total;
+            calls.errors += errors;
+            if total > 0 || counts.open > 0 {
+                calls.unseen.add(counts.unseen);
+            }
+            calls.open += counts.open;
+            calls.unit = calls.unit.max(counts.unit);
+        }
+        if !is_partial {
+            self.proxies.clear();
+        }
+        self.proxies.extend(proxies);
+        self.untaken
+            .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
+    }
+
+    pub(super) fn take(&mut self) -> Readout {
+        let calls = std::mem::take(&mut self.untaken).into_iter();
+        let instances = std::mem::take(&mut self.untaken_instances).into_iter();
+        let instances = instances.map(|(name, (total, errors))| InstanceCalls {
+            name,
+            total,
+            errors,
+            ..InstanceCalls::default()
+        });
+        Readout {
+            calls: calls
+                .map(|(service, calls)| Calls { service, ..calls })
+                .collect(),
+            instances: instances.collect(),
+        }
+    }
+}
+
+/// Returns the errors that this version cannot see in a backend.
+fn unseen(backend: &str, unit: Unit, version: (u32, u32)) -> Unseen {
+    let is_grpc_pool = backend
+        .strip_prefix('g')
+        .is_some_and(|number| number.parse::<u16>().is_ok());
+    match unit {
+        Unit::Connections => Unseen::HAPROXY_CONTENT,
+        _ if is_grpc_pool || backend.starts_with("grpc-") => Unseen::HAPROXY_GRPC,
+        _ if version < ABORTS_ON_CLOSE => Unseen::HAPROXY_ABORTS,
+        Unit::Requests => Unseen::NONE,
+    }
+}
+
+/// Returns the counts of the backends in a table. A frontend counts if its port has no backend: it answers by itself.
+pub(super) fn parse<'a>(
+    table: &str,
+    version: (u32, u32),
+    route_of: &dyn Fn(&str) -> Option<&'a Route>,
+) -> HashMap<String, Counts> {
+    let mut proxies = HashMap::<_, Counts>::new();
+    for row in Table::new(table).rows() {
+        let (name, part) = (row.text("pxname"), row.text("svname"));
+        let (route, figures) = (route_of(name), Figures::of(&row));
+        let counts = proxies
+            .entry((part != "FRONTEND", name.to_owned()))
+            .or_default();
+        if !matches!(part, "FRONTEND" | "BACKEND") {
+            let place = route.zip(row.text("addr").parse().ok());
+            let instance = place.and_then(|(route, address)| InstanceName::at(route, address));
+            counts.servers.insert(part.to_owned(), (instance, figures));
+            continue;
+        }
+        counts.service = route.map(|route| route.service.clone());
+        counts.figures = figures;
+        if row.text("mode") == "http" {
+            counts.unit = Unit::Requests;
+        }
+        if part == "BACKEND" {
+            counts.open = row.number("scur");
+            counts.unseen = unseen(name, counts.unit, version);
+        }
+    }
+    let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
+    let with_backend: HashSet<u16> = with_backend
+        .filter_map(|(_, name)| named_port(name))
+        .collect();
+    let is_counted = |is_backend: bool, name: &str| {
+        is_backend || named_port(name).is_some_and(|port| !with_backend.contains(&port))
+    };
+    let counted = proxies.into_iter();
+    let counted = counted.filter(|((is_backend, name), _)| is_counted(*is_backend, name));
+    counted.map(|((_, name), counts)| (name, counts)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::ProxyMode::Http;
+
+    use super::*;
+    use proxy::test_data::route;
+
+    const HEAD: &str = "# pxname,svname,scur,stot,econ,mode,hrsp_5xx,req_tot,\n";
+
+    /// Enters a complete reading, and returns service, total, errors and open connections.
+    fn read(
+        ledger: &mut Ledger,
+        (pid, uptime_secs): (u32, u64),
+        rows: &str,
+        service_of: impl Fn(&str) -> Option<&str>,
+    ) -> Vec<String> {
+        let names = rows.lines().filter_map(|row| row.split(',').next());
+        let routes = names.filter_map(|name| Some((name, route(service_of(name)?, Http, &[]))));
+        let routes = HashMap::<_, _>::from_iter(routes);
+        let proxies = parse(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
+        let process = (pid, Duration::from_secs(uptime_secs));
+        ledger.enter(process, Instant::now(), proxies, false);
+        let calls = ledger.take().calls.into_iter();
+        let line = |calls: Calls| {
+            format!(
+                "{} {} {} {}",
+                calls.service, calls.total, calls.errors, calls.open
+            )
+        };
+        calls.map(line).collect()
+    }
+
+    #[test]
+    fn backends_add_up_and_a_frontend_counts_only_without_them() {
+        let rows = "\
+web-80,FRONTEND,4,5,,http,3,17,
+web-80,BACKEND,1,10,1,http,2,10,
+grpc-web-80,BACKEND,2,7,0,http,1,7,
+db-5432,FRONTEND,8,9,,tcp,,0,
+db-5432,BACKEND,8,9,1,tcp,,,
+vacant-81,FRONTEND,1,1,,http,6,6,
+stats,BACKEND,0,9,0,http,0,9,";
+        let calls = read(&mut Ledger::default(), (1, 0), rows, |proxy| {
+            proxy.rsplit('-').nth(1)
+        });
+        assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
+    }
+
+    /// The row is that of HAProxy 3.4.
+    #[test]
+    fn client_that_gives_up_during_the_retries_is_an_error() {
+        let table = "# pxname,svname,mode,stot,wretr,econ,hrsp_4xx,hrsp_other,cli_abrt\nh0,BACKEND,http,2,2,0,0,2,0";
+        let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
+        let (mut ledger, proxies) = (Ledger::default(), parse(table, (3, 4), &|_| Some(&web)));
+        ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
+        let calls = ledger.take().calls;
+        assert_eq!((calls[0].total, calls[0].errors), (2, 2));
+    }
+
+    /// The rows are those of HAProxy 3.4 after one request.
+    #[test]
+    fn each_failed_request_is_one_error_of_service_and_instance() {
+        let head = "# pxname,svname,mode,addr,stot,wretr,econ,eresp,hrsp_2xx,hrsp_4xx,hrsp_5xx,cli_abrt,srv_abrt";
+        let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
+        for (case, server, backend, errors) in [
+            ("404", "1,0,0,0,0,1,0,0,0", "1,0,0,0,0,1,0,0,0", 0),
+            (
+                "cancelled download",
+                "1,0,0,0,1,0,0,1,0",
+                "1,0,0,0,1,0,0,1,0",
+                0,
+            ),
+            ("500", "1,0,0,0,0,0,1,0,0", "1,0,0,0,0,0,1,0,0", 1),
+            ("given up", "1,0,0,0,0,0,0,1,0", "1,0,0,0,0,1,0,1,0", 1),
+            ("no head", "1,0,0,2,0,0,0,0,0", "1,0,0,2,0,0,1,0,0", 1),
+            ("cut off", "1,0,0,1,1,0,0,0,1", "1,0,0,1,1,0,0,0,1", 1),
+            ("500, cut off", "1,0,0,1,0,0,1,0,1", "1,0,0,1,0,0,1,0,1", 1),
+            ("refused", "2,1,1,0,0,0,0,0,0", "1,1,1,0,0,0,1,0,0", 1),
+        ] {
+            let table =
+                format!("{head}\nh0,a,http,10.0.0.1:80,{server}\nh0,BACKEND,http,,{backend}");
+            let (mut ledger, proxies) = (Ledger::default(), parse(&table, (3, 4), &|_| Some(&web)));
+            ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
+            let Readout { calls, instances } = ledger.take();
+            assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
+            assert_eq!(
+                (instances[0].total, instances[0].errors),
+                (1, errors),
+                "{case}"
+            );
+            assert_eq!(calls[0].unseen, Unseen::NONE);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_new_process_counts_from_zero() {
+        let mut ledger = Ledger::default();
+        for (process, total, expected) in [
+            ((1, 900), 5000, None),
+            ((1, 910), 5004, Some(4)),
+            // A reload, after which the replaced process answers once more.
+            ((2, 3), 6000, Some(6000)),
+            ((1, 930), 5009, None),
+            ((2, 23), 6001, None),
+            ((2, 33), 6003, Some(2)),
+            // A restart with the same process ID.
+            ((2, 5), 7000, Some(7000)),
+        ] {
+            tokio::time::advance(Duration::from_secs(10)).await;
+            let row = format!("h0,BACKEND,0,{total},0,http,0,{total},");
+            let expected = Vec::from_iter(expected.map(|total| format!("web {total} 0 0")));
+            assert_eq!(read(&mut ledger, process, &row, |_| Some("web")), expected);
+        }
+    }
+
+    #[test]
+    fn reused_pool_does_not_carry_calls_over() {
+        let mut ledger = Ledger::default();
+        for (service, total, expected) in [
+            (Some("web"), 100, Some("web 100 0 0")),
+            (None, 103, Some("web 3 0 0")),
+            (Some("shop"), 105, Some("shop 2 0 0")),
+            (Some("mail"), 120, None),
+            (Some("mail"), 121, Some("mail 1 0 0")),
+        ] {
+            let row = format!("h0,BACKEND,0,{total},0,http,0,{total},");
+            let calls = read(&mut ledger, (1, 0), &row, |_| service);
+            assert_eq!(calls, Vec::from_iter(expected));
+        }
+    }
+}

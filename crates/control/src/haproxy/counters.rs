@@ -1,0 +1,159 @@
+//! Counters of a HAProxy on this host, read from its admin socket. `calls` and `traffic` interpret them.
+
+use std::{collections::HashMap, path::PathBuf, time::Duration};
+
+use futures_util::future::BoxFuture;
+use routes::Routes;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+
+use super::{
+    HaproxyConfig, HaproxyMode,
+    calls::{self, Ledger},
+    runtime::{identity, ports_of_pools},
+    socket::{AdminSession, SocketError},
+    stat::ProxyRoutes,
+    traffic::{self, Sums},
+};
+use proxy::{
+    calls::{Reading, Readout},
+    plane::Counters,
+    traffic::Traffic,
+};
+
+/// Timeout of a reading, and of one that delays a reload.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
+/// 1,536, used or not.
+const POOLS_READ_SINGLY_MAX: usize = 64;
+/// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
+const PROXIES: &str = "show stat -1 7 -1";
+/// Selects all servers (type 4, ID -1) of all proxies (ID -1).
+const SERVERS: &str = "show stat -1 4 -1";
+
+/// Reader of the counters.
+#[derive(Debug, Default)]
+pub(super) struct HaproxyCounters {
+    socket: PathBuf,
+    has_pools: bool,
+    ledger: Mutex<Ledger>,
+    sums: Mutex<Sums>,
+}
+
+impl Counters for HaproxyCounters {
+    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            if let Err(error) = self.read_traffic(routes, traffic).await {
+                traffic.trouble = Some(error.to_string());
+            }
+        })
+    }
+
+    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        Box::pin(async move {
+            let ledger = &mut *self.ledger.lock().await;
+            match timeout(READ_TIMEOUT, self.read_calls(ledger, reading.routes)).await {
+                Ok(Ok(())) => Ok(ledger.take()),
+                Ok(Err(error)) if error.is_absence() && !self.has_pools => Err(format!(
+                    "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
+                    self.socket.display()
+                )),
+                Ok(Err(error)) => Err(error.to_string()),
+                Err(_) => Err(format!("HAProxy has not answered within {READ_TIMEOUT:?}")),
+            }
+        })
+    }
+}
+
+impl HaproxyCounters {
+    pub(super) fn new(config: &HaproxyConfig) -> Self {
+        Self {
+            socket: config.admin_socket(),
+            has_pools: config.mode == HaproxyMode::Runtime,
+            ..Self::default()
+        }
+    }
+
+    /// Saves the calls of a process that is about to be replaced, if they have a reader.
+    pub(super) async fn collect(&self, routes: &Routes) {
+        let collecting = async {
+            let ledger = &mut *self.ledger.lock().await;
+            if ledger.has_reader() {
+                // The next reader learns of a lasting error.
+                let _ = self.read_calls(ledger, routes).await;
+            }
+        };
+        let _ = timeout(RELOAD_DELAY_MAX, collecting).await;
+    }
+
+    async fn read_routes<'a>(
+        &self,
+        session: &mut AdminSession,
+        routes: &'a Routes,
+    ) -> Result<ProxyRoutes<'a>, SocketError> {
+        let pools = match self.has_pools {
+            true => ports_of_pools(session).await?,
+            false => HashMap::new(),
+        };
+        Ok(ProxyRoutes { pools, routes })
+    }
+
+    async fn read_traffic(&self, routes: &Routes, sum: &mut Traffic) -> Result<(), SocketError> {
+        let mut session = AdminSession::open(&self.socket).await?;
+        let table = session.send(SERVERS).await?;
+        let routes = self.read_routes(&mut session, routes).await?;
+        let sums = &mut *self.sums.lock().await;
+        traffic::count(&table, |proxy| Some(routes.of(proxy)?.0), sums, sum);
+        Ok(())
+    }
+
+    /// Changes the ledger only after the last response, so it can be cancelled.
+    async fn read_calls(&self, ledger: &mut Ledger, routes: &Routes) -> Result<(), SocketError> {
+        let began = Instant::now();
+        let mut session = AdminSession::open(&self.socket).await?;
+        let worker = identity(&mut session).await?;
+        let process = (worker.pid, worker.uptime);
+        let routes = self.read_routes(&mut session, routes).await?;
+        let is_few = self.has_pools && routes.pools.len() <= POOLS_READ_SINGLY_MAX;
+        let is_partial = is_few && ledger.is_of(process) && ledger.pools == routes.pools;
+        let mut tables = Vec::new();
+        if is_partial {
+            for pool in routes.pools.keys() {
+                tables.push(session.send(&format!("show stat {pool} 6 -1")).await?);
+            }
+        } else {
+            tables.push(session.send(PROXIES).await?);
+        }
+        let route_of = |proxy: &str| Some(routes.of(proxy)?.1);
+        let proxies = tables
+            .iter()
+            .flat_map(|table| calls::parse(table, worker.version, &route_of));
+        ledger.enter(process, began, proxies.collect(), is_partial);
+        ledger.pools = routes.pools;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proxy::test_data::assert_contains;
+
+    #[tokio::test]
+    async fn missing_admin_socket_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let counters = HaproxyCounters {
+            socket: dir.path().join("haproxy_stats.sock"),
+            ..HaproxyCounters::default()
+        };
+        let reading = Reading {
+            routes: &Routes::default(),
+            has_host_network: false,
+        };
+        let error = counters.take_calls(reading).await.unwrap_err();
+        assert_contains(&error, "has no admin socket: stats socket /");
+    }
+}

@@ -1,0 +1,124 @@
+//! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls it.
+//!
+//! `plane`, `reconciliation`, `process`, `capacity`, `socket`, `command` and `error` serve both modes, which differ in how a
+//! change reaches HAProxy:
+//! - `config_mode`: a configuration file rendered from a template (Go's template language, Go Sidecar's
+//!   functions), verified, installed and applied by a reload;
+//! - `runtime`: a fixed configuration, and changes over the admin socket.
+//!
+//! `traffic` and `calls` read its counters, which `stat` parses.
+//!
+//! HAProxy is a separate process that outlives the agent. The agent changes nothing before the first
+//! routes are decided, and removes nothing when it ends. Only if the agent leaves the cluster does a
+//! HAProxy in runtime mode finish its connections and exit as well. An agent with another data plane ends it (`succession`).
+
+mod calls;
+mod capacity;
+mod command;
+mod config_file;
+mod config_mode;
+mod counters;
+mod error;
+mod instances;
+mod plane;
+pub(crate) mod process;
+mod reconciliation;
+pub(crate) mod runtime;
+mod settings;
+mod socket;
+mod stat;
+mod syslog;
+mod template;
+#[cfg(test)]
+mod test_script;
+mod traffic;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+pub use self::{
+    error::missing_program,
+    plane::HaproxyPlane,
+    settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
+};
+use proxy::is_listener;
+pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
+use routes::{Endpoint, Routes};
+
+/// Removes the ports at which HAProxy must not listen, and instances that announce their own ServicePort on the bind
+/// address, because HAProxy would connect to itself until it runs out of connections. A route with no other instances is
+/// removed.
+fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
+    let mut usable = routes.clone();
+    for (port, route) in &routes.by_port {
+        let is_other =
+            |endpoint: &Endpoint| !is_listener(SocketAddr::new(bind, *port), endpoint.address);
+        if !route.is_relayed() && route.instances().all(is_other) {
+            continue;
+        }
+        usable.by_port.remove(port);
+        let route = route.filtered(is_other);
+        if !route.is_relayed() && !route.is_vacant() {
+            usable.by_port.insert(*port, Arc::new(route));
+        }
+    }
+    usable
+}
+
+#[cfg(test)]
+mod tests {
+    use routes::Route;
+
+    use catalog::ProxyMode;
+
+    use super::*;
+
+    fn routes(by_port: &[(u16, &[&str])]) -> Routes {
+        let endpoint = |address: &&str| Endpoint {
+            hostname: "a".to_owned(),
+            id: "1".to_owned(),
+            address: address.parse().expect("an address"),
+            weight: 1,
+            tunnel: None,
+            residence: None,
+        };
+        let route = |addresses: &[&str]| Route {
+            service: "web".to_owned(),
+            mode: ProxyMode::Http,
+            endpoints: addresses.iter().map(endpoint).collect(),
+            ..Route::default()
+        };
+        let by_port = by_port.iter();
+        Routes {
+            by_port: by_port
+                .map(|(port, addresses)| (*port, Arc::new(route(addresses))))
+                .collect(),
+            ..Routes::default()
+        }
+    }
+
+    #[test]
+    fn routes_to_own_listener_are_removed() {
+        let own = routes(&[
+            (80, &["10.0.0.1:80", "192.168.168.168:80"]),
+            (81, &["192.168.168.168:81"]),
+            // Another service of the same proxy.
+            (82, &["192.168.168.168:80"]),
+        ]);
+        let left = routes(&[(80, &["10.0.0.1:80"]), (82, &["192.168.168.168:80"])]);
+        let bind = "192.168.168.168".parse().expect("an address");
+        assert_eq!(without_itself(&own, bind), left);
+        assert_eq!(without_itself(&left, bind), left);
+        // Without it, the reserve serves.
+        let mut own = routes(&[(80, &["192.168.168.168:80", "10.0.0.1:80"])]);
+        let mut route = (*own.by_port[&80]).clone();
+        route.reserve = route.endpoints.split_off(1);
+        own.by_port.insert(80, route.into());
+        assert_eq!(
+            without_itself(&own, bind),
+            routes(&[(80, &["10.0.0.1:80"])])
+        );
+    }
+}

@@ -1,0 +1,154 @@
+//! HAProxy as a [`Plane`]: the part that both modes share.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use routes::View;
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    HaproxyConfig, HaproxyMode, HaproxyStatus, State,
+    config_mode::ClassicMode,
+    counters::HaproxyCounters,
+    error::HaproxyError,
+    process::Process,
+    reconciliation::{Haproxy, Scope},
+    runtime::{RuntimeMode, needed_by_containers},
+    syslog,
+};
+use host::backoff::Backoff;
+use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
+
+/// Interval between searches for a syslog receiver.
+const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum pause before a failed step of classic mode is retried. Each attempt runs commands.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The HAProxy data plane.
+#[derive(Debug)]
+pub struct HaproxyPlane {
+    haproxy: Haproxy,
+    mode: Mode,
+    view: Option<Arc<View>>,
+    syslog_due: Instant,
+    _tasks: JoinSet<()>,
+}
+
+#[derive(Debug)]
+enum Mode {
+    Classic(Box<ClassicMode>),
+    Runtime(Box<RuntimeMode>),
+}
+
+impl HaproxyPlane {
+    /// Creates the data plane for the address `bind`. The `reserved` ports are those of this process itself.
+    pub fn new(config: HaproxyConfig, bind: IpAddr, reserved: Vec<u16>, planes: &Planes) -> Self {
+        let process = Process::new(config);
+        let config = &process.config;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(process.orphans.clone().run(planes.shutdown.clone()));
+        let (name, mode) = match config.mode {
+            HaproxyMode::Classic => ("classic", Mode::Classic(Box::default())),
+            HaproxyMode::Runtime => {
+                let mode = RuntimeMode::new(config, bind, reserved);
+                tasks.spawn(mode.ports.clone().release(bind, planes.views_rx.clone()));
+                ("runtime", Mode::Runtime(Box::new(mode)))
+            }
+        };
+        let status = HaproxyStatus {
+            mode: name,
+            ..HaproxyStatus::default()
+        };
+        let counters = Arc::new(HaproxyCounters::new(config));
+        Self {
+            haproxy: Haproxy {
+                process,
+                bind,
+                has_syslog: true,
+                status,
+                served: Served::default(),
+                counters,
+            },
+            mode,
+            view: None,
+            syslog_due: Instant::now(),
+            _tasks: tasks,
+        }
+    }
+
+    async fn reconcile(&mut self, mut scope: Scope) -> NextCheck {
+        let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
+        if self.syslog_due <= Instant::now() {
+            self.syslog_due = Instant::now() + SYSLOG_INTERVAL;
+            let search = tokio::task::spawn_blocking(syslog::has_receiver);
+            let has_syslog = search.await.unwrap_or(true);
+            if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
+                scope = Scope::Change;
+            }
+        }
+        let outcome = match &mut self.mode {
+            Mode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
+            Mode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
+        };
+        let status = &mut haproxy.status;
+        status.state = match &outcome {
+            Err(HaproxyError::Deferred(due)) => return Some(*due),
+            Ok(()) | Err(HaproxyError::Unsaved(_)) => State::Applied,
+            Err(_) => State::Failed,
+        };
+        if let Err(error) = &outcome {
+            *status.failures.entry(error.step()).or_default() += 1;
+        }
+        status.problem = outcome.err().map(|error| error.problem());
+        status.trouble = status.problem.as_ref().map(|problem| problem.cause.clone());
+        None
+    }
+}
+
+impl Plane for HaproxyPlane {
+    const NAME: &'static str = "haproxy";
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        let is_same = |old: Arc<View>| match self.mode {
+            _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
+            // Templates see the records, too.
+            Mode::Classic(_) => old.catalog.changes == view.catalog.changes,
+            Mode::Runtime(_) => needed_by_containers(&old) == needed_by_containers(view),
+        };
+        if self.view.replace(view.clone()).is_some_and(is_same) {
+            return None;
+        }
+        self.reconcile(Scope::Change).await
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        self.reconcile(Scope::Whole).await
+    }
+
+    async fn end(self, leaving: bool) {
+        if let Mode::Runtime(mut mode) = self.mode {
+            mode.end(&self.haproxy.process, leaving);
+        }
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            served: Some(self.haproxy.served.clone()),
+            trouble: self.haproxy.status.problem.clone(),
+            detail: Detail::Haproxy(Arc::new(self.haproxy.status.clone())),
+        }
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        Some(self.haproxy.counters.clone())
+    }
+
+    fn schedule(&self) -> Schedule {
+        let mut schedule = Schedule::default();
+        if let Mode::Classic(_) = self.mode {
+            schedule.retries = Backoff::new(schedule.interval, RETRY_PAUSE_MAX);
+            // This HAProxy continues without an agent, and keeps the instances of its host.
+            schedule.follows_departure = false;
+        }
+        schedule
+    }
+}

@@ -1,0 +1,91 @@
+//! Changes without a reload: sends the commands of plans to HAProxy and reads their effect back.
+
+use std::collections::BTreeSet;
+
+use super::{
+    plan::{self, Command, DesiredBackends, ObservedState},
+    state::{self, CommandOutcome},
+};
+use crate::haproxy::{error::HaproxyError, reconciliation::Scope, socket::AdminSession};
+
+/// Maximum number of plans per check: the first may free pools for the second.
+const PLANS_PER_CHECK_MAX: usize = 4;
+/// Maximum number of changed pools that are read back one by one. With more, the whole state is read.
+const POOLS_READ_SINGLY_MAX: usize = 8;
+/// Maximum number of attempts to delete a server per check.
+const DELETIONS_PER_CHECK_MAX: usize = 500;
+
+/// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns the ServicePorts
+/// without a pool.
+pub(super) async fn send(
+    session: &mut AdminSession,
+    mut plan: plan::Plan,
+    observed: &mut ObservedState,
+    wanted: &DesiredBackends,
+    scope: Scope,
+) -> Result<Vec<u16>, HaproxyError> {
+    let mut refusal = None;
+    let mut touched = BTreeSet::new();
+    for _ in 0..PLANS_PER_CHECK_MAX {
+        if plan.changes.is_empty() {
+            if scope == Scope::Change {
+                plan.cleaning
+                    .retain(|command| command.pool().is_some_and(|pool| touched.contains(&pool)));
+            }
+            delete_idle_servers(session, observed, &plan.cleaning).await?;
+            return Ok(plan.unplaced.into_keys().collect());
+        }
+        for command in &plan.changes {
+            let response = session.send(&command.to_string()).await?;
+            if let CommandOutcome::Refused(reason) = state::outcome(command, &response) {
+                refusal = Some(format!("\"{command}\": {reason:?}"));
+            }
+            touched.extend(command.pool());
+        }
+        if touched.len() > POOLS_READ_SINGLY_MAX || refusal.is_some() {
+            *observed = state::read(session).await?;
+        } else {
+            state::read_part(session, observed, &touched).await?;
+        }
+        plan = plan::plan(observed, wanted);
+    }
+    let refusal = refusal.unwrap_or_else(|| "all changes, although it reported success".to_owned());
+    Err(HaproxyError::Refused(refusal))
+}
+
+/// Deletes servers that receive no new connections, once their last connection has ended. Ends these connections if the
+/// server's host acknowledges nothing.
+async fn delete_idle_servers(
+    session: &mut AdminSession,
+    observed: &mut ObservedState,
+    cleaning: &[Command],
+) -> Result<(), HaproxyError> {
+    let lost = std::sync::LazyLock::new(lost_peers);
+    for command in cleaning.iter().take(DELETIONS_PER_CHECK_MAX) {
+        let response = session.send(&command.to_string()).await?;
+        match (state::outcome(command, &response), command) {
+            (CommandOutcome::Refused(reason), _) => {
+                return Err(HaproxyError::Refused(format!("\"{command}\": {reason:?}")));
+            }
+            (CommandOutcome::Busy, Command::DeleteServer(pool, name)) => {
+                let servers = observed.pools.get(pool);
+                let address = servers.and_then(|servers| servers.get(name)?.address);
+                if address.is_some_and(|address| lost.contains(&address)) {
+                    let command = format!("shutdown sessions server {pool}/{name}");
+                    session.send(&command).await?;
+                }
+            }
+            _ => observed.apply(command),
+        }
+    }
+    Ok(())
+}
+
+fn lost_peers() -> BTreeSet<std::net::SocketAddr> {
+    #[cfg(target_os = "linux")]
+    match proxy::acknowledgements::lost_peers() {
+        Ok(peers) => return peers,
+        Err(error) => tracing::debug!(%error, "cannot read the state of HAProxy's connections"),
+    }
+    BTreeSet::new()
+}

@@ -1,0 +1,436 @@
+//! Reconciles HAProxy with the desired state.
+//!
+//! HAProxy's own state is the source of truth: the driver reads it back after every change and checks
+//! it once a second. It repairs differences caused by manual changes or restarts. More ports or pools
+//! cannot be added at runtime and need a reload. The new worker takes over the listening sockets, so
+//! that no connection is refused.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::IpAddr,
+    ops::ControlFlow,
+    time::Duration,
+};
+
+use catalog::Protocol;
+use routes::View;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::{
+    changes,
+    layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, STATISTICS_PORT},
+    master::READY_PAUSE,
+    plan::{self, DesiredBackends, ObservedState, Pool},
+    published::{OpenPorts, needed_by_containers},
+    start_files,
+    state::{self, WorkerIdentity},
+};
+use crate::haproxy::{
+    HaproxyConfig,
+    capacity::ProcessLimits,
+    error::HaproxyError,
+    process::{self, Process},
+    reconciliation::{Haproxy, Scope},
+    socket::AdminSession,
+    without_itself,
+};
+use host::backoff::Backoff;
+use host::lock;
+
+/// Time for which the socket of a running HAProxy may have no listener.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
+/// Time after a reload during which the replaced worker may still answer at the socket.
+const REPLACED_WITHIN: Duration = Duration::from_secs(2);
+/// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
+const RELOAD_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RELOAD_PAUSE_MAX: Duration = Duration::from_secs(64);
+/// Minimum interval between starts. It doubles with each start in a row, up to the maximum.
+const START_PAUSE_MIN: Duration = Duration::from_millis(250);
+const START_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Maximum number of starts and reloads in one reconciliation.
+const PASSES_MAX: usize = 4;
+
+/// Outcome of a pass. It continues with another one after a start or reload.
+type Pass = Result<ControlFlow<()>, HaproxyError>;
+
+/// State of runtime mode.
+#[derive(Debug)]
+pub(in crate::haproxy) struct RuntimeMode {
+    settings: LayoutSettings,
+    /// Ports of the agent itself.
+    own_ports: Vec<u16>,
+    /// Ports at which HAProxy must not listen.
+    reserved: BTreeSet<u16>,
+    lock: Option<fs::File>,
+    wanted: DesiredBackends,
+    /// Process ID of the worker and its state, if the last pass has brought it to the desired one.
+    observed: Option<(u32, ObservedState)>,
+    /// Layout of the HAProxy that ran last; `None` until this agent has seen one.
+    layout: Option<Layout>,
+    pub(in crate::haproxy) ports: OpenPorts,
+    /// Worker replaced by the latest reload, with the time.
+    replaced: Option<(u32, Instant)>,
+    /// Whether the start files are older than HAProxy's state.
+    is_stale: bool,
+    unreachable_since: Option<Instant>,
+    starts: Backoff,
+    reloads: Backoff,
+}
+
+impl RuntimeMode {
+    pub(in crate::haproxy) fn new(
+        config: &HaproxyConfig,
+        bind: IpAddr,
+        own_ports: Vec<u16>,
+    ) -> Self {
+        Self {
+            settings: LayoutSettings::new(config, bind),
+            own_ports,
+            reserved: BTreeSet::new(),
+            lock: None,
+            wanted: DesiredBackends::new(),
+            observed: None,
+            layout: None,
+            ports: OpenPorts::default(),
+            replaced: None,
+            is_stale: true,
+            unreachable_since: None,
+            starts: Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX),
+            reloads: Backoff::new(RELOAD_PAUSE_MIN, RELOAD_PAUSE_MAX),
+        }
+    }
+
+    /// Makes HAProxy serve the routes of `view`.
+    pub(in crate::haproxy) async fn reconcile(
+        &mut self,
+        haproxy: &mut Haproxy,
+        view: &View,
+        scope: Scope,
+    ) -> Result<(), HaproxyError> {
+        if scope == Scope::Change {
+            self.wanted = plan::wanted(&without_itself(&view.routes, haproxy.bind));
+            self.reserved = needed_by_containers(view);
+            self.reserved.extend(&self.own_ports);
+        }
+        if self.lock.is_none() {
+            self.lock = Some(start_files::lock(&haproxy.process.config.dir)?);
+        }
+        for _ in 0..PASSES_MAX {
+            let outcome = self.pass(haproxy, scope).await;
+            let missing = match &outcome {
+                Ok(ControlFlow::Continue(())) => continue,
+                Err(HaproxyError::Ports(ports) | HaproxyError::Pools(ports)) => &ports[..],
+                Ok(_) | Err(HaproxyError::Unsaved(_)) => &[],
+                Err(_) => return outcome.map(drop),
+            };
+            let missing = missing.iter().map(|port| (Protocol::Tcp, *port));
+            haproxy.served.missing_ports = missing.collect();
+            haproxy.served.routes = view.routes.number;
+            return outcome.map(drop);
+        }
+        Err(HaproxyError::Pausing)
+    }
+
+    async fn pass(&mut self, haproxy: &mut Haproxy, scope: Scope) -> Pass {
+        let settled = self.observed.take();
+        let Some((mut session, worker)) = self.connect(&haproxy.process).await? else {
+            return self.start(haproxy).await;
+        };
+        haproxy.status.is_running = Some(true);
+        let layout = match &self.layout {
+            Some(layout) if layout.description() == worker.description => layout.clone(),
+            _ => match self.identify(&haproxy.process, &worker).await? {
+                Some(layout) if layout.asked == self.settings => {
+                    info!(pid = worker.pid, "taking over the running HAProxy");
+                    self.set_layout(layout.clone());
+                    layout
+                }
+                other => {
+                    info!(
+                        pid = worker.pid,
+                        "HAProxy runs with other settings, replacing it"
+                    );
+                    let old = other.unwrap_or_else(|| Layout::assumed(&self.settings));
+                    let next = self.decide(haproxy, Some(&old)).await?;
+                    let observed = (worker.pid, state::read(&mut session).await?);
+                    return self.reload(haproxy, &old, next, observed).await;
+                }
+            },
+        };
+        let settled = settled.filter(|(pid, _)| *pid == worker.pid);
+        let expects_no_change = scope == Scope::Whole && settled.is_some();
+        let mut observed = match settled {
+            Some((_, observed)) if scope == Scope::Change => observed,
+            _ => state::read(&mut session).await?,
+        };
+        let plan = plan::plan(&observed, &self.wanted);
+        self.is_stale |= !plan.changes.is_empty();
+        if expects_no_change && let Some(first) = plan.changes.first() {
+            let differences = plan.changes.len();
+            haproxy.status.repairs += differences as u64;
+            warn!(differences, %first, "another program changed HAProxy's state, restoring it");
+        }
+        let unplaced =
+            changes::send(&mut session, plan, &mut observed, &self.wanted, scope).await?;
+        self.observed = Some((worker.pid, observed));
+        let saved = match scope {
+            Scope::Whole => self.update_start_files(&haproxy.process),
+            Scope::Change => Ok(()),
+        };
+        let next = self.extend(haproxy, &layout, &worker, unplaced).await?;
+        match saved {
+            Err(error) if next.is_break() => Err(HaproxyError::Unsaved(Box::new(error))),
+            _ => Ok(next),
+        }
+    }
+
+    /// Opens a session with the current worker; `None` if HAProxy has to be started.
+    async fn connect(
+        &mut self,
+        process: &Process,
+    ) -> Result<Option<(AdminSession, WorkerIdentity)>, HaproxyError> {
+        loop {
+            let mut session = match AdminSession::open(&process.config.admin_socket()).await {
+                Err(error) if error.is_absence() => {
+                    let since = self.unreachable_since.get_or_insert_with(Instant::now);
+                    let runs = self.layout.is_some() && process.master().is_some();
+                    if runs && since.elapsed() < UNREACHABLE_MAX {
+                        return Err(HaproxyError::Unreachable(error));
+                    }
+                    return Ok(None);
+                }
+                session => session?,
+            };
+            self.unreachable_since = None;
+            let worker = state::identity(&mut session).await?;
+            // Both workers accept connections for a moment after a reload.
+            let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= REPLACED_WITHIN) {
+                return Ok(Some((session, worker)));
+            }
+            tokio::time::sleep(READY_PAUSE).await;
+        }
+    }
+
+    /// Finds the layout of a HAProxy that was started by another agent or restarted by another program.
+    async fn identify(
+        &self,
+        process: &Process,
+        worker: &WorkerIdentity,
+    ) -> Result<Option<Layout>, HaproxyError> {
+        let (config, description) = (&process.config, &worker.description);
+        if !description.starts_with(DESCRIPTION_PREFIX) {
+            let socket = config.admin_socket().display().to_string();
+            return Err(HaproxyError::Foreign(socket, description.clone()));
+        }
+        process.check_version().await?;
+        Ok(start_files::find_layout(&config.dir, description))
+    }
+
+    /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a receiver. Reloads it if
+    /// that helps.
+    async fn extend(
+        &mut self,
+        haproxy: &mut Haproxy,
+        layout: &Layout,
+        worker: &WorkerIdentity,
+        unplaced: Vec<u16>,
+    ) -> Pass {
+        let wanted = self.wanted.keys().copied();
+        let missing: Vec<u16> = wanted.filter(|port| !layout.covers(*port)).collect();
+        let has_closed = !lock(&self.ports.closed).is_empty();
+        let occupies = has_closed || self.reserved.iter().any(|port| layout.covers(*port));
+        // A reload closes idle connections of clients, which the end of logging does not justify. While reloads pause,
+        // logging delays no confirmation of routes.
+        let switches_log = layout.is_silent == haproxy.has_syslog
+            && (haproxy.has_syslog || worker.is_idle)
+            && self.reloads.pending().is_none();
+        if missing.is_empty() && unplaced.is_empty() && !occupies && !switches_log {
+            return Ok(ControlFlow::Break(()));
+        }
+        let next = self.decide(haproxy, Some(layout)).await?;
+        let opens = missing.iter().any(|port| next.covers(*port));
+        let grows = (next.http, next.tcp) != (layout.http, layout.tcp);
+        let helps = opens || grows || occupies || switches_log;
+        match self.observed.take_if(|_| helps) {
+            Some(observed) => {
+                let reloaded = self.reload(haproxy, layout, next, observed).await?;
+                info!(ports = ?missing, pools = unplaced.len(), leaves_ports = occupies, switches_log,
+                    "reloaded HAProxy and handed over its ports");
+                Ok(reloaded)
+            }
+            None if unplaced.is_empty() => Err(HaproxyError::Ports(missing)),
+            None => Err(HaproxyError::Pools(unplaced)),
+        }
+    }
+
+    async fn decide(
+        &self,
+        haproxy: &Haproxy,
+        old: Option<&Layout>,
+    ) -> Result<Layout, HaproxyError> {
+        let (settings, old, reserved) =
+            (self.settings.clone(), old.cloned(), self.reserved.clone());
+        let needed: BTreeSet<u16> = self.wanted.keys().copied().collect();
+        let mut needs = BTreeMap::new();
+        for backend in self.wanted.values() {
+            *needs.entry(backend.kind).or_default() += 1;
+        }
+        let limits = ProcessLimits::of(haproxy.process.master());
+        let decide =
+            move || Layout::decide(settings, old.as_ref(), &needed, &reserved, &needs, limits);
+        let decided = tokio::task::spawn_blocking(decide).await;
+        let mut layout = decided.map_err(|error| HaproxyError::Late(error.to_string()))??;
+        layout.is_silent = !haproxy.has_syslog;
+        Ok(layout)
+    }
+
+    /// Replaces a worker by one with this layout and the current state.
+    async fn reload(
+        &mut self,
+        haproxy: &mut Haproxy,
+        old: &Layout,
+        layout: Layout,
+        (worker, observed): (u32, ObservedState),
+    ) -> Pass {
+        if let Some(due) = self.reloads.pending() {
+            return Err(HaproxyError::Deferred(due));
+        }
+        let process = &haproxy.process;
+        let reloaded = async {
+            self.write(process, &layout, &observed)?;
+            process.replace_worker(worker, &layout).await
+        };
+        if let Err(error) = reloaded.await {
+            self.reloads.delay();
+            // Restore the files that are known to work, for the next start.
+            self.write(process, old, &observed)?;
+            return Err(error);
+        }
+        self.reloads.reset();
+        self.reloads.delay();
+        self.replaced = Some((worker, Instant::now()));
+        haproxy.status.count_reload(false);
+        Ok(self.started(layout))
+    }
+
+    /// Starts HAProxy with all wanted services.
+    async fn start(&mut self, haproxy: &mut Haproxy) -> Pass {
+        let process = &haproxy.process;
+        let is_running = process.master().is_some();
+        haproxy.status.is_running = Some(is_running);
+        match self.starts.pending() {
+            // The status keeps the error that caused the pause.
+            Some(due) if haproxy.status.trouble.is_some() => {
+                return Err(HaproxyError::Deferred(due));
+            }
+            Some(_) => return Err(HaproxyError::Pausing),
+            None => self.starts.delay(),
+        };
+        let last = start_files::read_layout(&process.config.dir);
+        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another program.
+        let old = last.as_ref().filter(|_| is_running);
+        let mut layout = self.decide(haproxy, old).await?;
+        if let Err(error) = self.write(process, &layout, &ObservedState::default()) {
+            // Fall back to the last good files.
+            layout = last.ok_or(error)?;
+        }
+        process.start_master(&layout).await?;
+        info!("HAProxy was started");
+        haproxy.status.count_reload(self.layout.is_some());
+        Ok(self.started(layout))
+    }
+
+    fn started(&mut self, layout: Layout) -> ControlFlow<()> {
+        lock(&self.ports.closed).clear();
+        if !layout.has_statistics {
+            warn!(
+                port = STATISTICS_PORT,
+                "no statistics page: another program uses its port"
+            );
+        }
+        self.set_layout(layout);
+        self.ports.opened.notify_one();
+        ControlFlow::Continue(())
+    }
+
+    fn set_layout(&mut self, layout: Layout) {
+        lock(&self.ports.open).clone_from(&layout.open);
+        self.layout = Some(layout);
+        self.is_stale = true;
+    }
+
+    /// Writes start files with the wanted services, in the pools that they have in `observed`.
+    fn write(
+        &self,
+        process: &Process,
+        layout: &Layout,
+        observed: &ObservedState,
+    ) -> Result<(), HaproxyError> {
+        let pools = Pool::all(layout.http, layout.tcp);
+        let state = plan::expected_state(observed, &self.wanted, pools);
+        start_files::write(&process.config.dir, layout, &state)
+    }
+
+    fn update_start_files(&mut self, process: &Process) -> Result<(), HaproxyError> {
+        if self.is_stale
+            && let (Some(layout), Some((_, observed))) = (&self.layout, &self.observed)
+        {
+            self.write(process, layout, observed)?;
+            self.is_stale = false;
+        }
+        Ok(())
+    }
+
+    /// Ends the control. HAProxy keeps running, or finishes its connections if the agent leaves the cluster.
+    pub(in crate::haproxy) fn end(&mut self, process: &Process, leaving: bool) {
+        if let Err(error) = self.update_start_files(process) {
+            warn!(%error, "cannot update HAProxy's files");
+        }
+        if leaving && self.lock.is_some() {
+            process.pids().into_iter().for_each(process::finish);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::UnixListener,
+    };
+
+    use super::*;
+    use crate::haproxy::test_script;
+    use proxy::{plane::Plane as _, test_data::assert_contains};
+
+    #[tokio::test]
+    async fn outdated_running_haproxy_is_not_taken_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "#!/bin/sh\necho 'HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04'\n";
+        let binary = test_script::haproxy(dir.path(), script);
+        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        let admin = UnixListener::bind(config.admin_socket()).unwrap();
+        let serving = async {
+            let (stream, _) = admin.accept().await.unwrap();
+            let mut stream = BufReader::new(stream);
+            for response in ["", "Pid: 17\ndescription: sidecar-runtime-0\n"] {
+                stream.read_line(&mut String::new()).await.unwrap();
+                let response = format!("{response}\n> ");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let mut plane = test_script::plane(&config);
+        let view = View::of_routes(routes::Routes::default());
+        tokio::join!(serving, plane.apply(&view));
+        let status = plane.report();
+        let trouble = status.trouble.unwrap().cause;
+        assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");
+        let proxy::plane::Detail::Haproxy(detail) = status.detail else {
+            panic!("not the status of HAProxy: {:?}", status.detail);
+        };
+        assert_eq!(detail.state, crate::haproxy::State::Failed);
+    }
+}

@@ -1,0 +1,226 @@
+//! HAProxy's master process in runtime mode: its start, and reloads over its socket.
+
+use std::time::Duration;
+
+use rustix::process::{Pid, test_kill_process};
+use tokio::time::{Instant, sleep};
+
+use super::{layout::Layout, state};
+use crate::haproxy::{
+    error::HaproxyError,
+    process::Process,
+    socket::{AdminSession, send_to_master},
+};
+
+/// Timeout for a new worker. With thousands of ports it takes a fraction of a second.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause between two connections to a HAProxy that starts.
+pub(super) const READY_PAUSE: Duration = Duration::from_millis(10);
+/// Time after a start until the process can be found, and after a reload until its failure can be asked
+/// for. HAProxy writes its pid file at the end of its start.
+const FOUND_WITHIN: Duration = Duration::from_millis(500);
+/// Oldest version that can add servers over its socket.
+const VERSION_MIN: (u32, u32) = (2, 6);
+const MASTER_SOCKET: &str = "master.sock";
+
+impl Process {
+    pub(super) fn master(&self) -> Option<Pid> {
+        self.pids().first().copied()
+    }
+
+    /// Starts a master from the current files, which have this layout, and waits for its worker.
+    pub(super) async fn start_master(&self, layout: &Layout) -> Result<(), HaproxyError> {
+        self.check_version().await?;
+        let socket = format!("unix@{MASTER_SOCKET},mode,600");
+        self.start(&["-W", "-S", &socket]).await?;
+        self.wait_for_worker(layout, None, None).await
+    }
+
+    /// Replaces a worker by one with the current files, which have this layout. The ports stay open. The old worker
+    /// finishes its connections, or continues to serve if the new one fails.
+    pub(super) async fn replace_worker(
+        &self,
+        old: u32,
+        layout: &Layout,
+    ) -> Result<(), HaproxyError> {
+        // The master executes its program again, and has neither a pid file nor a command line for a moment.
+        let master = self.master();
+        self.reload().await?;
+        self.wait_for_worker(layout, master, Some(old)).await
+    }
+
+    /// Checks that this version can add servers at run time.
+    pub(super) async fn check_version(&self) -> Result<(), HaproxyError> {
+        match self.version().await {
+            Some((number, version)) if number < VERSION_MIN => {
+                Err(HaproxyError::Version(self.config.binary.clone(), version))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// From version 2.7 on, the master answers when the new worker runs or has failed. Before, it closes
+    /// the connection at once.
+    async fn reload(&self) -> Result<(), HaproxyError> {
+        self.verify(&self.config.config_file).await?;
+        let socket = self.config.dir.join(MASTER_SOCKET);
+        let deadline = Instant::now() + START_TIMEOUT;
+        let response = loop {
+            match send_to_master(&socket, "reload", START_TIMEOUT).await {
+                // The master executes its program again after a start and a reload, and listens later.
+                Err(error) if error.is_absence() && Instant::now() < deadline => {
+                    sleep(READY_PAUSE).await;
+                }
+                response => break response.map_err(HaproxyError::Master)?,
+            }
+        };
+        match response.strip_prefix("Success=0") {
+            Some(log) => Err(HaproxyError::Reload(
+                self.reason(log.trim_start_matches(['\n', '-'])),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    async fn has_failed_reload(&self) -> bool {
+        let socket = self.config.dir.join(MASTER_SOCKET);
+        let processes = send_to_master(&socket, "show proc", START_TIMEOUT).await;
+        processes.is_ok_and(|list| list.contains("[failed: ") && !list.contains("[failed: 0]"))
+    }
+
+    /// Waits until a worker with this layout answers, or HAProxy has failed. A reload has a `master` and an `old` worker.
+    async fn wait_for_worker(
+        &self,
+        layout: &Layout,
+        master: Option<Pid>,
+        old: Option<u32>,
+    ) -> Result<(), HaproxyError> {
+        let (description, socket) = (layout.description(), self.config.admin_socket());
+        let begun = Instant::now();
+        loop {
+            let worker = async { state::identity(&mut AdminSession::open(&socket).await?).await };
+            let obstacle = match worker.await {
+                Ok(worker) if worker.description == description && Some(worker.pid) != old => {
+                    return Ok(());
+                }
+                Ok(_) => "another HAProxy answers".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            match master {
+                _ if begun.elapsed() <= FOUND_WITHIN => sleep(READY_PAUSE).await,
+                _ if begun.elapsed() > START_TIMEOUT => return Err(HaproxyError::Late(obstacle)),
+                None if self.is_running() == Some(false) => return Err(HaproxyError::Pausing),
+                Some(pid) if test_kill_process(pid).is_err() => return Err(HaproxyError::Pausing),
+                // Versions before 2.7 give the reason only in the log.
+                Some(_) if self.has_failed_reload().await => {
+                    return Err(HaproxyError::Reload(self.logged_reason()));
+                }
+                _ => sleep(READY_PAUSE * 10).await,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::haproxy::test_script;
+    use proxy::test_data::assert_contains;
+
+    /// A process with a script in place of HAProxy, and its directory.
+    fn process(script: &str) -> (Process, tempfile::TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let binary = test_script::haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
+        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        (Process::new(config), dir)
+    }
+
+    #[tokio::test]
+    async fn missing_program_is_named_with_its_setting() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = test_script::runtime_config(dir.path(), "no-such-haproxy");
+        let error = Process::new(config).reload().await.unwrap_err();
+        assert_contains(&error.to_string(), "no-such-haproxy cannot be started: ");
+        assert_eq!(error.problem().command, "SIDECAR_HAPROXY_BINARY=haproxy");
+    }
+
+    #[tokio::test]
+    async fn alerts_of_haproxy_are_in_the_error() {
+        let script = "echo \"[NOTICE]   (1) : haproxy version is 3.0.11\" >&2\n\
+                      echo \"[ALERT]    (1) : config : unknown keyword 'nonsense'\" >&2\n\
+                      exit 1";
+        let (process, _dir) = process(script);
+        let error = process.reload().await.unwrap_err().to_string();
+        assert!(
+            error.ends_with("1: config : unknown keyword 'nonsense'"),
+            "{error}"
+        );
+    }
+
+    #[tokio::test]
+    async fn version_without_dynamic_servers_is_refused() {
+        for (text, is_refused) in [
+            (
+                "HA-Proxy version 2.2.9-2+deb11u6 2023/12/23 - https://haproxy.org/",
+                true,
+            ),
+            ("HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04", true),
+            ("HAProxy version 2.6.12-1+deb12u4 2026/10/17", false),
+            ("HAProxy version 3.10-dev1 2027/01/01", false),
+            ("starting", false),
+        ] {
+            let (process, _dir) = process(&format!("echo '{text}'"));
+            let checked = process.check_version().await;
+            assert_eq!(checked.is_err(), is_refused, "{text}");
+            if let Err(error) = checked {
+                let error = error.to_string();
+                assert_contains(&error, "runtime mode needs HAProxy 2.6 or later, and ");
+                assert!(error.contains(" is version 2."), "{error}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn refused_reload_is_an_error_with_reason_and_remedy() {
+        let (process, dir) = process("");
+        let responses = [
+            "Success=0\n--\n[NOTICE]   (1) : haproxy version is 3.0.11\n[ALERT]    (1) : \
+             [haproxy.main()] Cannot raise FD limit to 19797, limit is 4096.\n\n",
+            "Success=0\n--\nAnother reload is still in progress.\n\n",
+            "Success=1\n--\n[NOTICE]   (1) : Loading success.\n\n",
+            "",
+        ];
+        let master = tokio::net::UnixListener::bind(dir.path().join(MASTER_SOCKET)).unwrap();
+        let serving = async {
+            for response in responses {
+                let (mut stream, _) = master.accept().await.unwrap();
+                let mut request = [0; 64];
+                let _ = stream.read(&mut request).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let reloading = async {
+            let reload = async || process.reload().await.map_err(|error| error.to_string());
+            let limit = reload().await.unwrap_err();
+            assert_contains(&limit, "serves as before: [haproxy.main()] Cannot raise FD");
+            assert_contains(&limit, "LimitNOFILE");
+            let busy = reload().await.unwrap_err();
+            assert_contains(&busy, "as before: Another reload is still in progress.");
+            assert_eq!([reload().await, reload().await], [Ok(()), Ok(())]);
+        };
+        tokio::join!(reloading, serving);
+    }
+
+    #[test]
+    fn pid_of_another_program_is_not_the_master() {
+        let (process, _dir) = process("");
+        assert_eq!(process.master(), None);
+        let own = std::process::id().to_string();
+        for text in ["", "0", "-1", "x", "99999999", own.as_str()] {
+            std::fs::write(&process.config.pid_file, text).unwrap();
+            assert_eq!(process.master(), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Ports in HAProxy's ranges that containers of this host publish.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    ops::RangeInclusive,
+    sync::{Arc, Mutex},
+};
+
+use catalog::Protocol;
+use routes::View;
+use tokio::sync::{Notify, watch};
+
+use host::lock;
+
+/// Ports at which HAProxy listens. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(in crate::haproxy) struct OpenPorts {
+    pub(super) open: Arc<Mutex<Vec<RangeInclusive<u16>>>>,
+    /// Those whose sockets were closed for a container. The next HAProxy process opens them again, unless a container has
+    /// them.
+    pub(super) closed: Arc<Mutex<BTreeSet<u16>>>,
+    /// Notified after a start or reload, during which a container may have been created.
+    pub(super) opened: Arc<Notify>,
+}
+
+impl OpenPorts {
+    /// Closes HAProxy's socket at a port as soon as a container may publish it. The container starts within
+    /// milliseconds, so this cannot wait for a reload, nor for the loop that may be busy with one.
+    pub(in crate::haproxy) async fn release(
+        self,
+        bind: IpAddr,
+        mut views_rx: watch::Receiver<Arc<View>>,
+    ) {
+        let mut before = BTreeSet::new();
+        loop {
+            let needed = needed_by_containers(&views_rx.borrow_and_update());
+            for port in needed.difference(&before) {
+                let is_open = lock(&self.open).iter().any(|range| range.contains(port));
+                if is_open && lock(&self.closed).insert(*port) {
+                    #[cfg(target_os = "linux")]
+                    net::linux::sock_diag::close_listener((bind, *port).into());
+                }
+            }
+            before = tokio::select! {
+                Ok(()) = views_rx.changed() => needed,
+                () = self.opened.notified() => BTreeSet::new(),
+            };
+        }
+    }
+}
+
+/// Ports at which HAProxy must not listen, because a container of this host publishes them, or may do so in a moment. A
+/// port with a route stays until that is known.
+pub(in crate::haproxy) fn needed_by_containers(view: &View) -> BTreeSet<u16> {
+    let published = view.host.published.iter();
+    let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    let expected = view.host.expected.iter();
+    let expected = expected.filter(|port| !view.routes.by_port.contains_key(port));
+    published
+        .map(|(_, port)| *port)
+        .chain(expected.copied())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_published_during_a_start_is_closed_after_it() {
+        let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut view = View::empty("here", "lab");
+        let host = Arc::make_mut(&mut view.host);
+        host.published.insert((Protocol::Tcp, address.port()));
+        let (_views_tx, views_rx) = watch::channel(Arc::new(view));
+        let ports = OpenPorts::default();
+        let mut release = std::pin::pin!(ports.clone().release(address.ip(), views_rx));
+        assert_eq!(release.as_mut().now_or_never(), None);
+        assert!(lock(&ports.closed).is_empty());
+        lock(&ports.open).push(address.port()..=address.port());
+        ports.opened.notify_one();
+        assert_eq!(release.now_or_never(), None);
+        assert!(lock(&ports.closed).contains(&address.port()));
+        #[cfg(target_os = "linux")]
+        std::net::TcpListener::bind(address).expect("the port is free");
+    }
+}

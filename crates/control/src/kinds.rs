@@ -1,0 +1,168 @@
+//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of [`Kind`].
+
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
+
+use routes::Routes;
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    envoy,
+    haproxy::{HaproxyConfig, HaproxyPlane},
+};
+use proxy::plane::{Plane, Planes};
+
+/// A choice of data planes for a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The built-in proxy alone.
+    Builtin,
+    /// The kernel, and the built-in proxy for the clients that it leaves alone.
+    Kernel,
+    /// HAProxy, and the built-in proxy for the ports that it cannot serve.
+    Haproxy,
+    /// Envoy, and the built-in proxy for the ports that it cannot serve.
+    Envoy,
+    /// No data plane.
+    None,
+}
+
+/// Ports that the built-in proxy serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Share {
+    /// All ports.
+    All,
+    /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
+    Relayed,
+    /// None: this host serves no routes. It still accepts tunnels to its instances.
+    None,
+}
+
+impl Share {
+    /// Returns the routes of the built-in proxy.
+    pub fn of(self, routes: &Routes) -> Routes {
+        match self {
+            Self::All => routes.clone(),
+            Self::Relayed => routes.relayed(),
+            Self::None => Routes {
+                tunnels: routes.tunnels.clone(),
+                number: routes.number,
+                ..Routes::default()
+            },
+        }
+    }
+}
+
+/// Inputs of a data plane that starts.
+#[derive(Debug)]
+pub struct Setup<'a> {
+    /// Views and reports.
+    pub planes: &'a Planes,
+    /// Tasks that the agent awaits at its end.
+    pub tasks: &'a TaskTracker,
+    /// Address of the services.
+    pub bind: IpAddr,
+    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    pub gossip_port: u16,
+    /// Ports of the agent itself.
+    pub reserved_ports: Vec<u16>,
+    /// Control group of the clients; by default all programs of this machine.
+    pub control_group: Option<PathBuf>,
+    /// Settings of HAProxy.
+    pub haproxy: HaproxyConfig,
+    /// Source of Envoy's counters.
+    pub envoy_admin: envoy::Admin,
+}
+
+impl Kind {
+    /// All kinds, in the order of messages.
+    pub const ALL: [Self; 5] = [
+        Self::Builtin,
+        Self::Kernel,
+        Self::Haproxy,
+        Self::Envoy,
+        Self::None,
+    ];
+
+    /// Returns the kind with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// Value of `SIDECAR_PROXY`, and of `plane` in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Builtin => "builtin",
+            Self::Kernel => "kernel",
+            Self::Haproxy => "haproxy",
+            Self::Envoy => "envoy",
+            Self::None => "none",
+        }
+    }
+
+    /// Name in log lines.
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::Builtin => "the built-in proxy",
+            Self::Kernel => "the kernel and the built-in proxy",
+            Self::Haproxy => "HAProxy",
+            Self::Envoy => "Envoy",
+            Self::None => "no data plane",
+        }
+    }
+
+    /// Ports of the built-in proxy, which the agent starts.
+    pub fn share(self) -> Share {
+        match self {
+            Self::Builtin | Self::Kernel => Share::All,
+            Self::Haproxy | Self::Envoy => Share::Relayed,
+            Self::None => Share::None,
+        }
+    }
+
+    /// Starts the data planes other than the built-in proxy.
+    pub fn start(self, setup: Setup<'_>) {
+        match self {
+            Self::Kernel => start_kernel(setup),
+            Self::Haproxy => start_haproxy(setup),
+            Self::Envoy => start_envoy(setup),
+            Self::Builtin | Self::None => {}
+        }
+    }
+}
+
+impl Setup<'_> {
+    fn drive(&self, plane: impl Plane) {
+        self.tasks.spawn(self.planes.drive(plane));
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn start_kernel(setup: Setup<'_>) {
+    setup.drive(proxy::kernel::KernelPlane::new(proxy::kernel::Settings {
+        bind: setup.bind,
+        gossip_port: setup.gossip_port,
+        reserved_ports: setup.reserved_ports.clone(),
+        control_group: setup.control_group.clone(),
+    }));
+}
+
+#[cfg(not(target_os = "linux"))]
+fn start_kernel(_: Setup<'_>) {
+    tracing::warn!("only Linux has BPF; the built-in proxy serves all services");
+}
+
+fn start_haproxy(setup: Setup<'_>) {
+    let (config, reserved) = (setup.haproxy.clone(), setup.reserved_ports.clone());
+    setup.drive(HaproxyPlane::new(
+        config,
+        setup.bind,
+        reserved,
+        setup.planes,
+    ));
+}
+
+/// The xDS server runs beside every kind, so only Envoy's counters are added here.
+fn start_envoy(setup: Setup<'_>) {
+    let counters = Arc::new(setup.envoy_admin);
+    setup.planes.reports.register("envoy-admin", Some(counters));
+}

@@ -1,0 +1,147 @@
+//! Order in which data planes release and take ports. `routes::placement` decides which proxy serves a port in the end.
+//!
+//! The rule: the built-in proxy can serve a port without its number, so it takes a port before another data plane releases
+//! it, and keeps a port until another one serves it. Without the privileges for that, a port is closed for a moment.
+//!
+//! At the start of an agent, the data planes of its predecessor serve until routing begins. Then:
+//! 1. Beside HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy is *lent* its ports ([`relay`]).
+//! 2. A HAProxy that the settings no longer name ends ([`retire`]), unless the built-in proxy can steer.
+//! 3. The built-in proxy gets the routes and leaves the numbers. Then HAProxy or Envoy gets them.
+//! 4. When all serve the routes, a HAProxy that step 2 has spared ends, and the agent is ready.
+//! 5. The built-in proxy closes each lent port that the other one serves, and keeps their connections. If it is alone, BPF programs are detached.
+//! 6. The nf_tables rules of early versions end with their last connection ([`old_rules`]).
+//!
+//! Later, a port may move from HAProxy or Envoy to the built-in proxy. The built-in proxy opens it first ([`relay`]).
+//!
+//! Two releases are elsewhere. HAProxy gives up the number for a starting container in its own task, because that cannot
+//! wait for a reload. The proxy process detaches BPF programs itself, because released agents rely on that.
+
+#[cfg(target_os = "linux")]
+mod old_rules;
+mod relay;
+#[cfg(target_os = "linux")]
+mod retire;
+
+use std::{net::IpAddr, time::Duration};
+
+use catalog::Protocol;
+use routes::routing_begins;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+#[cfg(target_os = "linux")]
+pub use self::old_rules::OldRules;
+pub use self::relay::{Relay, behind_relay};
+use crate::{
+    haproxy::HaproxyConfig,
+    kinds::{Kind, Share},
+};
+use proxy::plane::{Planes, Predecessor, Report};
+
+/// Time for the data plane to serve the first routes. After it, the agent counts as started; the data plane has
+/// logged its error by then.
+const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which two data planes have a port: for the old one to accept its last clients, and for the new one to start
+/// the listeners that it has confirmed.
+const OVERLAP: Duration = Duration::from_millis(250);
+
+/// Change from the data planes of an earlier agent to those of this one.
+#[derive(Debug)]
+pub struct Succession {
+    /// Data planes of this agent.
+    pub kind: Kind,
+    /// Their inputs and reports.
+    pub planes: Planes,
+    /// Address of the services; `None` without a data plane.
+    pub bind: Option<IpAddr>,
+    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    pub gossip_port: u16,
+    /// Settings of HAProxy.
+    pub haproxy: HaproxyConfig,
+    /// Input of the [`Relay`].
+    pub predecessor_tx: watch::Sender<Predecessor>,
+    /// Cancelled when the new data planes serve.
+    pub ready: CancellationToken,
+}
+
+impl Succession {
+    /// Takes the steps of this module. `predecessor` looks for the built-in proxy of an earlier agent.
+    pub async fn run(mut self, predecessor: impl Future<Output = Predecessor>) -> Option<()> {
+        routing_begins(&mut self.planes.views_rx).await?;
+        let view = self.planes.views_rx.borrow().clone();
+        let is_builtin_alone = self.kind.share() == Share::All;
+        if !is_builtin_alone {
+            self.predecessor_tx.send_replace(predecessor.await);
+            self.detach_programs();
+        }
+        let needs_numbers = !(is_builtin_alone && view.host.can_steer);
+        if needs_numbers {
+            self.retire_haproxy();
+        }
+        self.planes.vacated.cancel();
+
+        let (reports, first) = (&self.planes.reports, view.routes.number);
+        let is_settled = |_: &str, report: &Report| {
+            let is_absent = report
+                .served
+                .as_ref()
+                .is_some_and(|served| served.is_absent);
+            report.serves(first) || is_absent || report.trouble.is_some()
+        };
+        // After a timeout, too: the agent itself works.
+        let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
+        if !needs_numbers {
+            self.retire_haproxy();
+        }
+        self.ready.cancel();
+
+        // The kernel occupies no port, so it serves until the proxy has opened all.
+        if self.kind == Kind::Builtin {
+            self.detach_programs();
+        }
+        self.end_loans(first).await
+    }
+
+    /// Takes each lent port from the built-in proxy when the other data plane serves it, with these routes or newer ones.
+    ///
+    /// There is no limit. A HAProxy that fails, an Envoy that has not started, or a program that has the number then causes
+    /// no outage.
+    async fn end_loans(&self, routes: u64) -> Option<()> {
+        let Predecessor::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
+            return Some(());
+        };
+        let mut reports_rx = self.planes.reports.subscribe();
+        while !lent.is_empty() {
+            let served = self.planes.reports.served();
+            let is_served = |port: &u16| {
+                served.routes >= routes && !served.missing_ports.contains(&(Protocol::Tcp, *port))
+            };
+            if !lent.keys().any(is_served) {
+                reports_rx.changed().await.ok()?;
+                continue;
+            }
+            sleep(OVERLAP).await;
+            lent.retain(|port, _| !is_served(port));
+            self.predecessor_tx
+                .send_replace(Predecessor::Running(lent.clone()));
+        }
+        Some(())
+    }
+
+    fn detach_programs(&self) {
+        #[cfg(target_os = "linux")]
+        proxy::kernel::detach(self.gossip_port);
+    }
+
+    fn retire_haproxy(&self) {
+        // Without a data plane, HAProxy stays for a `haproxy-api`.
+        #[cfg(target_os = "linux")]
+        if let Some(bind) = self.bind {
+            let is_used = self.kind == Kind::Haproxy;
+            tokio::task::block_in_place(|| retire::retire(&self.haproxy, is_used, bind));
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Removal of the table with which earlier versions translated connections by nf_tables.
+//!
+//! The kernel translates open connections only while some table has chains for address translation. So the table first
+//! loses its rules for new connections, and is removed after its last connection. The next agent continues at any point.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use catalog::Protocol;
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use net::linux::nft::{
+    batch::kind,
+    conntrack::{Connection, TCP},
+    socket::{Nft, NftError},
+    table::{elements, read_location, remove_table},
+};
+use proxy::kernel::{
+    departures::{Departures, ServiceEndpoint},
+    host_test::lost_hosts,
+};
+use proxy::nft::names::table_name;
+use routes::View;
+
+/// Chain with the rules for new connections.
+const ROUTE_CHAIN: &str = "route";
+/// Set of the endpoints that may have connections, each after its ServicePort.
+const LIVE_SET: &str = "live";
+/// Pause between searches for connections. It grows with time: a search reads all connections of the host, and those of
+/// pools last for days.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// The table of an earlier agent.
+#[derive(Debug)]
+pub struct OldRules {
+    gossip_port: u16,
+    endpoints: BTreeSet<ServiceEndpoint>,
+}
+
+impl OldRules {
+    /// Returns `None` if there is no such table, or no privilege to read it.
+    pub fn find(gossip_port: u16) -> Option<Self> {
+        let live = elements(&mut Nft::open().ok()?, &table_name(gossip_port), LIVE_SET).ok()?;
+        let endpoints = live.keys().filter_map(|key| {
+            let (&[high, low, _, _], location) = key.split_first_chunk()?;
+            let port = (Protocol::Tcp, u16::from_be_bytes([high, low]));
+            Some((port, read_location(location)?))
+        });
+        Some(Self {
+            gossip_port,
+            endpoints: endpoints.collect(),
+        })
+    }
+
+    /// Lets the rules serve until the data plane is `ready`, and removes them after their last connection, or at once when
+    /// the host is `leaving` the cluster.
+    pub async fn retire(
+        self,
+        views_rx: watch::Receiver<Arc<View>>,
+        ready: CancellationToken,
+        leaving: CancellationToken,
+    ) {
+        let table = table_name(self.gossip_port);
+        let drained = leaving.run_until_cancelled(async {
+            ready.cancelled().await;
+            stop_translating(&table).map_err(io::Error::other)?;
+            self.wait_for_connections(&views_rx).await
+        });
+        let drained = drained.await.unwrap_or(Ok(()));
+        match drained.and_then(|()| remove_table(&table).map_err(io::Error::other)) {
+            Ok(()) => info!(table, "removed the rules of an earlier version"),
+            // A reload of the firewall may have removed the table.
+            Err(_) if Self::find(self.gossip_port).is_none() => {}
+            Err(error) => {
+                let remedy = format!("nft delete table inet {table}");
+                warn!(%error, remedy, "cannot remove the rules of an earlier version");
+            }
+        }
+    }
+
+    /// Waits until no connection needs the table. Ends the connections to dead endpoints meanwhile.
+    async fn wait_for_connections(&self, views_rx: &watch::Receiver<Arc<View>>) -> io::Result<()> {
+        let began = Instant::now();
+        loop {
+            sleep((began.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            let snapshot = views_rx.borrow().catalog.clone();
+            let mut departures = Departures::default();
+            departures.adopt(self.endpoints.clone(), &snapshot, Instant::now());
+            let hosts = departures.hosts_without_agent(&snapshot);
+            let lost = lost_hosts(hosts, self.gossip_port).await;
+            departures.recheck(&snapshot, &lost, Instant::now());
+            let (all, dead) = (self.endpoints.clone(), departures.next_closing());
+            if !spawn_blocking(move || sweep(&all, &dead)).await?? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn stop_translating(table: &str) -> Result<(), NftError> {
+    let mut nft = Nft::open()?;
+    let mut batch = nft.batch();
+    batch.add(kind::DELETE_RULE, 0, |rules| {
+        rules.text(1, table);
+        rules.text(2, ROUTE_CHAIN);
+    });
+    nft.commit(batch)
+}
+
+/// Deletes the table's connections that are closed or lead to `dead` endpoints. Returns whether it had any connection.
+///
+/// A direct connection gets another source port if a translated one, even a closed one, has its own. It then needs the
+/// table as well.
+fn sweep(all: &BTreeSet<ServiceEndpoint>, dead: &BTreeSet<ServiceEndpoint>) -> io::Result<bool> {
+    let addresses: BTreeSet<_> = all.iter().map(|(_, address)| *address).collect();
+    let mut is_needed = false;
+    let is_translated = |connection: &Connection| {
+        connection.protocol == TCP && connection.original != connection.translated
+    };
+    for connection in Connection::list(is_translated).map_err(io::Error::other)? {
+        let ((client, service), (source, server)) = (connection.original, connection.translated);
+        let endpoint = ((Protocol::Tcp, service.port()), server);
+        let is_direct = service == server;
+        let needs_table = if is_direct {
+            client.ip() == source.ip() && addresses.contains(&server)
+        } else {
+            all.contains(&endpoint)
+        };
+        if needs_table && (connection.is_closed || (!is_direct && dead.contains(&endpoint))) {
+            connection.delete();
+        }
+        is_needed |= needs_table;
+    }
+    Ok(is_needed)
+}
