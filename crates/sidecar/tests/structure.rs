@@ -13,46 +13,32 @@ use std::{
 /// The accepted cycles, as `folder: children`, each with its reason.
 const ACCEPTED_CYCLES: &[(&str, &str)] = &[
     (
-        "catalog: departed entry host_digest json member_kind snapshot state",
-        NOT_EXAMINED,
-    ),
-    ("discovery/docker: bridges client", NOT_EXAMINED),
-    ("discovery/docker: stop types", NOT_EXAMINED),
-    ("discovery/docker/labels: ports remedy", NOT_EXAMINED),
-    (
-        "discovery/docker/watcher: crash isolation problems tracked",
-        NOT_EXAMINED,
+        "catalog: departed host_digest json snapshot",
+        "A snapshot holds the digests of its hosts and the departed hosts. Outlines and JSON are computed from a \
+         snapshot, and departed hosts decode their records with that JSON.",
     ),
     (
-        "discovery/kubernetes: access exec_auth kubeconfig",
-        NOT_EXAMINED,
-    ),
-    ("memberlist/driver: core streams", NOT_EXAMINED),
-    ("memberlist/driver/streams: budget reading", NOT_EXAMINED),
-    ("memberlist/node: gossip lazy_push", NOT_EXAMINED),
-    (
-        "memberlist/sim: fault_scenarios options scenario",
-        NOT_EXAMINED,
-    ),
-    ("net/interfaces: next_hop rtnetlink", NOT_EXAMINED),
-    (
-        "proxy/builtin: balance call connection copy datagrams http link listener meters splice tunnel upstream",
-        NOT_EXAMINED,
+        "control/haproxy: counters reconciliation runtime",
+        "A mode reads the counters before a reload, and the counters need the pools and the worker of runtime mode.",
     ),
     (
-        "proxy/builtin/http: error exchange h1 h2 retry upload",
-        NOT_EXAMINED,
+        "memberlist/driver: core streams",
+        "The core starts the streams, and each stream queues work for the core, which owns the node.",
     ),
-    ("proxy/builtin/http/h2: client endpoint", NOT_EXAMINED),
-    ("proxy/envoy: calls outcomes", NOT_EXAMINED),
-    ("proxy/envoy: draining encode resources", NOT_EXAMINED),
     (
-        "proxy/haproxy: config_file config_mode counters error plane process runtime template",
-        NOT_EXAMINED,
+        "proxy/builtin: link tunnel upstream",
+        "An upstream keeps idle links, a link may be a stream in a tunnel, and the tunnels keep an upstream for each \
+         target. A break would add generics to the path of a request.",
     ),
-    ("proxy/plane: report status", NOT_EXAMINED),
+    (
+        "proxy/builtin/http: h1 h2",
+        "`h1/bridge.rs` serves clients of HTTP/2 from endpoints of HTTP/1.1, and needs the internals of both.",
+    ),
+    (
+        "proxy/builtin/http/h2: client endpoint",
+        "The client starts an attempt, and the endpoint writes the response to that client without generics.",
+    ),
 ];
-const NOT_EXAMINED: &str = "It is older than this test, and has not been examined.";
 
 /// The segments of a path. Absolute paths begin with the directory of their crate.
 type Segments = Vec<String>;

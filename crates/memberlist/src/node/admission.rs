@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::identity::{ClusterId, Membership};
+use super::cluster_id::{ClusterId, Membership};
 use super::membership::AccusationSource;
 use super::{Node, StreamRequest};
 use crate::wire::message::{

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::identity::MembershipCodec;
+use super::cluster_id::MembershipCodec;
 use super::subnet::Subnet;
 use crate::wire::{ClusterFilter, Envelope, Keyring, LABEL_BYTES_MAX};
 

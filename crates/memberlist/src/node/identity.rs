@@ -9,14 +9,12 @@
 //! between them as their seeds say (`seed_choice`), and `admission` refuses all other contact.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use rand::RngExt;
 
+use super::cluster_id::{ClusterId, Membership};
 use super::membership::Urgency;
 use super::queue::TransmitQueue;
 use super::table::MemberEntry;
@@ -31,41 +29,6 @@ const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 const FORMATION_TIME: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const MOVE_PAUSE: Duration = Duration::from_millis(300);
-
-/// Identity of a cluster: a random number, shown as 16 hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClusterId(pub(super) NonZeroU64);
-
-impl ClusterId {
-    /// Parses the displayed form.
-    pub fn parse(text: &str) -> Option<Self> {
-        NonZeroU64::new(u64::from_str_radix(text, 16).ok()?).map(Self)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
-
-/// Cluster of a member, and the settings that led it there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Membership {
-    /// `None` until the member has learned or founded it.
-    pub cluster: Option<ClusterId>,
-    /// Hash of its configured seeds; 0 if it has none.
-    pub seeds: u32,
-}
-
-/// Encoding of a [`Membership`] in the application's metadata.
-#[derive(Debug, Clone, Copy)]
-pub struct MembershipCodec {
-    /// Returns `None` for members without support for identities.
-    pub read: fn(meta: &[u8]) -> Option<Membership>,
-    /// Returns the metadata with another membership, at the same length.
-    pub write: fn(meta: &[u8], Membership) -> Bytes,
-}
 
 /// State of the local node.
 #[derive(Debug, Default)]

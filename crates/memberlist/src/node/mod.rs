@@ -31,6 +31,7 @@
 
 mod admission;
 mod awareness;
+mod cluster_id;
 mod config;
 mod conflict;
 mod conflict_check;
@@ -71,12 +72,12 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
 pub use self::admission::OtherCluster;
+pub use self::cluster_id::{ClusterId, Membership, MembershipCodec};
 pub use self::config::{
     CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, NAME_BYTES_MAX, Profile,
     STREAM_USER_BYTES_MAX,
 };
 pub use self::counters::Counters;
-pub use self::identity::{ClusterId, Membership, MembershipCodec};
 pub use self::queue::Priority;
 pub use self::rejoin::Lost;
 #[cfg(feature = "sim")]

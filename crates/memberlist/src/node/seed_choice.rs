@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::identity::{ClusterId, Membership};
+use super::cluster_id::{ClusterId, Membership};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
