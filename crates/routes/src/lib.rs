@@ -57,7 +57,7 @@ pub struct Routes {
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
-    /// Vacant ports in tcp mode, which have no route. Their clients have to be vacant: a program of this host may listen
+    /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
     /// at the number.
     pub vacant: Arc<BTreeMap<PortKey, Placement>>,
     /// Routes that TCP ports will have once their returning near instances get their full part.
