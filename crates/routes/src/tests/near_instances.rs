@@ -89,7 +89,7 @@ fn web(host: &str) -> Service {
 
 fn weighing(weight: u8, service: Service) -> Service {
     Service {
-        weight: weight.try_into().ok(),
+        weight: Some(weight),
         ..service
     }
 }
