@@ -65,7 +65,9 @@ impl Prometheus {
         eventually("Prometheus has scraped all agents", START, || {
             let agents = prometheus.query("sidecar:agent")?;
             let is_complete = agents.len() == targets.len();
-            is_complete.then_some(()).ok_or(format!("{agents:?}"))
+            is_complete
+                .then_some(())
+                .ok_or_else(|| format!("{agents:?}"))
         });
         prometheus
     }

@@ -51,7 +51,7 @@ fn shows_the_loss(agent: &Agent) -> Check {
 fn missing_traffic(agent: &Agent, name: &str) -> Check<Value> {
     let traffic = v2_document(agent, "traffic?window=10m")?;
     let host = items(&traffic["hosts"]).find(|host| host["name"] == name);
-    Ok(host.ok_or(format!("{traffic}"))?["missing"].clone())
+    Ok(host.ok_or_else(|| format!("{traffic}"))?["missing"].clone())
 }
 
 #[test]

@@ -151,7 +151,7 @@ impl Drop for Call<'_> {
         match (self.stage, self.patience) {
             (Stage::Waiting | Stage::Overdue, _) => self.fail(),
             (Stage::Answered, Patience::Until(deadline)) if deadline <= Instant::now() => {
-                self.fail()
+                self.fail();
             }
             _ => {}
         }
