@@ -138,8 +138,8 @@ fn join_line_is_ignored_or_not_applied_yet() {
         &system.types(&format!("{as_root} || true")),
         &["was not restarted"],
     );
-    let refusal = system.run(&format!("{NOBODY} sidecar config")).unwrap_err();
-    assert_contains(&refusal, &["is not known", "sudo sidecar config"]);
+    let of_shell = system.types(&format!("{NOBODY} sidecar config"));
+    assert_contains(&of_shell, &["cannot read", "sudo sidecar config"]);
     assert_contains(
         &system.types("sudo sidecar config"),
         &["SIDECAR_JOIN: (hidden) (/etc/default/sidecar, line 2)"],

@@ -22,7 +22,7 @@ fn indented(lines: impl Iterator<Item = String>) -> String {
 /// Prints the settings.
 ///
 /// # Errors
-/// If they are invalid or cannot be read, or if an agent starts with them but is of no use to other hosts.
+/// If they are invalid, or if an agent starts with them but is of no use to other hosts.
 pub async fn print_config(
     flags: &AgentFlags,
     json: bool,
@@ -33,7 +33,8 @@ pub async fn print_config(
         .as_ref()
         .map(|packaged| packaged.findings("config"))
         .unwrap_or_default();
-    let service = packaged.filter(Packaged::replaces_shell);
+    // A user who may not read the file gets the settings of the shell, and a finding that says so.
+    let service = packaged.filter(|service| service.replaces_shell() && service.settings.is_ok());
     let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
     let outcome = match &service {
         // An ignored join line is no invalid value, but the agent would not join its cluster.
@@ -48,10 +49,6 @@ pub async fn print_config(
     };
     let failure = match (&outcome, &service) {
         (Ok(_), _) => None,
-        (Err(_), Some(service)) if service.settings.is_err() => Some(anyhow::anyhow!(
-            "the configuration is not known:{}",
-            lines(&findings)
-        )),
         (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),
         (Err(errors), _) if json => Some(anyhow::anyhow!(
             "{UNUSABLE}: it has {} problems",
