@@ -89,7 +89,11 @@ impl Table {
     fn traffic(&mut self, report: &Report) {
         self.heading("Sent by a host", &["mean", "p99", "max"]);
         let mean = units::rate(report.totals.mean_bytes_per_host_per_s);
-        self.row(Style::Plain, "in the whole run", &[&mean, NONE, NONE]);
+        self.row(
+            Style::Plain,
+            "in the whole run",
+            &[mean.as_str(), NONE, NONE],
+        );
         let loads = report
             .traffic
             .iter()
