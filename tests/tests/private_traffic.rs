@@ -1,5 +1,6 @@
 //! Private traffic: containers without a published port, and tunnels between hosts at the gossip port.
 
+mod architectures;
 mod clients;
 mod containers;
 mod earlier_build;
