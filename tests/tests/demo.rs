@@ -8,6 +8,7 @@ use std::{
 
 use blackbox::{AgentBuilder, Exit, Host, Lab, eventually, require, sidecar};
 use rustix::process::Signal;
+use serde_json::Value;
 
 use crate::{
     check::{SETTLED, ensure},
@@ -36,6 +37,17 @@ pub(crate) fn await_samples(client: &Host, addresses: [SocketAddr; 3], hosts: &[
     }
 }
 
+/// Waits until each service has had more calls than the start of the demo makes.
+fn await_calls(client: &Host) {
+    eventually("both services are called", SETTLED, || {
+        let response = client.get(on_demo_host(1, 7777), "/api/v2/traffic");
+        let body = response.map_err(|error| error.to_string())?.body;
+        let traffic: Value = serde_json::from_str(&body).expect("JSON");
+        let totals = [0, 1].map(|service| traffic["services"][service]["total"].as_u64());
+        ensure(totals.iter().all(|total| *total > Some(30)), body)
+    });
+}
+
 #[test]
 fn printed_commands_work_and_no_process_remains() {
     let lab = Lab::new(&["laptop"]);
@@ -47,6 +59,7 @@ fn printed_commands_work_and_no_process_remains() {
     for line in output.lines().filter(|line| !line.contains(&program)) {
         assert!(line.chars().count() <= COLUMNS, "too long: {line}");
     }
+    await_calls(host);
     let addresses = output.lines().filter_map(|line| {
         let at = line.trim_start().strip_prefix("http://")?;
         at.split('/').next()?.parse::<SocketAddr>().ok()
@@ -71,9 +84,14 @@ fn printed_commands_work_and_no_process_remains() {
         .map(str::trim_start)
         .filter(is_command)
         .collect();
-    let [fail, drain, undrain, kill] = commands[..] else {
-        panic!("not four commands: {commands:?}");
+    let [top, fail, drain, undrain, kill] = commands[..] else {
+        panic!("not five commands: {commands:?}");
     };
+    let table = host.output(&["sh", "-c", top]);
+    assert!(
+        table.contains("hello") && table.contains("world"),
+        "{table}"
+    );
     require("curl");
     let run = |command: &str, change: &str| {
         host.output(&["sh", "-c", command]);

@@ -100,6 +100,9 @@ pub enum Command {
         /// Response to `GET /`; default: the name of this host.
         #[arg(long)]
         name: Option<String>,
+        /// Request this URL before each response; if that fails, respond with 502.
+        #[arg(long, value_name = "URL")]
+        calls: Vec<String>,
     },
 }
 

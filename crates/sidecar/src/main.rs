@@ -93,9 +93,13 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
         Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,
         Some(Command::Version) => output.write(&Cli::command().render_version())?,
-        Some(Command::SampleService { listen, name }) => {
+        Some(Command::SampleService {
+            listen,
+            name,
+            calls,
+        }) => {
             let name = name.clone().unwrap_or_else(config::hostname);
-            block_on(sample_service::run(*listen, &name))??;
+            block_on(sample_service::run(*listen, &name, calls))??;
         }
     }
     Ok(Exit::Ok)

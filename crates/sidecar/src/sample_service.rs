@@ -1,5 +1,5 @@
-//! Minimal web server for the demo and for experiments. It returns its name, and its health can be changed by a
-//! request.
+//! Minimal web server for the demo and for experiments. It returns its name, can call other services, and its
+//! health can be changed by a request.
 
 use std::{
     net::SocketAddr,
@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicU16, Ordering},
     },
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -16,9 +17,26 @@ use axum::{
     http::StatusCode,
     routing::get,
 };
+use net::{
+    connector::Dialer,
+    http_client::{self, HeaderMap, HttpClient},
+    resolver::Resolver,
+};
 use serde::Deserialize;
 
 use crate::signals::Signals;
+
+/// Response timeout, longer than any sample service takes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct SampleService {
+    name: String,
+    /// Status with which health checks are answered.
+    health: AtomicU16,
+    /// URLs of the services that it depends on.
+    calls: Vec<String>,
+    client: HttpClient,
+}
 
 #[derive(Debug, Deserialize)]
 struct NewHealth {
@@ -28,30 +46,59 @@ struct NewHealth {
 /// Serves until SIGTERM or SIGINT. The first process of a container ignores them unless it installs handlers.
 ///
 /// # Errors
-/// If the address cannot be bound, or signal handlers cannot be installed.
-pub async fn run(listen: SocketAddr, name: &str) -> anyhow::Result<()> {
+/// If a URL is invalid, the address cannot be bound, or signal handlers cannot be installed.
+pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Result<()> {
+    for url in calls {
+        http_client::check_url(url).context("--calls")?;
+    }
     let mut signals = Signals::listen()?;
     let listener = tokio::net::TcpListener::bind(listen)
         .await
         .with_context(|| format!("sample service cannot listen on {listen}"))?;
-    let health = Arc::new(AtomicU16::new(200));
-    let body = format!("{name}\n");
+    let service = SampleService {
+        name: name.to_owned(),
+        health: AtomicU16::new(200),
+        calls: calls.to_vec(),
+        client: client(),
+    };
     let app = Router::new()
-        .route("/", get(move || async move { body }))
+        .route("/", get(respond))
         .route("/health", get(report_health).post(set_health))
-        .with_state(health);
+        .with_state(Arc::new(service));
     tokio::select! {
         served = axum::serve(listener, app) => served.context("sample service"),
         _ = signals.stop() => Ok(()),
     }
 }
 
-async fn report_health(State(health): State<Arc<AtomicU16>>) -> StatusCode {
-    StatusCode::from_u16(health.load(Ordering::Relaxed)).unwrap_or(StatusCode::OK)
+/// Returns a client for [`responds`].
+pub(crate) fn client() -> HttpClient {
+    HttpClient::new(Dialer::new(Resolver::default()))
+}
+
+/// Calls a sample service, and returns whether that succeeds.
+pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
+    let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
+    response.is_ok_and(|response| response.status == 200)
+}
+
+async fn respond(State(service): State<Arc<SampleService>>) -> (StatusCode, String) {
+    let name = &service.name;
+    for url in &service.calls {
+        if !responds(&service.client, url).await {
+            let text = format!("{name}: the call to {url} failed\n");
+            return (StatusCode::BAD_GATEWAY, text);
+        }
+    }
+    (StatusCode::OK, format!("{name}\n"))
+}
+
+async fn report_health(State(service): State<Arc<SampleService>>) -> StatusCode {
+    StatusCode::from_u16(service.health.load(Ordering::Relaxed)).unwrap_or(StatusCode::OK)
 }
 
 async fn set_health(
-    State(health): State<Arc<AtomicU16>>,
+    State(service): State<Arc<SampleService>>,
     Query(new): Query<NewHealth>,
 ) -> (StatusCode, String) {
     let status = new.status;
@@ -59,7 +106,7 @@ async fn set_health(
         let text = format!("status={status} is not usable: expected 100 to 999\n");
         return (StatusCode::BAD_REQUEST, text);
     }
-    health.store(status, Ordering::Relaxed);
+    service.health.store(status, Ordering::Relaxed);
     (
         StatusCode::OK,
         format!("health checks now answer {status}\n"),

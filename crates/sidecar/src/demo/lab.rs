@@ -15,11 +15,6 @@ use tokio::{
     time::timeout,
 };
 
-use net::{
-    connector::Dialer,
-    http_client::{HeaderMap, HttpClient},
-    resolver::Resolver,
-};
 use problem::shell_word;
 
 /// Hosts with an agent, by the last byte of their loopback address.
@@ -31,10 +26,9 @@ const HTTP_PORT: u16 = 7777;
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Time for the agents to leave the cluster.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
-/// Interval between requests to a service that does not respond yet.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Response timeout, longer than any sample service takes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// ServicePorts of the two services.
+pub(super) const HELLO: u16 = 9500;
+pub(super) const WORLD: u16 = 9501;
 
 /// A sample service: name, ServicePort, real port and hosts.
 struct Sample {
@@ -42,20 +36,24 @@ struct Sample {
     service_port: u16,
     port: u16,
     hosts: &'static [u8],
+    /// ServicePort that it calls for each request.
+    calls: Option<u16>,
 }
 
 const SAMPLES: &[Sample] = &[
     Sample {
         name: "hello",
-        service_port: 9500,
+        service_port: HELLO,
         port: 18001,
         hosts: &[1, 2, 3],
+        calls: Some(WORLD),
     },
     Sample {
         name: "world",
-        service_port: 9501,
+        service_port: WORLD,
         port: 18002,
         hosts: &[2, 3],
+        calls: None,
     },
 ];
 
@@ -102,6 +100,11 @@ pub(super) fn api_address(host: u8) -> SocketAddr {
     SocketAddr::new(address(host).into(), HTTP_PORT)
 }
 
+/// Returns the URL of a service at the proxy of a host.
+pub(super) fn service_url(host: u8, service_port: u16) -> String {
+    format!("http://{}:{service_port}/", address(host))
+}
+
 pub(super) fn node_name(host: u8) -> String {
     format!("demo-{host}")
 }
@@ -119,12 +122,14 @@ impl DemoProcesses {
         for sample in SAMPLES {
             for host in sample.hosts {
                 let (name, node) = (sample.name, node_name(*host));
-                let listen = format!("--listen={}:{}", address(*host), sample.port);
-                let arguments = [
-                    "sample-service",
-                    &listen,
-                    &format!("--name={name} from {node}"),
+                let mut arguments = vec![
+                    "sample-service".to_owned(),
+                    format!("--listen={}:{}", address(*host), sample.port),
+                    format!("--name={name} from {node}"),
                 ];
+                if let Some(service_port) = sample.calls {
+                    arguments.push(format!("--calls={}", service_url(*host, service_port)));
+                }
                 lab.add(format!("{name}@{node}"), &arguments, &[])?;
             }
         }
@@ -162,7 +167,7 @@ impl DemoProcesses {
     fn add(
         &mut self,
         title: String,
-        arguments: &[&str],
+        arguments: &[String],
         environment: &[(&str, String)],
     ) -> anyhow::Result<()> {
         let path = self.directory.join(title.replace(' ', "-") + ".log");
@@ -210,19 +215,6 @@ impl DemoProcesses {
         Ok(())
     }
 
-    /// Returns once every service responds through the proxy of every host.
-    pub(super) async fn wait_until_served() {
-        let client = HttpClient::new(Dialer::new(Resolver::default()));
-        for host in HOSTS {
-            for sample in SAMPLES {
-                let url = format!("http://{}:{}/", address(host), sample.service_port);
-                while !responds(&client, &url).await {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-            }
-        }
-    }
-
     /// Detects children that have exited, and restarts them after a delay. Returns lines to print.
     pub(super) fn restart_exited(&mut self) -> anyhow::Result<Vec<String>> {
         let mut lines = Vec::new();
@@ -252,6 +244,7 @@ impl DemoProcesses {
         Ok(format!(
             "Three hosts run on this machine, at 127.0.0.1, .2 and .3. Each one discovers
 and checks its services, and routes to the healthy instances of all hosts.
+The demo keeps sending requests to \"hello\", which calls \"world\" for each.
 
   http://127.0.0.1:{HTTP_PORT}/   the web page of the first host
   http://127.0.0.1:9500/   service \"hello\", served by all three hosts in turn
@@ -259,6 +252,8 @@ and checks its services, and routes to the healthy instances of all hosts.
 
 Try these commands in another terminal. This one shows how fast changes spread:
 
+  # Watch requests, errors and latency. The key q ends it.
+  {sidecar} top --addr 127.0.0.1
   # Make a health check fail. With status=200 it passes again.
   curl -X POST 'http://127.0.0.2:18001/health?status=500'
   # Drain an instance, then put it back into rotation.
@@ -311,11 +306,6 @@ impl Process {
 fn spawn(command: &mut Command, title: &str) -> anyhow::Result<Child> {
     let child = command.spawn();
     child.with_context(|| format!("cannot start {title}"))
-}
-
-async fn responds(client: &HttpClient, url: &str) -> bool {
-    let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
-    response.is_ok_and(|response| response.status == 200)
 }
 
 fn unusable(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyhow::Error {

@@ -7,6 +7,7 @@
 mod follow;
 mod lab;
 mod observer;
+mod visitors;
 
 use std::time::{Duration, Instant};
 
@@ -40,11 +41,12 @@ pub async fn run() -> anyhow::Result<()> {
         tokio::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
     let mut observer = Observer::new(HOSTS.map(node_name).collect());
-    let served = DemoProcesses::wait_until_served();
+    let served = visitors::wait_until_served();
     tokio::pin!(served);
-    let (mut is_served, mut is_introduced) = (false, false);
+    let mut is_introduced = false;
     let mut check_timer = tokio::time::interval(CHECK_INTERVAL);
     loop {
+        let are_all_alive = observer.all_alive() == Some(DemoProcesses::instances());
         let lines = tokio::select! {
             _ = signals.stop() => break,
             _ = hangups_rx.changed() => break,
@@ -53,22 +55,17 @@ pub async fn run() -> anyhow::Result<()> {
                 // Until all agents and services are up, every change is part of the start.
                 if is_introduced { lines } else { Vec::new() }
             }
-            () = &mut served, if !is_served => {
-                is_served = true;
-                Vec::new()
+            // Earlier requests would fail, and the page would show them as errors of the services.
+            () = &mut served, if are_all_alive && !is_introduced => {
+                is_introduced = true;
+                visitors::start();
+                print(&processes.introduction()?);
+                vec!["every host knows all instances and serves all services".to_owned()]
             }
             _ = check_timer.tick() => processes.restart_exited()?,
         };
         for line in lines {
             print_event(started, &line);
-        }
-        if !is_introduced && is_served && observer.all_alive() == Some(DemoProcesses::instances()) {
-            is_introduced = true;
-            print(&processes.introduction()?);
-            print_event(
-                started,
-                "every host knows all instances and serves all services",
-            );
         }
     }
     print("\nstopping\n");

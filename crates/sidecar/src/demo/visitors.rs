@@ -1,0 +1,47 @@
+//! The demo's own requests, which give `top` and the page their figures.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::lab::{HELLO, HOSTS, WORLD, service_url};
+use crate::sample_service::{client, responds};
+
+/// Interval between requests to a service that does not respond yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Hosts with a visitor, and its pause between two requests. The first host has none, so that the user's requests to it reach
+/// the instances in turn.
+const VISITORS: [(u8, Duration); 2] = [
+    (2, Duration::from_millis(150)),
+    (3, Duration::from_millis(300)),
+];
+
+/// Returns once every service responds through the proxy of every host.
+pub(super) async fn wait_until_served() {
+    let client = client();
+    // "hello" fails for as long as "world" does.
+    for service_port in [WORLD, HELLO] {
+        for host in HOSTS {
+            let url = service_url(host, service_port);
+            while !responds(&client, &url).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Sends requests until the program ends.
+pub(super) fn start() {
+    for (host, pause) in VISITORS {
+        tokio::spawn(visit(service_url(host, HELLO), pause));
+    }
+}
+
+async fn visit(url: String, pause: Duration) {
+    let client = client();
+    loop {
+        // Users break the services on purpose, and the agents count the failures.
+        responds(&client, &url).await;
+        sleep(pause).await;
+    }
+}
