@@ -1,26 +1,31 @@
-//! Upgrades of the package under load. In CI only the packaging is an earlier one, and the program in it is the one under
+//! Upgrades and downgrades of the package. In CI only the packaging is an earlier one, and the program in it is the one under
 //! test: nothing is compiled twice. `tests/compatibility` supplies the program of the earlier commit, too.
 
 use blackbox::{AgentBuilder, Lab, PROXY_IP, Responder, project, stripped, under_load};
 
 use super::{EARLIER_PACKAGE, PACKAGE, PORT, SERVICE_PORT, SETTINGS, System, web};
-use crate::upgrade::before;
+use crate::{agent_fixtures::succeeds, upgrade::before};
 
-/// Upgrades from the package that `tests/earlier-package` makes for this commit, and purges the result.
+/// Makes [`EARLIER_PACKAGE`] for this commit, and returns the origin of its packaging.
 #[expect(clippy::print_stdout, reason = "the report of tests/compatibility")]
-fn upgrade_from(commit: &str) {
-    let lab = Lab::new(&["packaged", "other"]);
-    let _services = Responder::on_each(&lab, PORT);
-    let system = System::start(&lab);
+fn pack_earlier(lab: &Lab, commit: &str) -> String {
     let script = project()
         .join("tests/earlier-package")
         .display()
         .to_string();
     let file = lab.dir().join("earlier.deb").display().to_string();
-    let program = stripped(&lab, &before());
+    let program = stripped(lab, &before());
     let origin = lab.host(0).output(&[&script, commit, &program, &file]);
     println!("{} around {}", origin.trim_end(), before().display());
+    origin
+}
 
+/// Upgrades from the package of this commit, returns to it, upgrades again, and purges the result.
+fn upgrade_from(commit: &str) {
+    let lab = Lab::new(&["packaged", "other"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let system = System::start(&lab);
+    let origin = pack_earlier(&lab, commit);
     system.apt(&format!("install {EARLIER_PACKAGE}"));
     let settings = system.configure("SIDECAR_CLUSTER_NAME=lab", &[web()]);
     let _other = AgentBuilder::new(&lab, 1).start();
@@ -32,6 +37,9 @@ fn upgrade_from(commit: &str) {
         under_load(lab.host(1), &[SERVICE_PORT], || {
             let output = system.apt(&format!("install {PACKAGE}"));
             assert!(output.contains("1 upgraded"), "{output}");
+            system.run(&format!("dpkg --install {EARLIER_PACKAGE}"));
+            system.run("systemctl is-active sidecar");
+            system.apt(&format!("install {PACKAGE}"));
         });
     });
     system.run("systemctl is-active sidecar");
@@ -56,4 +64,31 @@ fn upgrade_from_previous_commit_keeps_traffic_and_settings() {
 #[test]
 fn upgrade_from_first_release_keeps_traffic_and_settings() {
     upgrade_from("first");
+}
+
+/// The system has never had the conffile of the first package, and its proxy holds the gossip port.
+#[test]
+fn downgrade_of_a_host_with_tunnels_asks_nothing_and_keeps_it_in_the_cluster() {
+    let lab = Lab::new(&["packaged", "other"]);
+    let _services = Responder::on_each(&lab, PORT);
+    let system = System::start(&lab);
+    pack_earlier(&lab, "first");
+    system.apt(&format!("install {PACKAGE}"));
+    let key = succeeds(lab.host(0), "keygen");
+    let variables = format!(
+        "SIDECAR_CLUSTER_NAME=lab\nSIDECAR_SEEDS={}\nSIDECAR_PRIVATE=true\nSIDECAR_GOSSIP_KEY={key}",
+        lab.host(1).ip
+    );
+    let settings = system.configure(&variables, &[web()]);
+    let other = AgentBuilder::new(&lab, 1).env("SIDECAR_GOSSIP_KEY", key.trim());
+    let _other = other.start();
+    system.await_route(1);
+
+    system.run(&format!("dpkg --install {EARLIER_PACKAGE}"));
+    system.run("systemctl is-active sidecar");
+    assert_eq!(system.property("NRestarts"), "0");
+    assert_eq!(system.run(&format!("cat {SETTINGS}")), settings);
+    assert_eq!(system.mode_of_settings(), "600 root");
+    system.await_route(0);
+    system.await_route(1);
 }
