@@ -1,8 +1,9 @@
-//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler and cargo-deny; all packing is real.
+//! `packaging/release` in a copy of the sources. Stand-ins replace the compiler, cargo-deny and `tests/platforms`; all packing
+//! is real.
 
 use std::{fs, path::Path, process::Command};
 
-use blackbox::{project, require};
+use blackbox::{Page, project, require};
 use serde_json::Value;
 
 /// Makes a repository of the sources, small static programs, and the stand-ins. The program for the other architecture
@@ -11,7 +12,7 @@ const PREPARE: &str = r#"
 mkdir sources bin library
 (cd "$1" && tar -c .cargo .gitignore Cargo.* LICENSE *.md crates docker docs examples packaging \
     tests/Cargo.toml tests/src tests/tests tests/benches) | tar -x -C sources
-echo 'int puts(const char *); int main() { return puts("sidecar 0.1.0") < 0; }' | cc -static -s -x c -o x86_64 -
+echo 'int puts(const char *); int main() { return puts("sidecar 1.2.3 (0a1b2c3d)") < 0; }' | cc -static -s -x c -o x86_64 -
 cp x86_64 aarch64
 [ "$(uname -m)" = x86_64 ] && set -- aarch64 '\267' || set -- x86_64 '\076'
 printf "$2" | dd of="$1" bs=1 seek=18 conv=notrunc status=none
@@ -24,7 +25,8 @@ cat > bin/rustc <<END
 [ "\$2" = target-libdir ] && echo $PWD/library/\$4 || exec $(command -v rustc) "\$@"
 END
 printf '#!/bin/sh\n! grep -qsx -- "$2" %s/denied\n' "$PWD" > bin/cargo-deny
-chmod +x bin/*
+printf '#!/bin/sh\n! grep -sx "platform fails" %s/denied\n' "$PWD" > sources/tests/platforms
+chmod +x bin/* sources/tests/platforms
 cd sources
 git init --quiet
 git config core.compression 0
@@ -71,6 +73,8 @@ fn release_has_all_files_of_each_available_architecture() {
     };
     run(PREPARE);
 
+    run("echo platform fails > denied");
+    refuses("platform fails");
     run("echo advisories > denied");
     refuses("set ADVISORIES=no");
     let output = release("ADVISORIES=no REBUILD=no").expect("a release for this machine");
@@ -86,12 +90,12 @@ fn release_has_all_files_of_each_available_architecture() {
     let is_reproduced = first.lines().all(|line| output.contains(line));
     assert!(is_reproduced, "{first}\n{output}");
     for (processor, architecture) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
-        let target = format!("sidecar-0.1.0-{processor}-unknown-linux-gnu");
+        let target = format!("sidecar-1.2.3-{processor}-unknown-linux-gnu");
         run(&format!(
             r#"cd sources/dist
-            [ "$(dpkg-deb --field sidecar_0.1.0_{architecture}.deb Architecture)" = {architecture} ]
+            [ "$(dpkg-deb --field sidecar_1.2.3_{architecture}.deb Architecture)" = {architecture} ]
             tar -xOf {target}.tar.gz sidecar | cmp - ../../{processor}
-            tar -xOf sidecar-0.1.0-image-{architecture}.tar --wildcards '*.json' | grep '"{architecture}"'"#
+            tar -xOf sidecar-1.2.3-image-{architecture}.tar --wildcards '*.json' | grep '"{architecture}"'"#
         ));
         let bill = directory
             .path()
@@ -107,6 +111,14 @@ fn release_has_all_files_of_each_available_architecture() {
         assert_eq!(tokio["licenses"][0]["expression"], "MIT");
         assert_eq!(tokio["hashes"][0]["alg"], "SHA-256");
         assert_eq!(find("proptest"), None, "only tests use it");
+    }
+
+    run("dpkg-deb --extract sources/dist/*_amd64.deb deb");
+    run("mkdir archive; tar -xf sources/dist/*-x86_64-*.tar.gz -C archive");
+    for page in run(r#"find "$PWD/deb" "$PWD/archive" -name '*.md'"#).lines() {
+        for (line, target, _) in Page::read(page).links() {
+            assert!(target.exists(), "{page}:{line} links {}", target.display());
+        }
     }
 
     run("touch different");
