@@ -6,7 +6,7 @@ import { exactly } from "./filter.js";
 const ROWS = 500;
 // A larger map is slow and hard to read.
 const CELLS = 3000;
-const COLUMNS = ["State", "Host", "Address", "Kind", "Last contact", "Last change", "Instances"];
+const COLUMNS = ["State", "Host", "Address", "Kind", "Version", "Last contact", "Last change", "Instances"];
 const STATES = {
   alive: ["alive", "Alive"], suspect: ["suspect", "Suspect"], dead: ["down", "Down"], left: ["tombstone", "Left"],
 };
@@ -68,6 +68,7 @@ export class HostsView {
     const cell = (kind, label) => make("td", { class: kind, role: "cell", "data-label": label });
     const parts = {
       state: cell("of-status"), name: cell("of-host"), address: cell("of-address", "Address"), kind: cell("of-kind", "Kind"),
+      version: cell("of-version", "Version"),
       heard: cell("of-age", "Last contact"), changed: cell("of-age", "Last change"), instances: cell("of-counts"),
     };
     parts.changed.append(moment(""));
@@ -94,6 +95,7 @@ export class HostsView {
     row.zone.hidden = !row.zone.textContent;
     write(parts.address, host.address || "–");
     write(parts.kind, host.kind);
+    write(parts.version, host.agent_commit ? `${host.agent_version} (${host.agent_commit})` : host.agent_version || "–");
     parts.heard.replaceChildren(host.last_heard ? moment(host.last_heard) : host.state !== "alive" ? "unknown" : host.address ? "now" : "never");
     setMoment(parts.changed.firstChild, host.last_changed);
     const number = Object.values(by).reduce((a, b) => a + b, 0);

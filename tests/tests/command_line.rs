@@ -414,7 +414,11 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
     let host = lab.host(0);
     let findings = [
         "✓ config   the settings of the running agent are valid",
-        "✓ agent    the agent 0.1.0 of alpha answers at 127.0.0.1:7777 and is ready",
+        concat!(
+            "✓ agent    the agent ",
+            env!("CARGO_PKG_VERSION"),
+            " of alpha answers at 127.0.0.1:7777 and is ready"
+        ),
         "✓ clock    ",
         "✓ gossip   the agent gossips at 10.88.0.1:7946",
         "10.88.0.1:7946 (chosen by SIDECAR_ADVERTISE_IP)",

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    agent_fixtures::{stop, write_services},
+    agent_fixtures::{stop, succeeds, write_services},
     check::*,
     plane_fixtures::*,
 };
@@ -85,6 +85,35 @@ fn rolling_upgrade_and_downgrade_fail_no_request() {
         assert_eq!(report.failed, 0, "{name}: {:#?}", report.failures);
         assert_eq!(Vec::from_iter(report.answers.keys()), NAMES);
     }
+}
+
+#[test]
+fn members_show_the_version_of_a_host_before_and_after_its_upgrade() {
+    let current = env!("CARGO_PKG_VERSION");
+    let earlier = match std::env::var("SIDECAR_COMMIT_BEFORE").as_deref() {
+        Ok("b6d7f16") => "0.1.0",
+        Ok("bc6a7f3") => "0.2.0",
+        Ok("981cc2d") => "0.3.0",
+        _ => &version_number(&before()),
+    };
+    let lab = Lab::new(&NAMES[..2]);
+    let _alpha = AgentBuilder::new(&lab, 0).start();
+    let mut beta = AgentBuilder::new(&lab, 1).program(&before()).start();
+    let beta_runs = |version: &str| {
+        let table = succeeds(lab.host(0), "members");
+        let row = table.lines().find(|row| row.starts_with("beta "));
+        let cell = row.and_then(|row| row.split_whitespace().last());
+        ensure(cell.is_some_and(|cell| cell.starts_with(version)), &table)
+    };
+    wait("the earlier version is listed", || beta_runs(earlier));
+    replace(&mut beta, &sidecar());
+    wait("this version is listed", || beta_runs(current));
+}
+
+fn version_number(build: &Path) -> String {
+    let output = Command::new(build).arg("--version").output();
+    let printed = String::from_utf8(output.unwrap().stdout).unwrap();
+    printed.split_whitespace().nth(1).unwrap().to_owned()
 }
 
 /// Services of the first host before each upgrade: `shop`, the owner of [`DISPUTED`], and the latest new service.

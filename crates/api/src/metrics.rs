@@ -22,6 +22,7 @@ use std::{
 };
 
 use catalog::Status;
+use host::version::Version;
 use problem::Problem;
 use tokio::sync::watch;
 
@@ -44,6 +45,8 @@ pub struct Metrics {
     pub ready_rx: watch::Receiver<Vec<&'static str>>,
     /// Start time of the agent.
     pub started: SystemTime,
+    /// Version of the program.
+    pub version: Version<'static>,
 }
 
 /// Collects metric families in text exposition format 0.0.4.

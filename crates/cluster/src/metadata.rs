@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use catalog::MemberKind as Kind;
 use catalog::{Locality, Timestamp, TunnelHost, json};
+use host::version::Version;
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
 /// Version of the replication protocol between agents: records are valid while their host is a
@@ -26,6 +27,9 @@ const TUNNELS_ONLY: &str = ",\"Tunnels\":2";
 
 /// Start of the field with the time at which the agent started, in Unix seconds; see `replica::start`.
 const STARTED: &str = ",\"Started\":";
+
+/// Start of the field with the agent's version: `NUMBER+COMMIT`, where the commit may be empty. It is only displayed.
+const VERSION: &str = ",\"Version\":\"";
 
 /// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
 const CLUSTER: &str = ",\"Cluster\":\"";
@@ -102,6 +106,37 @@ pub fn start(meta: &[u8]) -> Option<Timestamp> {
     let (_, value) = str::from_utf8(meta).ok()?.split_once(STARTED)?;
     let seconds: u32 = value.split_once(',')?.0.parse().ok()?;
     is_ours(meta).then(|| Timestamp::EPOCH.plus(Duration::from_secs(seconds.into())))
+}
+
+/// Returns complete metadata with the version of this agent, if the other fields have left room for it.
+pub fn with_version(meta: &[u8], version: Version<'_>) -> Bytes {
+    let field = format!("{VERSION}{}+{}\"", version.number, version.commit);
+    with_field(&String::from_utf8_lossy(meta), &field).into()
+}
+
+/// Returns the version of the agent with this metadata; `None` for other programs.
+pub fn version(meta: &[u8]) -> Option<Version<'_>> {
+    if !is_ours(meta) {
+        return None;
+    }
+    // Quotes inside other values are escaped, so the text is the key.
+    let Some((_, value)) = str::from_utf8(meta).ok()?.split_once(VERSION) else {
+        return unannounced_version(meta);
+    };
+    let (number, commit) = value.split_once('"')?.0.split_once('+')?;
+    Some(Version { number, commit })
+}
+
+/// The first three releases announce no version, but each of them answers other questions.
+fn unannounced_version(meta: &[u8]) -> Option<Version<'static>> {
+    let has_room_for_queries = meta.len() + QUERIES.len() <= META_BYTES_MAX;
+    let number = match query_level(meta) {
+        0 if has_room_for_queries => "0.1.0",
+        1 => "0.2.0",
+        2 => "0.3.0",
+        _ => return None,
+    };
+    Some(Version { number, commit: "" })
 }
 
 /// Returns whether and where a member accepts tunnels.
@@ -208,12 +243,17 @@ pub fn lists_departures(meta: &[u8]) -> bool {
 }
 
 fn has_queries(meta: &[u8], level: u64) -> bool {
+    is_ours(meta) && query_level(meta) >= level
+}
+
+/// Returns the value of [`QUERIES`], or 0 without it.
+fn query_level(meta: &[u8]) -> u64 {
     #[derive(serde::Deserialize)]
     struct Meta {
         #[serde(rename = "Queries")]
         queries: u64,
     }
-    is_ours(meta) && serde_json::from_slice::<Meta>(meta).is_ok_and(|meta| meta.queries >= level)
+    serde_json::from_slice::<Meta>(meta).map_or(0, |meta| meta.queries)
 }
 
 /// Whether this is the metadata of an agent of this implementation.
@@ -259,6 +299,40 @@ mod tests {
             assert_eq!(start(&meta), expected);
             assert!(tests_reach(&meta) && supports_queries(&meta));
             assert_eq!(membership(&meta), Some(announced));
+        }
+    }
+
+    #[test]
+    fn version_is_right_or_unknown_with_a_cluster_name_of_any_length() {
+        for commit in ["", "364ea732"] {
+            let own = Version {
+                number: "0.4.0",
+                commit,
+            };
+            for length in 0..=460 {
+                let plain = write(&"n".repeat(length), &Locality::default()).unwrap();
+                let meta = with_version(plain.as_bytes(), own);
+                assert!(meta.len() <= META_BYTES_MAX);
+                assert_eq!(tests_reach(&meta), tests_reach(plain.as_bytes()));
+                match version(&meta) {
+                    Some(read) => assert_eq!(read, own),
+                    None => assert!(length > 400, "{length}"),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn releases_without_a_version_field_are_told_apart() {
+        for (fields, expected) in [
+            ("", None),
+            (r#","Generation":1"#, Some("0.1.0")),
+            (r#","Generation":1,"Queries":1"#, Some("0.2.0")),
+            (r#","Generation":1,"Queries":2"#, Some("0.3.0")),
+        ] {
+            let meta = format!(r#"{{"ClusterName":"lab","State":"Running"{fields}}}"#);
+            let number = version(meta.as_bytes()).map(|version| version.number);
+            assert_eq!(number, expected, "{meta}");
         }
     }
 

@@ -23,6 +23,7 @@ pub mod task;
 pub mod test_witness;
 pub mod user_file;
 pub mod values;
+pub mod version;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,6 +1,6 @@
 //! Command line: the original's flags, and subcommands.
 
-use std::{ffi::OsString, net::SocketAddr, path::PathBuf};
+use std::{ffi::OsString, net::SocketAddr, path::PathBuf, sync::LazyLock};
 
 use clap::{
     CommandFactory as _, Parser, Subcommand,
@@ -18,9 +18,11 @@ use keys::token::{self, JoinToken};
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
 
+static VERSION: LazyLock<String> = LazyLock::new(|| crate::VERSION.to_string());
+
 /// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
 #[derive(Debug, Parser)]
-#[command(name = "sidecar", version, about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
+#[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
 pub struct Cli {
     /// Command to run; without one, start the agent of this host.
     #[command(subcommand)]

@@ -15,3 +15,11 @@ pub mod man_page;
 pub mod sample_service;
 pub mod signals;
 pub mod static_check;
+
+use host::version::Version;
+
+/// Version of this program. `build.rs` finds the commit.
+const VERSION: Version<'static> = Version {
+    number: env!("CARGO_PKG_VERSION"),
+    commit: env!("BUILD_COMMIT"),
+};

@@ -3,14 +3,14 @@
 use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use super::{Metrics, MetricsText};
-use host::process_stats;
+use host::{process_stats, version::Version};
 
 impl Metrics {
     pub(super) fn process(&self, text: &mut MetricsText) {
-        let version = concat!("version=\"", env!("CARGO_PKG_VERSION"), "\"");
-        text.help("Version of the program, as a label; the value is always 1.")
+        let Version { number, commit } = self.version;
+        text.help("Version and commit of the program, as labels; the value is always 1.")
             .gauge("sidecar_build_info")
-            .add(version, 1);
+            .add(&format!("version=\"{number}\",commit=\"{commit}\""), 1);
         text.help("Whether the start of the agent is complete.")
             .gauge("sidecar_ready")
             .value(u8::from(self.ready_rx.borrow().is_empty()));

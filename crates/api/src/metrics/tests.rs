@@ -37,6 +37,7 @@ async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
         status,
         ready_rx: watch::channel(Vec::new()).1,
         started: SystemTime::now(),
+        version: Version::default(),
     };
     (metrics, events_rx)
 }

@@ -32,6 +32,12 @@ pub struct Host {
     pub state: String,
     #[schemars(extend("enum" = ["sidecar", "go-sidecar", "foreign", "unknown"]))]
     pub kind: String,
+    /// Version of the host's agent. Missing for other programs, and for a host that is no member now.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub agent_version: String,
+    /// Commit from which the agent was built. Missing if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub agent_commit: String,
     /// Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,

@@ -162,10 +162,11 @@ impl Agent {
             None => (security.verify_incoming, security.verify_outgoing),
         };
         let meta = metadata::with_membership(meta.as_bytes(), members.membership());
+        let meta = metadata::with_start(&meta, cluster::registry::now().wall);
         Ok(memberlist::Config {
             cluster_name: config.cluster_name.clone(),
             bind: address::gossip_bind(config, advertised),
-            meta: metadata::with_start(&meta, cluster::registry::now().wall),
+            meta: metadata::with_version(&meta, crate::VERSION),
             membership: Some(metadata::MEMBERSHIP),
             outsiders: members.outsiders.clone(),
             lazy_push: Some(metadata::is_ours),

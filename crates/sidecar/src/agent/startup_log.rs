@@ -37,7 +37,7 @@ pub(super) fn log_settings(config: &Config) {
         host = config.node_name,
         cluster = config.cluster_name,
         "sidecar {} starts",
-        env!("CARGO_PKG_VERSION")
+        crate::VERSION
     );
     let chosen = config.chosen();
     if !chosen.is_empty() {

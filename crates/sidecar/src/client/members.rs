@@ -41,7 +41,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // Ages are relative to the agent's clock, which wrote the times.
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let failing = Failing::glance(&agent).await;
-    output.table(&table(&hosts, &overview.now, &failing))?;
+    output.table(&table(&hosts.hosts, &overview.now, &failing))?;
     failing.tell_gap();
     Ok(Exit::Ok)
 }
@@ -92,30 +92,48 @@ fn trouble(host: &Host, failing: &Failing) -> String {
     }
 }
 
-fn table(hosts: &Hosts, now: &str, failing: &Failing) -> Table {
-    let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
+fn place(host: &Host) -> String {
+    let place = format!("{}/{}", host.region, host.zone);
+    place.trim_matches('/').to_owned()
+}
+
+/// Formats the version as one word, with the commit if other hosts run another build of the same number.
+fn version(host: &Host, all: &[Host]) -> String {
+    let (number, commit) = (&host.agent_version, &host.agent_commit);
+    let mut namesakes = all.iter().filter(|other| other.agent_version == *number);
+    if commit.is_empty() || namesakes.all(|other| other.agent_commit == *commit) {
+        return number.clone();
+    }
+    format!("{number}+{commit}")
+}
+
+fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
+    let troubles = Vec::from_iter(hosts.iter().map(|host| trouble(host, failing)));
     // Most clusters have neither.
-    let place = |host: &Host| {
-        format!("{}/{}", host.region, host.zone)
-            .trim_matches('/')
-            .to_owned()
-    };
-    let has_places = hosts.hosts.iter().any(|host| !place(host).is_empty());
+    let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
+    let has_places = hosts.iter().any(|host| !place(host).is_empty());
+
+    let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
     headings.extend(Counts::HEADINGS);
-    let has_trouble = (hosts.hosts.iter()).any(|host| !trouble(host, failing).is_empty());
+    // Scripts read the columns before this one by their position.
+    headings.push("VERSION");
     headings.extend(has_trouble.then_some("TROUBLE"));
     let mut table = Table::new(headings);
-    for host in &hosts.hosts {
-        let heard = heard(host, now);
-        let address = host.address.clone().unwrap_or_default();
-        let cells = [&host.name, &host.state, &host.kind, &address, &heard];
-        let cells = cells
-            .into_iter()
-            .cloned()
-            .chain(has_places.then(|| place(host)));
-        let trouble = has_trouble.then(|| trouble(host, failing));
-        table.row(cells.chain(host.instances.cells()).chain(trouble));
+    table.prefer(&["HOST", "STATE", "ADDRESS", "VERSION"]);
+    for (host, trouble) in hosts.iter().zip(troubles) {
+        let mut cells = vec![
+            host.name.clone(),
+            host.state.clone(),
+            host.kind.clone(),
+            host.address.clone().unwrap_or_default(),
+            heard(host, now),
+        ];
+        cells.extend(has_places.then(|| place(host)));
+        cells.extend(host.instances.cells());
+        cells.push(version(host, hosts));
+        cells.extend(has_trouble.then_some(trouble));
+        table.row(cells);
     }
     table
 }
@@ -129,13 +147,14 @@ mod tests {
 
     const HOSTS: &str = r#"{"version":7,"hosts":[
         {"name":"web-01","address":"10.0.0.1","own":true,"state":"alive","kind":"sidecar",
+         "agent_version":"0.4.0","agent_commit":"364ea732",
          "last_updated":"2026-02-03T12:00:00Z","last_changed":null,
          "instances":{"alive":2,"unhealthy":1,"unknown":0,"draining":0,"tombstone":3}},
         {"name":"old-01","address":"10.0.0.2","own":false,"state":"dead","kind":"go-sidecar",
          "last_updated":"2026-01-01T00:00:00Z","last_heard":"2026-02-03T11:59:30Z",
          "instances":{"tombstone":3,"down":2}},
         {"name":"quiet-01","address":"10.0.0.3","own":false,"state":"alive","kind":"sidecar",
-         "last_updated":"2026-01-01T00:00:00Z"},
+         "agent_version":"0.3.0","last_updated":"2026-01-01T00:00:00Z"},
         {"name":"evil\u001b[2J","address":null,"own":false,"state":"suspect","kind":"foreign",
          "last_updated":null}]}"#;
     const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
@@ -144,6 +163,23 @@ mod tests {
     const TRAFFIC: &str = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
         "hosts":[],"services":[{"name":"shop","failing":true,
             "instances":[{"host":"web-01"},{"host":"quiet-01","failing":true}]}]}"#;
+
+    #[test]
+    fn builds_of_one_version_are_told_apart_by_their_commits() {
+        let builds = [
+            ("0.4.0", "aa"),
+            ("0.4.0", "bb"),
+            ("0.4.0", ""),
+            ("0.5.0", "cc"),
+        ];
+        let hosts = builds.map(|(number, commit)| Host {
+            agent_version: number.to_owned(),
+            agent_commit: commit.to_owned(),
+            ..Host::default()
+        });
+        let versions = hosts.each_ref().map(|host| version(host, &hosts));
+        assert_eq!(versions, ["0.4.0+aa", "0.4.0+bb", "0.4.0", "0.5.0"]);
+    }
 
     #[tokio::test]
     async fn hosts_are_printed_as_a_table_or_as_json() {
@@ -160,11 +196,11 @@ mod tests {
         let mut output = Output::kept();
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
-            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  TROUBLE
-            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     -
-            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     2 down
-            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     calls to shop fail
-            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -
+            HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
+            web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     0.4.0    -
+            old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     -        2 down
+            quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
+            evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
         "#]].assert_eq(&output.text());
         let mut output = Output::kept();
         options.json = true;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use catalog::{Departure, HostRecords, Snapshot, Timestamp};
+use host::version::Version;
 use memberlist::{Member, NodeState};
 use tokio::sync::watch;
 
@@ -35,26 +36,35 @@ pub(super) struct HostsDocument {
     pub(super) list: schema::Hosts,
 }
 
+/// The facts of a host that do not follow from the changes of instances.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Presence<'a> {
+    name: &'a str,
+    state: &'a str,
+    address: Option<&'a str>,
+    last_heard: Option<&'a str>,
+    /// An upgrade changes nothing else, since the host stays alive.
+    version: Version<'a>,
+}
+
 impl HostsDocument {
-    /// Returns the facts of the hosts that do not follow from the changes of instances. A new event is sent only when
-    /// these differ.
-    pub(super) fn liveness(
-        &self,
-    ) -> impl Iterator<Item = (&str, &str, Option<&str>, Option<&str>)> {
-        self.list.hosts.iter().map(|host| {
+    /// Returns the presence of each host. A new event is sent only when these differ.
+    pub(super) fn presences(&self) -> impl Iterator<Item = Presence<'_>> {
+        self.list.hosts.iter().map(|host| Presence {
+            name: &host.name,
+            state: &host.state,
+            address: host.address.as_deref(),
             // That of a suspect is computed anew for each document, and varies slightly.
-            let last_heard = host.last_heard.as_deref().filter(|_| host.state == "dead");
-            (
-                &*host.name,
-                &*host.state,
-                host.address.as_deref(),
-                last_heard,
-            )
+            last_heard: host.last_heard.as_deref().filter(|_| host.state == "dead"),
+            version: Version {
+                number: &host.agent_version,
+                commit: &host.agent_commit,
+            },
         })
     }
 
     pub(super) fn counts(&self) -> HostCounts {
-        let count = |state| self.liveness().filter(|host| host.1 == state).count();
+        let count = |state| self.presences().filter(|host| host.state == state).count();
         HostCounts {
             alive: count("alive"),
             suspect: count("suspect"),
@@ -117,6 +127,8 @@ fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::H
             host.state.clone_from(&before.state);
             host.address.clone_from(&before.address);
             host.kind.clone_from(&before.kind);
+            host.agent_version.clone_from(&before.agent_version);
+            host.agent_commit.clone_from(&before.agent_commit);
         }
         host
     });
@@ -160,6 +172,8 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         Some(Kind::Foreign) => "foreign",
         None => "unknown",
     };
+    let version = member.and_then(|member| metadata::version(&member.meta));
+    let version = version.unwrap_or_default();
     let down = departed.map(|host| &*host.instances).unwrap_or_default();
     let unrecorded = down.iter();
     let unrecorded = unrecorded.filter(|instance| snapshot.service(name, &instance.id).is_none());
@@ -173,6 +187,8 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         own: *name == *snapshot.hostname,
         state: state.to_owned(),
         kind: kind.to_owned(),
+        agent_version: version.number.to_owned(),
+        agent_commit: version.commit.to_owned(),
         zone: place.map_or("", |place| &place.zone).to_owned(),
         region: place.map_or("", |place| &place.region).to_owned(),
         last_heard: last_heard.map(|time| time.to_string()),

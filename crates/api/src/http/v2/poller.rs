@@ -49,7 +49,7 @@ async fn hosts(api: &Api) {
         views_rx.mark_unchanged();
         let (began, document) = (Instant::now(), api.hosts.document());
         let before = published.replace(document.clone());
-        if before.is_none_or(|before| before.liveness().ne(document.liveness())) {
+        if before.is_none_or(|before| before.presences().ne(document.presences())) {
             let event = format!("event: hosts\ndata: {}\n\n", encode(&document.list.hosts));
             api.event_log.publish(Topic::Hosts, event);
         }

@@ -1,0 +1,21 @@
+//! The version of an agent: of this one, or as another one announces it.
+
+use std::fmt;
+
+/// A version, which is displayed as `0.4.0 (364ea732)`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Version<'a> {
+    /// Number of the release.
+    pub number: &'a str,
+    /// First digits of the commit; empty if it is unknown.
+    pub commit: &'a str,
+}
+
+impl fmt::Display for Version<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.commit {
+            "" => f.write_str(self.number),
+            commit => write!(f, "{} ({commit})", self.number),
+        }
+    }
+}
