@@ -2,6 +2,9 @@
 //!
 //! A new instance is checked often until it works, because its users wait for the first success.
 //! Once it works, or after it has failed for long, it is checked at a steady interval.
+//!
+//! The first retries come after 50 ms, 100 ms and so on. Steady checks of different instances are spread over the
+//! interval.
 
 use std::time::Duration;
 

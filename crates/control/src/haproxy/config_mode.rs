@@ -3,6 +3,8 @@
 //! The steps are: render, compare, write a temporary file, verify, install, reload. A failed step leaves the file and
 //! HAProxy unchanged. The first change is applied at once. Later ones wait for the hold-down and are then applied
 //! together. A HAProxy that has died is started again.
+//!
+//! Near instances that return regain their share in one step.
 
 use std::{fmt::Display, path::Path, time::SystemTime};
 

@@ -1,5 +1,7 @@
 //! Detection of a syslog receiver at 127.0.0.1:514. HAProxy sends a datagram there for each request, which is wasted
 //! time without one. The kernel's tables are read, because a probe would appear in the receiver's log.
+//!
+//! The agent looks for a receiver every 5 s.
 
 use std::{fs, net::Ipv4Addr};
 

@@ -2,6 +2,9 @@
 //!
 //! The kernel translates open connections only while some table has chains for address translation. So the table first
 //! loses its rules for new connections, and is removed after its last connection. The next agent continues at any point.
+//!
+//! Versions 0.1.0 and 0.2.0 made the table. An agent with any data plane resets its connections to dead endpoints, and
+//! removes it within 30 s after the last connection.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,6 @@
 //! The built-in proxy beside HAProxy or Envoy, for the ports that these cannot serve, and for the tunnels of other hosts.
+//!
+//! When the host switches away from HAProxy, the built-in proxy steers each port before HAProxy ends.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,7 @@
 //! Watch loop for an engine: subscribes, lists, applies events, and starts over after a failure.
+//!
+//! A hanging engine is noticed after about 10 s, and retried at least every 5 s. A change of a container's networks is
+//! applied within a second.
 
 mod callers;
 mod crash;

@@ -2,6 +2,8 @@
 //! replaced by its ID as an instance.
 //!
 //! A name that a service and a container share means the service. Only the container's own host knows its name.
+//!
+//! If the choice between the two matters, a message gives the container's ID.
 
 use api::{
     schema::{Container, Named},

@@ -1,4 +1,6 @@
 //! Settings of the discovery sources: their choice, Docker, and Kubernetes.
+//!
+//! Kubernetes is never chosen automatically: every pod has a service account, but few should announce other pods.
 
 use std::path::Path;
 

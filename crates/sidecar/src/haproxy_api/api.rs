@@ -1,4 +1,6 @@
 //! HTTP server of the companion, with the three routes and the messages of the original.
+//!
+//! A posted state that cannot be read is answered with 500.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},

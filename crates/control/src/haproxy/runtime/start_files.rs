@@ -6,6 +6,8 @@
 //!
 //! They contain only names made by [`super::plan`], typed addresses, numbers, and the configured user
 //! and group.
+//!
+//! The files are at most a second behind the routes.
 
 use std::{
     fs, io,

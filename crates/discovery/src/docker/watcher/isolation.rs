@@ -6,6 +6,8 @@
 //! Private ports are then reached from inside the container's network namespace (`way`), or else left out of the record.
 //! The way is tested again and again, as no event reports the change of a firewall. Public ports get a notice only: checks
 //! from the host fail, although other hosts reach the container.
+//!
+//! The test runs every 3 s.
 
 mod way;
 

@@ -1,6 +1,8 @@
 //! Atomic replacement of a file's content. Readers see either the old content or the new one, since a new file is
 //! renamed over the old one. If this is impossible because the file itself is mounted, the content is overwritten in
 //! place, so that the file holds nothing but whole lines at any time.
+//!
+//! The file keeps its owner and mode.
 
 use std::{
     fs::{self, File},

@@ -1,4 +1,7 @@
 //! Outcome of gRPC calls, which have the HTTP status 200 whatever happens (gRPC's `PROTOCOL-HTTP2.md`).
+//!
+//! If an instance resets a stream with `CANCEL`, `ENHANCE_YOUR_CALM` or `INADEQUATE_SECURITY`, the client gets that
+//! code.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,8 @@
 //!
 //! - [`client`], [`endpoint`]: the two sides of an exchange; [`body`]: bodies in transit.
 //! - [`connection`]: connections to endpoints that also support HTTP/2.
+//!
+//! A stream that is read slowly delays no other stream.
 
 pub(super) mod body;
 pub(super) mod client;
