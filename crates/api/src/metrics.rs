@@ -205,10 +205,10 @@ impl Metrics {
         text.help("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
             .each(&rows, |(source, _)| u8::from(source.state == "following"));
-        text.help("Instances that a source lists, or listed last.")
+        text.help("Instances in a source's most recent listing.")
             .gauge("sidecar_source_instances")
             .each(&rows, |(source, _)| source.instances);
-        text.help("Containers or files of a source with remarks.")
+        text.help("Containers or files with remarks in /api/v2/local.")
             .gauge("sidecar_source_remarks")
             .each(&rows, |(_, remarks)| *remarks);
     }

@@ -11,47 +11,47 @@ name of a host | memberlist/src/node/config.rs NAME_BYTES_MAX
 name of the cluster | memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
 gossip keys | memberlist/src/wire/limits.rs KEYS_MAX
 incoming gossip connections | memberlist/src/driver/streams/admission.rs INBOUND_MAX
-of these from one address | memberlist/src/driver/streams/admission.rs INBOUND_PER_ADDRESS_MAX
+gossip connections from one address | memberlist/src/driver/streams/admission.rs INBOUND_PER_ADDRESS_MAX
 encrypted gossip message | memberlist/src/wire/limits.rs SEALED_STREAM_BYTES_MAX
 state sent by a Go Sidecar | memberlist/src/wire/limits.rs USER_STATE_BYTES_MAX
-a record's time, ahead of the cluster's | catalog/src/state.rs FUTURE_STAMP_MAX
+record timestamp ahead of cluster time | catalog/src/state.rs FUTURE_STAMP_MAX
 age of a Go Sidecar's record | catalog/src/entry.rs LIFESPAN
-the same while it drains | catalog/src/entry.rs DRAINING_LIFESPAN
+the same while draining | catalog/src/entry.rs DRAINING_LIFESPAN
 age of a tombstone | catalog/src/entry.rs TOMBSTONE_LIFESPAN
 tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
-age of a host's death or leave | catalog/src/departed.rs DEPARTED_LIFESPAN
+time since a host died or left | catalog/src/departed.rs DEPARTED_LIFESPAN
 dead and left hosts | catalog/src/departed.rs DEPARTED_MAX
 instances of a dead host | catalog/src/departed.rs INSTANCES_MAX
 instances of one host | catalog/src/load.rs HOST_INSTANCES_MAX
-ports of all these instances | catalog/src/load.rs HOST_PORTS_MAX
+instance ports per host | catalog/src/load.rs HOST_PORTS_MAX
 name, image or other text | catalog/src/service.rs TEXT_BYTES_MAX
 ports of an instance | catalog/src/service.rs PORTS_MAX
 size of the static file | discovery/src/static_file.rs FILE_BYTES_MAX
 entries of the static file | discovery/src/static_file/schema.rs TARGETS_MAX
-its ports with another `Hostname` | catalog/src/load.rs HOST_PORTS_MAX
+static ports with another `Hostname` | catalog/src/load.rs HOST_PORTS_MAX
 argument of a static check | discovery/src/static_file/schema.rs ARGS_BYTES_MAX
 value of a `HealthCheck…` label | discovery/src/docker/labels.rs CHECK_BYTES_MAX
 header fields of a check | health/src/check/kinds.rs HEADERS_MAX
 response head of a check | net/src/http_client.rs HEAD_BYTES_MAX
 response body of a check | net/src/http_client.rs BODY_BYTES_MAX
 output of a check's command | host/src/command.rs OUTPUT_BYTES_MAX
-source of a template | gotemplate/src/lib.rs SOURCE_BYTES_MAX
-output of a template | gotemplate/src/lib.rs OUTPUT_BYTES_MAX
-steps of a template | gotemplate/src/lib.rs STEPS_MAX
+template size | gotemplate/src/lib.rs SOURCE_BYTES_MAX
+template output | gotemplate/src/lib.rs OUTPUT_BYTES_MAX
+template evaluation steps | gotemplate/src/lib.rs STEPS_MAX
 Docker's list of containers | discovery/src/docker/client.rs LISTING_BYTES_MAX
 labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX
 webhooks | api/src/webhooks/mod.rs LISTENERS_MAX
 clients, if [open files](#open-files) suffice | proxy/src/builtin/limits.rs connections_max
-head of a message | proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
-fields in a head | proxy/src/builtin/http/head_error.rs FIELDS_MAX
+HTTP header size | proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
+HTTP header fields | proxy/src/builtin/http/head_error.rs FIELDS_MAX
 streams of an HTTP/2 connection | proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
-time to send a request head | proxy/src/builtin/limits.rs client_timeout
-silence between requests | proxy/src/builtin/limits.rs idle_timeout
+time to send request headers | proxy/src/builtin/limits.rs client_timeout
+idle time between requests | proxy/src/builtin/limits.rs idle_timeout
 idle connections to one instance | proxy/src/builtin/upstream/h1_pool.rs IDLE_MAX
 idle time of such a connection | proxy/src/builtin/upstream/h1_pool.rs IDLE_TIME_MAX
-unused connection of a tunnel | proxy/src/builtin/tunnel/outbound.rs IDLE_TIME_MAX
-handshake of a tunnel | proxy/src/builtin/tunnel_server/mod.rs HANDSHAKE_TIMEOUT
-queued lines of the access log | proxy/src/builtin/access_log.rs LINES_MAX
+idle tunnel connection | proxy/src/builtin/tunnel/outbound.rs IDLE_TIME_MAX
+tunnel handshake | proxy/src/builtin/tunnel_server/mod.rs HANDSHAKE_TIMEOUT
+queued access log lines | proxy/src/builtin/access_log.rs LINES_MAX
 UDP session without a datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT
 the same after only one datagram | proxy/src/builtin/datagrams.rs IDLE_TIMEOUT_SINGLE
 datagrams waiting in a socket | proxy/src/builtin/datagrams.rs SOCKET_BUFFER_BYTES
@@ -60,23 +60,23 @@ HAProxy, runtime mode: connections | control/src/haproxy/runtime/layout.rs CONNE
 HAProxy, classic mode: time for a command | control/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | proxy/src/kernel/tables.rs SERVICES_MAX
 kernel: endpoints | proxy/src/kernel/tables.rs ENDPOINTS_MAX
-kernel: turns of all services, by weight | proxy/src/kernel/tables.rs TURNS_MAX
-kernel: turns of one service | proxy/src/kernel/round_robin.rs TURNS_MAX
+kernel: round-robin slots in total | proxy/src/kernel/tables.rs TURNS_MAX
+kernel: slots per service (sum of its weights in lowest terms) | proxy/src/kernel/round_robin.rs TURNS_MAX
 connected Envoys | control/src/envoy/server.rs STREAMS_MAX
 connections | api/src/http/limits.rs CONNECTIONS_MAX
 event streams | api/src/http/limits.rs WATCHERS_MAX
 changes kept for streams and webhooks | api/src/http/v2/event_log.rs CHANGES_MAX
 request head | api/src/http/connection.rs BUFFER_BYTES_MAX
-fields of a request | api/src/http/connection.rs HEADERS_MAX
+request header fields | api/src/http/connection.rs HEADERS_MAX
 request body | api/src/http/connection.rs BODY_BYTES_MAX
-time for a head, and between requests | api/src/http/connection.rs HEAD_TIMEOUT
+time to send headers, or between requests | api/src/http/connection.rs HEAD_TIMEOUT
 a client that does not read | api/src/http/connection.rs WRITE_TIMEOUT
 tokens | api/src/api_tokens.rs TOKENS_MAX
 `wait` of a drain | api/src/http/commands.rs WAIT_MAX
 `timeout` of a drain | api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
 instances in a wait | api/src/http/v2/wait.rs INSTANCES_MAX
-simultaneous requests for confirmation | cluster/src/route_ack.rs INQUIRIES_MAX
+concurrent route confirmations | cluster/src/route_ack.rs INQUIRIES_MAX
 simultaneous explanations | api/src/http/request_handler.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX
 document that a command reads | sidecar/src/client/api.rs DOCUMENT_BYTES_MAX

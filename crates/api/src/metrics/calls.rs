@@ -9,10 +9,10 @@ impl Metrics {
         let totals = Vec::from_iter(
             totals.map(|(name, total)| (format!("service=\"{}\"", label(&name)), total)),
         );
-        text.help("Calls of this host's clients, as `sidecar top` counts them.")
+        text.help("Calls from this host's clients, as `sidecar top` counts them.")
             .counter("sidecar_service_calls_total")
             .each(&totals, |total| total.calls);
-        text.help("Those of them that failed, as far as the data plane sees it.")
+        text.help("Failed calls from this host that the data plane detected.")
             .counter("sidecar_service_call_errors_total")
             .each(&totals, |total| total.errors);
         text.help("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")

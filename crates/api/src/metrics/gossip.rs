@@ -102,7 +102,7 @@ fn streams(stats: &Stats, text: &mut MetricsText) {
 
 fn membership(stats: &Stats, text: &mut MetricsText) {
     let node = &stats.node;
-    text.help("Pings at this address for another host name.")
+    text.help("Received pings meant for another host name.")
         .counter("sidecar_gossip_pings_for_others_total")
         .value(node.pings_for_others + stats.stream_pings_for_others);
     text.help("Successful probes.")
@@ -126,7 +126,7 @@ fn membership(stats: &Stats, text: &mut MetricsText) {
     text.help("Members that died or left, reported by any host.")
         .counter("sidecar_gossip_deaths_applied_total")
         .value(node.deaths_applied);
-    text.help("Suspicions and deaths of this host that it refuted.")
+    text.help("Times this host refuted being suspect or dead.")
         .counter("sidecar_gossip_refutations_total")
         .value(node.refutations);
     text.help("Name conflicts: a second address claims the name of a member.")

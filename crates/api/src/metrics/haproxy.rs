@@ -26,7 +26,7 @@ impl Metrics {
             .counter("sidecar_haproxy_repairs_total")
             .value(haproxy.repairs);
         let mut failures = text
-            .help("Failures of HAProxy's control, by step.")
+            .help("Failed HAProxy operations, by step.")
             .counter("sidecar_haproxy_failures_total");
         for (step, count) in &haproxy.failures {
             failures.add(format_args!("step=\"{step}\""), count);

@@ -29,7 +29,7 @@ impl Metrics {
         text.help("Times that the BPF programs were found detached.")
             .counter("sidecar_kernel_repairs_total")
             .value(kernel.repairs);
-        text.help("Total duration of changes, from the routes to the kernel's answer.")
+        text.help("Total time spent applying route changes to the kernel.")
             .counter("sidecar_kernel_apply_seconds_total")
             .value(kernel.apply_total.as_secs_f64());
         text.help("Duration of the last change.")

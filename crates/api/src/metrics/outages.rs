@@ -33,7 +33,7 @@ pub(super) fn render(snapshot: &Snapshot, text: &mut MetricsText) {
     text.help("Instances in the cluster whose check fails.")
         .gauge("sidecar_service_unhealthy_instances")
         .each(&services, |counts| counts.unhealthy);
-    text.help("Services without these series, because there are too many. Healthy ones are omitted first.")
+    text.help("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
         .value(omitted);
 }

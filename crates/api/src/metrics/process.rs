@@ -11,7 +11,7 @@ impl Metrics {
         text.help("Version and commit of the program, as labels; the value is always 1.")
             .gauge("sidecar_build_info")
             .add(&format!("version=\"{number}\",commit=\"{commit}\""), 1);
-        text.help("Whether the start of the agent is complete.")
+        text.help("Whether the agent has finished starting.")
             .gauge("sidecar_ready")
             .value(u8::from(self.ready_rx.borrow().is_empty()));
         text.help("Log lines that were dropped because the reader of standard error was too slow.")

@@ -37,8 +37,8 @@ macro_rules! table {
 
 table! {
     JOIN: Option<JoinToken> = row("SIDECAR_JOIN", "", join_token)
-        .help("Line of `sidecar join-token`, the same on every host: the key and the first hosts of a private \
-               cluster. It replaces SIDECAR_SEEDS and SIDECAR_GOSSIP_KEY");
+        .help("Join line from `sidecar join-token`, the same on every host. It contains the key and seeds, and \
+               replaces SIDECAR_SEEDS and SIDECAR_GOSSIP_KEY");
     SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
         .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")
         .help("Hosts to join, by IP or name with an optional port; one reachable host is enough");
@@ -73,13 +73,14 @@ table! {
     GOSSIP_VERIFY_OUTGOING: bool = row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", switch)
         .help("With keys, encrypt outgoing gossip; set false while you add keys to a running cluster");
     PRIVATE: bool = row("SIDECAR_PRIVATE", "false", switch)
-        .help("Send all traffic to and from other hosts through tunnels, that of published ports too; needs a gossip \
-               key; the line of `sidecar join-token --private` makes true the default");
+        .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
+               join line from `sidecar join-token --private`");
     PRIVATE_CLIENTS: Vec<NamedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", named_clients)
         .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
                and its containers");
     GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| limited(text, LABEL_BYTES_MAX))
-        .help("Label in front of all gossip; gossip with a different label is ignored. Not supported by Go Sidecar");
+        .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \
+               Sidecar");
     GOSSIP_ALLOW: Vec<Subnet> = row("SIDECAR_GOSSIP_ALLOW", "", subnets)
         .help("Networks (`10.0.0.0/8`) and addresses from which gossip is accepted; all if empty. Other hosts are \
                ignored and therefore considered dead");
@@ -104,8 +105,8 @@ table! {
         .help("Directory with files that replace those of the page, such as style.css; none if empty");
     PROFILER: bool = row("SIDECAR_PROFILER", "false", switch)
         .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
-        .help("Enable /debug/pprof/profile, the processor time profile of agent and proxy, for this host and for \
-               clients with a token");
+        .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
+               token");
     STATE_DIR: Option<PathBuf> = row("SIDECAR_STATE_DIR", "/var/lib/sidecar", absolute_path)
         .help("Directory for persistent state (drains, members, history and gossip keys); none if empty");
     BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
@@ -116,16 +117,14 @@ table! {
                all addresses");
     PROXY: Kind = row("SIDECAR_PROXY", "builtin", data_plane)
         .help("Data plane: builtin, kernel (the kernel for services in mode tcp and UDP ports, builtin for the rest), \
-               haproxy, envoy (an Envoy that you run, configured by xDS), or none. If not set, haproxy if \
+               haproxy, envoy (an Envoy that you run, configured by xDS), or none. Defaults to haproxy if \
                HAPROXY_TEMPLATE_FILE, _CONFIG_FILE, _PID_FILE, _RELOAD_COMMAND or _VERIFY_COMMAND is set");
     CGROUP: Option<PathBuf> = row("SIDECAR_CGROUP", "", absolute_path)
-        .help("Control group of the programs whose connections the data plane kernel balances; the root, which has \
-               all programs of this machine, if empty");
+        .help("Cgroup whose connections the kernel data plane balances; the root cgroup (all processes) if empty");
     PROXY_THREADS: usize = row("SIDECAR_PROXY_THREADS", "0", |text| number(text, 0..=256))
         .help("Threads of the built-in proxy, up to 256; 0 for one per processor");
     PROXY_RESPONSE_TIMEOUT: Duration = row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
-        .help("Time that an instance has to begin its response to a request before the built-in proxy answers 504; 0 \
-               for no limit");
+        .help("Time that the built-in proxy waits for response headers before it answers 504; 0 for no limit");
     // The proxy process, which writes the log, has another working directory.
     PROXY_ACCESS_LOG: Option<PathBuf> = row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
         .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
@@ -134,8 +133,8 @@ table! {
         .help("Disable the built-in data plane if SIDECAR_PROXY is not set; if an ENVOY_* variable is set, use envoy \
                instead");
     HAPROXY_MODE: Option<HaproxyMode> = row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
-        .help("Control of HAProxy: classic, by a configuration file and reloads; runtime, by its admin socket; auto, \
-               classic if a template or a command is set");
+        .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
+               (classic if a template or command is set)");
     HAPROXY_TEMPLATE_FILE: Option<PathBuf> = row("HAPROXY_TEMPLATE_FILE", "", optional_text)
         .companion("HAPROXY_API_HAPROXY_TEMPLATE")
         .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
@@ -175,7 +174,7 @@ table! {
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
     HAPROXY_POOLS: HaproxyPools = row("SIDECAR_HAPROXY_POOLS", "512,512",
         |text| one(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", pools))
-        .help("Runtime: number of services that HAProxy has room for, in mode http or ws, and in mode tcp");
+        .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
     ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", switch)
         .help("Serve xDS v3 for an Envoy on this host, with any data plane");
     ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
@@ -184,8 +183,7 @@ table! {
         |text| optional(text, "an IP address of this host", unicast))
         .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
     ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", switch)
-        .help("Give Envoy the addresses that the endpoints' hostnames resolve to, instead of the addresses of their \
-               ports");
+        .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
     ENVOY_SETTINGS_FILE: Option<PathBuf> = row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
         .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
     ENVOY_ADMIN: Option<String> = row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
@@ -200,8 +198,8 @@ table! {
         .help("TTL of DNS answers, in whole seconds up to 60s; 0 disables caching");
     DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", sources)
         .flag(4, Some('d'), "discover", Many("SOURCE"), "docker, static or kubernetes_api; repeatable")
-        .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static as far \
-               as available; if set but empty, none");
+        .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static where \
+               available; if set but empty, none");
     DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", engine_url)
         .fallbacks(&["DOCKER_HOST"])
         .unset_if_empty()
@@ -223,8 +221,7 @@ table! {
                name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
     K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| one(text, "an address or a name", host))
         .fallbacks(&["KUBE_API_IP"])
-        .help("Kubernetes API server, by IP or name; in a pod, that of its own cluster if neither this nor the port \
-               is set");
+        .help("Kubernetes API server, by IP or name; in a pod, the in-cluster server unless this or the port is set");
     K8S_KUBE_API_PORT: u16 = row("K8S_KUBE_API_PORT", "8080", port)
         .fallbacks(&["KUBE_API_PORT"])
         .help("Port of the Kubernetes API server; 443 and 6443 use TLS");
@@ -233,7 +230,7 @@ table! {
         .help("Namespace of the pods and Services to announce; all if set but empty");
     K8S_KUBE_TIMEOUT: Duration = row("K8S_KUBE_TIMEOUT", "3s", interval)
         .fallbacks(&["KUBE_TIMEOUT"])
-        .help("Timeout for each step of an answer from the API server");
+        .help("Connect and read timeout for the API server");
     K8S_CREDS_PATH: PathBuf = row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
         .fallbacks(&["CREDS_PATH"])
         .help("Directory with token and ca.crt of a service account, reloaded when they change");
@@ -249,8 +246,8 @@ table! {
     LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", urls)
         .help("Webhook URLs that receive every service change by POST, with the whole state");
     LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", switch)
-        .help("Deregister this host's services on SIGTERM and SIGINT. With false, both signals act like SIGUSR1, for \
-               an agent that is restarted at once while its services keep running");
+        .help("Deregister this host's services on SIGTERM and SIGINT. With false, they stay registered as on SIGUSR1, \
+               for a quick restart of the agent");
     DEFAULT_CHECK_ENDPOINT: String = row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)
         .help("Path of the health check for services that specify none");
     GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", interval)
