@@ -8,6 +8,8 @@
 //!
 //! No other program can connect from a bound port. So the system chooses the ports as long as it has plenty, and all
 //! instances share the few that the proxy binds.
+//!
+//! With the default port range, reuse begins at about 120 connections a second to one instance.
 
 use std::{
     io::{self, ErrorKind},

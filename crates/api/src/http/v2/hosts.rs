@@ -2,6 +2,8 @@
 //!
 //! Gossip lists the members that are alive or suspected, and the catalog those that have died or left. Records may also
 //! name hosts that this agent knows in neither way.
+//!
+//! Once such a host has no live instance, it is `left` if all were withdrawn, and `dead` if a tombstone was inferred.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
