@@ -49,7 +49,7 @@ pub use residence::{BridgePort, Namespace, PrivateContainer, Residence};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
 pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
 pub use state::{
-    Applied, Author, FUTURE_STAMP_MAX, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
+    Author, FUTURE_STAMP_MAX, MergeOutcome, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
 };
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use tunnel::{TunnelHost, TunnelKey};

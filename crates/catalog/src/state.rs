@@ -63,7 +63,7 @@ pub enum Author {
 
 /// Result of applying a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Applied {
+pub enum MergeOutcome {
     /// The record was new. The change is `None` when only the stamp changed, or when the change is invisible because
     /// the host is dead.
     New(Option<Change>),
@@ -150,7 +150,7 @@ impl State {
         record: impl Into<Arc<Service>>,
         author: Author,
         now: Now,
-    ) -> Result<Applied, Rejected> {
+    ) -> Result<MergeOutcome, Rejected> {
         let mut record = record.into();
         if author != Author::Own {
             self.admit(&record, now)?;
@@ -159,7 +159,7 @@ impl State {
         if let Some(entry) = host.and_then(|host| host.entries.get(&*record.id)) {
             let stored = &entry.record;
             if !record.supersedes(stored) {
-                return Ok(Applied::Known);
+                return Ok(MergeOutcome::Known);
             }
             // Go owners never gossip that they drain, so their next refresh would end the drain.
             if author != Author::Own
@@ -172,7 +172,7 @@ impl State {
         } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
             // The instance is unknown, but a dropped tombstone may have ended it. Only its host knows whether it exists.
             if record.is_tombstone() {
-                return Ok(Applied::Known);
+                return Ok(MergeOutcome::Known);
             }
             if author == Author::Peer {
                 return Err(Rejected::Unconfirmed(record.updated));
@@ -202,7 +202,7 @@ impl State {
         });
         // `update_host` marks all changes as derived, but this one comes from a record.
         let change = changes.pop();
-        Ok(Applied::New(change.map(|change| Change {
+        Ok(MergeOutcome::New(change.map(|change| Change {
             derived: false,
             ..change
         })))

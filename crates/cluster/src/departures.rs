@@ -25,7 +25,7 @@ use crate::{
     departures_file::{self, FILE},
     metadata::{self, Kind},
     query::{self, Question, Topic},
-    registry::{Command, now},
+    registry::{WriterCommand, now},
 };
 
 /// Delay after a change, in which others follow and peers learn of the same death.
@@ -52,7 +52,7 @@ pub struct Departures {
     /// The catalog, which has the list.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Commands to the writer. Weak, because the writer ends with its last sender.
-    pub commands_tx: mpsc::WeakSender<Command>,
+    pub commands_tx: mpsc::WeakSender<WriterCommand>,
 }
 
 impl Departures {
@@ -60,7 +60,7 @@ impl Departures {
         self.views_rx.borrow().catalog.clone()
     }
 
-    async fn command(&self, command: Command) {
+    async fn command(&self, command: WriterCommand) {
         if let Some(commands_tx) = self.commands_tx.upgrade() {
             // Fails only if the agent is stopping.
             let _ = commands_tx.send(command).await;
@@ -82,7 +82,7 @@ impl Departures {
             // Without an answer the peer knows that its list has not arrived.
             let commands_tx = self.commands_tx.upgrade()?;
             commands_tx
-                .try_send(Command::MergeDeparted(departed))
+                .try_send(WriterCommand::MergeDeparted(departed))
                 .ok()?;
         }
         Some(departures_file::encode(news).into())
@@ -99,7 +99,7 @@ impl Departures {
             match answer {
                 Ok(mut hosts) => {
                     Vec::retain(&mut hosts, is_valid);
-                    self.command(Command::MergeDeparted(hosts)).await;
+                    self.command(WriterCommand::MergeDeparted(hosts)).await;
                 }
                 Err(_) => unanswered.push(member.name),
             }
@@ -128,7 +128,8 @@ impl Departures {
             since,
             ..dead.without_instances()
         };
-        self.command(Command::MergeDeparted(vec![forgotten])).await;
+        self.command(WriterCommand::MergeDeparted(vec![forgotten]))
+            .await;
         let mut views_rx = self.views_rx.clone();
         let is_applied = |view: &Arc<View>| !dead_names(&view.catalog).contains(&dead.name);
         let applied = timeout(ANSWER_TIMEOUT, views_rx.wait_for(is_applied))
@@ -186,7 +187,7 @@ impl Departures {
             sleep(CHANGE_DELAY).await;
             // Expires old entries.
             if !self.snapshot().departed.is_empty() {
-                self.command(Command::MergeDeparted(Vec::new())).await;
+                self.command(WriterCommand::MergeDeparted(Vec::new())).await;
             }
             members_rx.mark_unchanged();
             let snapshot = self.snapshot();
@@ -232,7 +233,7 @@ impl Departures {
             // A host that is leaving is no longer among the members, and has not moved.
             if current.is_some() {
                 if previous.is_some() && current != previous {
-                    self.command(Command::ClusterChanged).await;
+                    self.command(WriterCommand::ClusterChanged).await;
                 }
                 previous = current;
             }
@@ -266,7 +267,8 @@ impl Departures {
         let hosts = missing
             .iter()
             .map(|lost| departures_file::of_lost(lost, started));
-        self.command(Command::MergeDeparted(hosts.collect())).await;
+        self.command(WriterCommand::MergeDeparted(hosts.collect()))
+            .await;
     }
 }
 

@@ -33,7 +33,7 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Commands of the agent to the writer.
 #[derive(Debug)]
-pub enum Command {
+pub enum WriterCommand {
     /// The first join was tried, or has taken too long.
     Joined,
     /// Write tombstones for own services and confirm.
@@ -105,7 +105,7 @@ enum Input {
     Drain(DrainRequest),
     HostDrain(HostDrainRequest),
     Routing(RoutingRequest),
-    Command(Command),
+    WriterCommand(WriterCommand),
     Routed(RoutedState),
     Tick,
 }
@@ -124,7 +124,7 @@ pub struct Inputs {
     /// Requests to ask all agents whether they route to instances.
     pub routing_rx: mpsc::Receiver<RoutingRequest>,
     /// Commands of the agent.
-    pub commands_rx: mpsc::Receiver<Command>,
+    pub commands_rx: mpsc::Receiver<WriterCommand>,
     /// The routes that the data plane has applied.
     pub routed_rx: watch::Receiver<RoutedState>,
     /// Facts about this host, on which its routes depend.
@@ -220,7 +220,7 @@ impl Registry {
     /// Handles an input. Before the end of the join, it first handles the queued gossip events:
     /// they contain the status of this host's services before the restart of the agent.
     fn take(&mut self, input: Input, inputs: &mut Inputs) {
-        if let Input::Command(Command::Joined) = input {
+        if let Input::WriterCommand(WriterCommand::Joined) = input {
             for _ in 0..inputs.gossip_rx.len() {
                 if let Ok(event) = inputs.gossip_rx.try_recv() {
                     self.handle(Input::Gossip(event));
@@ -254,20 +254,22 @@ impl Registry {
                 self.inquire(subject, request.within, request.applied_tx, now);
             }
             Input::Routed(routed) => self.core.routed(routed, now),
-            Input::Command(Command::Joined) => self.core.joined(now),
-            Input::Command(Command::Farewell(done_tx)) => {
+            Input::WriterCommand(WriterCommand::Joined) => self.core.joined(now),
+            Input::WriterCommand(WriterCommand::Farewell(done_tx)) => {
                 self.core.farewell(now);
                 // Hand the tombstones to gossip before the confirmation lets the agent leave.
                 self.execute_actions();
                 // The receiver is gone if the agent was told to exit at once.
                 let _ = done_tx.send(());
             }
-            Input::Command(Command::Answer(reply_tx)) => {
+            Input::WriterCommand(WriterCommand::Answer(reply_tx)) => {
                 // The caller may be stopping.
                 let _ = reply_tx.send(());
             }
-            Input::Command(Command::MergeDeparted(hosts)) => self.core.merge_departed(hosts, now),
-            Input::Command(Command::ClusterChanged) => self.core.cluster_changed(),
+            Input::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
+                self.core.merge_departed(hosts, now)
+            }
+            Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::Tick => self.core.tick(now),
         }
         if let Some(timing) = timing {
@@ -445,7 +447,7 @@ impl Inputs {
     /// Returns the next input, or a tick at `deadline`; `None` when the agent has ended.
     async fn next(&mut self, deadline: Option<Instant>) -> Option<Input> {
         tokio::select! {
-            command = self.commands_rx.recv() => command.map(Input::Command),
+            command = self.commands_rx.recv() => command.map(Input::WriterCommand),
             Some(update) = self.local_rx.recv() => Some(Input::Local(update)),
             Some(event) = self.gossip_rx.recv() => Some(Input::Gossip(event)),
             Some(request) = self.drain_rx.recv() => Some(Input::Drain(request)),
@@ -460,7 +462,7 @@ impl Inputs {
     /// Returns an input that is already queued.
     fn try_next(&mut self) -> Option<Input> {
         if let Ok(command) = self.commands_rx.try_recv() {
-            return Some(Input::Command(command));
+            return Some(Input::WriterCommand(command));
         }
         if let Ok(update) = self.local_rx.try_recv() {
             return Some(Input::Local(update));

@@ -33,8 +33,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Applied, Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, Now, Rejected, Service, State,
-    Timestamp, TunnelHost,
+    Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, MergeOutcome, Now, Rejected, Service,
+    State, Timestamp, TunnelHost,
 };
 use routes::Tenures;
 
@@ -527,11 +527,11 @@ impl Replica {
     /// Applies a record without gossiping it. Returns whether it was new.
     fn apply(&mut self, record: Arc<Service>, author: Author, now: Now) -> bool {
         match self.state.apply(record.clone(), author, now) {
-            Ok(Applied::New(change)) => {
+            Ok(MergeOutcome::New(change)) => {
                 self.effects.changes.extend(change);
                 true
             }
-            Ok(Applied::Known) => false,
+            Ok(MergeOutcome::Known) => false,
             Err(why) => {
                 self.effects.rejected.push((record, why));
                 false

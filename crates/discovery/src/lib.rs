@@ -252,7 +252,7 @@ pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Address of the Docker engine.
-    pub docker: docker::Endpoint,
+    pub docker: docker::EngineEndpoint,
     /// Rule for the names of containers' services.
     pub docker_naming: docker::Naming,
     /// Rules for labels.

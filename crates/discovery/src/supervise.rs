@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::{
     Settings, SourceName, SourceSender,
-    docker::{self, DockerConfig, Endpoint, EngineError},
+    docker::{self, DockerConfig, EngineEndpoint, EngineError},
     kubernetes,
     static_file::{self, StaticConfig},
 };
@@ -22,7 +22,7 @@ const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The available sources: an engine that answers, a static file that exists.
 pub async fn present(
-    docker: &Endpoint,
+    docker: &EngineEndpoint,
     static_file: &Path,
     resolver: &Resolver,
 ) -> Vec<SourceName> {

@@ -147,7 +147,7 @@ pub(crate) mod tests {
             catalog::Author::Peer,
             catalog::Now { wall, monotonic },
         ) {
-            Ok(catalog::Applied::New(Some(change))) => change,
+            Ok(catalog::MergeOutcome::New(Some(change))) => change,
             other => panic!("{other:?}"),
         }
     }

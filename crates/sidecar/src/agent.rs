@@ -37,7 +37,7 @@ pub(crate) use services::health_config;
 
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
-use cluster::{registry::Command, status::ClusterStatus};
+use cluster::{registry::WriterCommand, status::ClusterStatus};
 use discovery::Sources;
 use health::Checks;
 use host::journal::{Cursor, Journal, SharedJournal};
@@ -99,7 +99,7 @@ struct Statuses {
 /// A started agent.
 struct RunningAgent {
     gossip: memberlist::Handle,
-    commands_tx: mpsc::Sender<Command>,
+    commands_tx: mpsc::Sender<WriterCommand>,
 }
 
 /// Runs the agent until one of `signals` ends it. After a change of the host's name, it starts again with the
@@ -289,7 +289,10 @@ impl Agent {
         } = running;
         if how == Stop::Leave {
             let (done_tx, done_rx) = oneshot::channel();
-            if commands_tx.send(Command::Farewell(done_tx)).await.is_ok()
+            if commands_tx
+                .send(WriterCommand::Farewell(done_tx))
+                .await
+                .is_ok()
                 && tokio::time::timeout(LEAVE_TIMEOUT, done_rx).await.is_err()
             {
                 warn!("could not deregister this host's services in time");

@@ -37,7 +37,7 @@ pub struct Cli {
 pub enum Command {
     /// Operator's command for a running agent.
     #[command(flatten)]
-    Client(client::Command),
+    Client(client::ClientCommand),
     /// Print the configuration with the source of each value.
     Config {
         /// Print JSON.
@@ -127,7 +127,8 @@ pub enum StaticAction {
 /// Returns the exit code for a command line that is rejected. The agent and its old subcommands exit with 1, as the
 /// original does; the operator's commands with [`Exit::Usage`].
 pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
-    let is_client = |word: &OsString| client::Command::has_subcommand(&word.to_string_lossy());
+    let is_client =
+        |word: &OsString| client::ClientCommand::has_subcommand(&word.to_string_lossy());
     // Flags of the agent may precede a subcommand.
     if words.any(|word| is_client(&word)) {
         Exit::Usage

@@ -22,7 +22,7 @@ use api::{
 use control::envoy::service_settings::SettingsByService;
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
-    docker::{Encryption, Endpoint, ping_engine},
+    docker::{Encryption, EngineEndpoint, ping_engine},
     kubernetes::{self, Access, KubernetesConfig},
     static_file::{self, StaticConfig},
 };
@@ -288,7 +288,8 @@ async fn engine_certificates(dir: &Path, errors: &mut Errors) {
     let (port, _server) = server().await;
     let certificates = Some(dir.to_owned());
     let url = format!("tcp://127.0.0.1:{port}");
-    let endpoint = Endpoint::with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
+    let endpoint =
+        EngineEndpoint::with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
     for content in broken_files() {
         for broken in ["ca.pem", "cert.pem", "key.pem"] {
             fs::write(dir.join("ca.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();

@@ -161,14 +161,14 @@ pub struct CallerTraffic {
 }
 
 /// Name of a host, with its report or the reason why there is none.
-pub(crate) type Answer = (String, Result<HostReport, String>);
+pub(crate) type HostAnswer = (String, Result<HostReport, String>);
 
 impl TrafficSummary {
     pub(crate) fn of(
         at: Timestamp,
         window_seconds: u64,
         refresh: Duration,
-        answers: &[Answer],
+        answers: &[HostAnswer],
     ) -> Self {
         let (mut table, mut rates) = (Table::default(), HashMap::new());
         let mut instance_rates = HashMap::new();
@@ -209,7 +209,7 @@ impl TrafficSummary {
 }
 
 impl TrafficHost {
-    fn of((name, answer): &Answer) -> Self {
+    fn of((name, answer): &HostAnswer) -> Self {
         let empty = HostReport::default();
         let report = answer.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use discovery::docker::{ContainerDiagnosis, Endpoint, Naming, diagnose_containers};
+use discovery::docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers};
 use net::resolver::Resolver;
 use problem::{Code, Finding, Mark, Problem, shell_word};
 
@@ -37,7 +37,7 @@ pub struct World {
 /// The container engine of a host.
 #[derive(Debug, Clone)]
 pub struct Engine {
-    pub endpoint: Endpoint,
+    pub endpoint: EngineEndpoint,
     pub naming: Naming,
     pub resolver: Resolver,
 }

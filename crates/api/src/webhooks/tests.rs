@@ -146,7 +146,7 @@ impl Fixture {
         let mut service = instance("web-01", id, Status::Alive, 1);
         service.updated = self.now.wall;
         let applied = self.state.apply(service, Author::Own, self.now).unwrap();
-        let catalog::Applied::New(Some(change)) = applied else {
+        let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };
         let view = Arc::new(View::of(self.state.snapshot().clone()));

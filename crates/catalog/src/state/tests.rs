@@ -20,12 +20,12 @@ fn at(seconds: u64) -> i128 {
 }
 
 /// Applies a valid record of a peer.
-fn apply(state: &mut State, record: Service, now: Now) -> Applied {
+fn apply(state: &mut State, record: Service, now: Now) -> MergeOutcome {
     state.apply(record, Author::Peer, now).unwrap()
 }
 
 /// Applies a record of a peer at the time of its stamp.
-fn receive(state: &mut State, host: &str, id: &str, status: Status, seconds: u64) -> Applied {
+fn receive(state: &mut State, host: &str, id: &str, status: Status, seconds: u64) -> MergeOutcome {
     apply(state, service(host, id, at(seconds), status), now(seconds))
 }
 
@@ -45,14 +45,17 @@ fn status_of(state: &State, host: &str, id: &str) -> Option<Status> {
 fn newer_wins_at_nanosecond_precision() {
     let mut state = State::new("me", "c");
     let first = receive(&mut state, "a", "1", Alive, 5);
-    let Applied::New(Some(change)) = first else {
+    let MergeOutcome::New(Some(change)) = first else {
         panic!("first sight is a change: {first:?}")
     };
     assert_eq!(change.previous, Unknown);
     let older = service("a", "1", at(5) - 1, Unhealthy);
-    assert_eq!(state.apply(older, Author::Peer, now(5)), Ok(Applied::Known));
+    assert_eq!(
+        state.apply(older, Author::Peer, now(5)),
+        Ok(MergeOutcome::Known)
+    );
     let newer = service("a", "1", at(5) + 1, Unhealthy);
-    let Ok(Applied::New(Some(change))) = state.apply(newer, Author::Peer, now(5)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.apply(newer, Author::Peer, now(5)) else {
         panic!()
     };
     assert_eq!((change.previous, change.service.status), (Alive, Unhealthy));
@@ -64,7 +67,10 @@ fn refresh_is_a_new_record_but_no_change() {
     let mut state = State::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
     let changes = state.snapshot().changes;
-    assert_eq!(receive(&mut state, "a", "1", Alive, 65), Applied::New(None));
+    assert_eq!(
+        receive(&mut state, "a", "1", Alive, 65),
+        MergeOutcome::New(None)
+    );
     assert_eq!(state.snapshot().changes, changes);
     let refreshed = state.snapshot().service("a", "1").unwrap();
     assert_eq!(refreshed.updated, now(65).wall);
@@ -76,7 +82,7 @@ fn changed_port_is_a_change() {
     receive(&mut state, "a", "1", Alive, 5);
     let mut moved = service("a", "1", at(6), Alive);
     moved.ports.as_mut().unwrap()[0].port = 40000;
-    let Ok(Applied::New(Some(change))) = state.apply(moved, Author::Peer, now(6)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.apply(moved, Author::Peer, now(6)) else {
         panic!()
     };
     assert_eq!(change.previous, Alive);
@@ -321,7 +327,7 @@ fn forgotten_future_records_leave_no_trace() {
 
     // No tombstone blocks older records.
     let older = receive(&mut state, "b", "3", Alive, 6);
-    assert!(matches!(older, Applied::New(Some(_))));
+    assert!(matches!(older, MergeOutcome::New(Some(_))));
 }
 
 #[test]
@@ -421,7 +427,10 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
         let gone = service("a", &format!("{number}"), at(6) + number, Tombstone);
-        assert!(matches!(apply(&mut state, gone, now(6)), Applied::New(_)));
+        assert!(matches!(
+            apply(&mut state, gone, now(6)),
+            MergeOutcome::New(_)
+        ));
     }
     let host = &state.snapshot().hosts["a"];
     assert_eq!(host.services().len(), TOMBSTONES_MAX + 1);
@@ -436,7 +445,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
         Err(Rejected::Unconfirmed(buried.updated))
     );
     let again = service("a", "3", at(6) + 3, Tombstone);
-    assert_eq!(apply(&mut state, again, now(7)), Applied::Known);
+    assert_eq!(apply(&mut state, again, now(7)), MergeOutcome::Known);
     // A newer record of the same instance is valid, and so is an older one that its host confirms.
     receive(&mut state, "a", "3", Alive, 7);
     let confirmed = service("a", "4", at(5), Alive);

@@ -6,7 +6,7 @@ use ipnet::Ipv4Net;
 
 use super::{
     client::{DockerClient, EngineError, within},
-    endpoint::Endpoint,
+    endpoint::EngineEndpoint,
     types::Container,
 };
 use net::resolver::Resolver;
@@ -28,14 +28,17 @@ pub struct BridgeNetworks {
 /// # Errors
 /// When the engine cannot be reached, or does not answer within `timeout`.
 pub async fn bridge_networks(
-    endpoint: &Endpoint,
+    endpoint: &EngineEndpoint,
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<BridgeNetworks, EngineError> {
     within(timeout, list(endpoint, resolver)).await
 }
 
-async fn list(endpoint: &Endpoint, resolver: &Resolver) -> Result<BridgeNetworks, EngineError> {
+async fn list(
+    endpoint: &EngineEndpoint,
+    resolver: &Resolver,
+) -> Result<BridgeNetworks, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
     client.negotiate().await?;
     let networks = client.networks().await?;

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    endpoint::{Encryption, Endpoint},
+    endpoint::{Encryption, EngineEndpoint},
     old_mount::is_old_mount,
     tls,
     types::{self, EngineEvent, EventAction, Inspected, Listing, Network, short_id},
@@ -110,7 +110,7 @@ fn innermost(error: &hyper::Error) -> String {
 /// # Errors
 /// When the engine does not answer the ping successfully within `timeout`.
 pub async fn ping_engine(
-    endpoint: &Endpoint,
+    endpoint: &EngineEndpoint,
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<Option<String>, EngineError> {
@@ -150,7 +150,7 @@ impl DockerResponse {
 /// Client for one engine.
 #[derive(Debug, Clone)]
 pub(super) struct DockerClient {
-    endpoint: Endpoint,
+    endpoint: EngineEndpoint,
     resolver: Resolver,
     /// `/v1.41`, or empty.
     version_prefix: String,
@@ -174,7 +174,7 @@ struct DockerResponse {
 }
 
 impl DockerClient {
-    pub(super) fn new(endpoint: Endpoint, resolver: Resolver) -> Self {
+    pub(super) fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self {
             endpoint,
             resolver,
@@ -242,7 +242,7 @@ impl DockerClient {
     }
 
     async fn has_own_address(&self) -> Result<bool, EngineError> {
-        let Endpoint::Tcp { host, port, .. } = &self.endpoint else {
+        let EngineEndpoint::Tcp { host, port, .. } = &self.endpoint else {
             return Ok(true);
         };
         let is_own =
@@ -442,7 +442,7 @@ impl DockerClient {
 
     async fn exchange(&self, path: &str) -> Result<DockerResponse, EngineError> {
         match &self.endpoint {
-            Endpoint::Unix(socket) => {
+            EngineEndpoint::Unix(socket) => {
                 let stream = UnixStream::connect(socket).await;
                 let stream = stream.map_err(|error| {
                     if is_old_mount(socket) {
@@ -453,7 +453,7 @@ impl DockerClient {
                 })?;
                 self.request(stream, path).await
             }
-            Endpoint::Tcp {
+            EngineEndpoint::Tcp {
                 host,
                 port,
                 encryption,

@@ -9,7 +9,7 @@ use super::{
     client::{DockerClient, EngineError, within},
     control_groups::find_process,
     correction::{Correction, is_of_scheduler},
-    endpoint::Endpoint,
+    endpoint::EngineEndpoint,
     run_line,
     types::Container,
 };
@@ -48,7 +48,7 @@ pub struct ClientContainer {
 /// # Errors
 /// When the engine cannot be reached, or does not answer within `timeout`.
 pub async fn client_containers(
-    endpoint: &Endpoint,
+    endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
     gateway: Gateway,
     timeout: Duration,
@@ -57,7 +57,7 @@ pub async fn client_containers(
 }
 
 async fn list(
-    endpoint: &Endpoint,
+    endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
     gateway: Gateway,
 ) -> Result<Vec<ClientContainer>, EngineError> {
@@ -99,7 +99,7 @@ impl ClientContainer {
     /// is no such command, or the engine does not answer within `timeout`.
     pub async fn with_name_servers(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &EngineEndpoint,
         servers: &[String],
         network: Option<&str>,
         timeout: Duration,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{
     client::{DockerClient, EngineError, within},
     compose,
-    endpoint::Endpoint,
+    endpoint::EngineEndpoint,
     labels,
     names::Naming,
     types::{Container, short_id},
@@ -33,7 +33,7 @@ pub struct ContainerDiagnosis {
 /// # Errors
 /// When the engine cannot be reached, or does not answer within `timeout`.
 pub async fn diagnose_containers(
-    endpoint: &Endpoint,
+    endpoint: &EngineEndpoint,
     naming: &Naming,
     resolver: &Resolver,
     timeout: Duration,

@@ -13,7 +13,7 @@ const TLS_PORT_DEFAULT: u16 = 2376;
 
 /// Address of a Docker engine, or of another server with the same API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Endpoint {
+pub enum EngineEndpoint {
     /// A socket in the file system.
     Unix(PathBuf),
     /// HTTP over TCP.
@@ -54,7 +54,7 @@ pub struct InvalidEndpoint {
     pub reason: &'static str,
 }
 
-impl Endpoint {
+impl EngineEndpoint {
     /// Parses `unix:///path`, `tcp://host:port`, `http://host:port` or `https://host:port`.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ impl Endpoint {
     /// the system's root certificates.
     ///
     /// # Errors
-    /// As [`Endpoint::parse`].
+    /// As [`EngineEndpoint::parse`].
     pub fn with_encryption(text: &str, encryption: &Encryption) -> Result<Self, InvalidEndpoint> {
         let fail = |reason| InvalidEndpoint {
             value: without_credentials(text),
@@ -149,7 +149,7 @@ fn host_and_port(text: &str, default: u16) -> Result<(&str, u16), &'static str> 
     Ok((host, port))
 }
 
-impl FromStr for Endpoint {
+impl FromStr for EngineEndpoint {
     type Err = InvalidEndpoint;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -157,7 +157,7 @@ impl FromStr for Endpoint {
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for EngineEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
@@ -184,11 +184,11 @@ mod tests {
             ("TCP://[fd00::1]:2375", "tcp://[fd00::1]:2375"),
             ("tcp://[::1]", "tcp://[::1]:2375"),
         ] {
-            assert_eq!(Endpoint::parse(url).unwrap().to_string(), printed);
+            assert_eq!(EngineEndpoint::parse(url).unwrap().to_string(), printed);
         }
         assert_eq!(
-            Endpoint::parse("tcp://[::1]:1").unwrap(),
-            Endpoint::Tcp {
+            EngineEndpoint::parse("tcp://[::1]:1").unwrap(),
+            EngineEndpoint::Tcp {
                 host: "::1".into(),
                 port: 1,
                 encryption: Encryption::None,
@@ -206,18 +206,18 @@ mod tests {
             ("https://a:1", &tls, "https://a:1", Some("/certificates")),
             ("tcp://a", &tls, "https://a:2376", Some("/certificates")),
         ] {
-            let endpoint = Endpoint::with_encryption(url, given).unwrap();
+            let endpoint = EngineEndpoint::with_encryption(url, given).unwrap();
             assert_eq!(endpoint.to_string(), printed, "{url}");
             let wanted = Encryption::Tls {
                 certificates: certificates.map(Into::into),
             };
             assert!(
-                matches!(&endpoint, Endpoint::Tcp { encryption, .. } if *encryption == wanted),
+                matches!(&endpoint, EngineEndpoint::Tcp { encryption, .. } if *encryption == wanted),
                 "{endpoint:?}"
             );
         }
         for (url, printed) in [("http://a", "tcp://a:2375"), ("unix:///a", "unix:///a")] {
-            let endpoint = Endpoint::with_encryption(url, &tls).unwrap();
+            let endpoint = EngineEndpoint::with_encryption(url, &tls).unwrap();
             assert_eq!(endpoint.to_string(), printed);
         }
     }
@@ -242,7 +242,7 @@ mod tests {
             ("tcp://a:1/v1.40", "only host and port"),
             ("ssh://a", "unknown"),
         ] {
-            let error = Endpoint::parse(url).unwrap_err().to_string();
+            let error = EngineEndpoint::parse(url).unwrap_err().to_string();
             assert!(error.contains(reason), "{url}: {error}");
             assert!(error.contains(&format!("{url:?}")), "{error}");
             assert!(error.contains("unix:///var/run/docker.sock"), "{error}");

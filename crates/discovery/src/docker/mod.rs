@@ -58,7 +58,7 @@ pub use self::{
     clients::{ClientContainer, Gateway, client_containers},
     control_groups::find_process,
     diagnose::{ContainerDiagnosis, diagnose_containers},
-    endpoint::{Encryption, Endpoint, InvalidEndpoint},
+    endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     labels::LabelRules,
     names::Naming,
 };
@@ -67,7 +67,7 @@ pub use self::{
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
     /// The engine.
-    pub endpoint: Endpoint,
+    pub endpoint: EngineEndpoint,
     /// Rule for the names of services.
     pub naming: Naming,
     /// Rules for labels.

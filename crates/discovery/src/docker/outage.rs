@@ -4,7 +4,7 @@ use std::{env, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
 
 use problem::{Problem, shell_word};
 
-use super::{client::EngineError, endpoint::Endpoint, old_mount::own_container};
+use super::{client::EngineError, endpoint::EngineEndpoint, old_mount::own_container};
 
 /// Paths of the socket that the service `docker` opens.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -13,11 +13,11 @@ const GROUP_ACCESS: u32 = 0o060;
 
 impl EngineError {
     /// The problem of this process with the engine at `endpoint`.
-    pub fn problem(&self, endpoint: &Endpoint) -> Problem {
+    pub fn problem(&self, endpoint: &EngineEndpoint) -> Problem {
         let summary = format!("docker engine unreachable at {endpoint}");
         let problem = Problem::failed("docker", summary).because(self);
         let remedy = match (self, endpoint) {
-            (Self::Connect(error), Endpoint::Unix(socket)) => {
+            (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
                 return match error.kind() {
                     ErrorKind::PermissionDenied => denied(problem, socket),
                     kind => absent(problem, socket, kind),

@@ -41,16 +41,16 @@ const COMMANDS_PER_TURN: usize = 1024;
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Work for the core, at the given time.
-type Command = Box<dyn FnOnce(&mut CoreTask, Instant) + Send>;
+type CoreJob = Box<dyn FnOnce(&mut CoreTask, Instant) + Send>;
 
 /// Queue of work for the core, for handles and streams.
 #[derive(Debug, Clone)]
 pub(super) struct CoreQueue {
-    commands_tx: mpsc::Sender<Command>,
+    commands_tx: mpsc::Sender<CoreJob>,
 }
 
 impl CoreQueue {
-    pub(super) fn new() -> (Self, mpsc::Receiver<Command>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<CoreJob>) {
         let (commands_tx, commands_rx) = mpsc::channel(COMMANDS_MAX);
         (Self { commands_tx }, commands_rx)
     }
@@ -139,7 +139,7 @@ impl CoreTask {
 
     pub(super) async fn run(
         mut self,
-        mut commands_rx: mpsc::Receiver<Command>,
+        mut commands_rx: mpsc::Receiver<CoreJob>,
         cancel: CancellationToken,
     ) {
         let events_tx = self.events_tx.clone();
@@ -217,7 +217,7 @@ impl CoreTask {
         true
     }
 
-    fn handle_queued_commands(&mut self, commands_rx: &mut mpsc::Receiver<Command>) {
+    fn handle_queued_commands(&mut self, commands_rx: &mut mpsc::Receiver<CoreJob>) {
         for _ in 0..COMMANDS_PER_TURN {
             match commands_rx.try_recv() {
                 Ok(command) => self.handle_command(command),
@@ -226,7 +226,7 @@ impl CoreTask {
         }
     }
 
-    fn handle_command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: CoreJob) {
         let now = Instant::now();
         self.node.note_time(now);
         command(self, now);

@@ -18,7 +18,7 @@ use std::{
 use routes::Destination;
 use serde::Serialize;
 
-use super::port::Port;
+use super::port::ServedPort;
 use host::repeated_failure::RepeatedFailure;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
@@ -73,7 +73,7 @@ impl AccessRecord {
     /// Starts the entry of a request with this protocol, method and path.
     pub(super) fn begin(
         log: &AccessLog,
-        port: &Port,
+        port: &ServedPort,
         client: IpAddr,
         (protocol, method, path): (&str, &str, &str),
         started: Instant,

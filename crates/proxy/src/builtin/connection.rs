@@ -24,7 +24,7 @@ use super::{
     copy,
     link::{Link, Socket},
     meter::Meter,
-    port::Port,
+    port::ServedPort,
     shared::{SHORTAGE_PAUSE, Shared},
     socket::{set_socket_options, within},
     source_ports::is_taken,
@@ -47,7 +47,7 @@ pub(super) struct Caller {
 impl Caller {
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
     /// the connection was accepted.
-    pub(super) fn may_proceed(self, port: &Port, shared: &Shared) -> bool {
+    pub(super) fn may_proceed(self, port: &ServedPort, shared: &Shared) -> bool {
         let origin = ClientAddress {
             address: self.address,
             arrival: None,
@@ -57,7 +57,7 @@ impl Caller {
 }
 
 /// Returns whether the private route of `port` admits a client, and records a refusal.
-pub(super) fn admit(origin: ClientAddress, port: &Port, shared: &Shared) -> bool {
+pub(super) fn admit(origin: ClientAddress, port: &ServedPort, shared: &Shared) -> bool {
     if origin.is_plainly_own(port.address.ip()) {
         return true;
     }
@@ -87,7 +87,7 @@ pub(super) async fn serve_tcp(
     client: TcpStream,
     caller: Caller,
     early: &[u8],
-    port: &Port,
+    port: &ServedPort,
     meter: &Meter,
     shared: &Shared,
 ) {
@@ -118,7 +118,7 @@ pub(super) async fn relay(
     endpoint: Link,
     selected: &SelectedEndpoint,
     mut call: Call<'_>,
-    port: &Port,
+    port: &ServedPort,
     shared: &Shared,
 ) {
     let ended = tokio::select! {
@@ -141,7 +141,7 @@ pub(super) async fn relay(
 /// When none accepts before the deadline, or the route no longer admits the client.
 pub(super) async fn connect(
     caller: Caller,
-    port: &Port,
+    port: &ServedPort,
     shared: &Shared,
 ) -> Result<(Link, SelectedEndpoint), Unserved> {
     let limits = &shared.limits;
@@ -170,7 +170,7 @@ pub(super) async fn connect(
 /// When the endpoint refuses, or does not accept in time.
 pub(super) async fn dial(
     selected: &SelectedEndpoint,
-    port: &Port,
+    port: &ServedPort,
     shared: &Shared,
     unheard_max: Option<Duration>,
 ) -> io::Result<Link> {
@@ -213,7 +213,7 @@ pub(super) async fn dial(
 }
 
 /// Counts a failed connect. Ejects the endpoint, or all on its host, unless the cause is local.
-fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &Port) {
+fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &ServedPort) {
     tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
         "cannot reach an endpoint");
     port.counts.connect_failures.fetch_add(1, Relaxed);
@@ -263,7 +263,7 @@ fn is_local_error(error: &io::Error) -> bool {
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own host can get that
 /// very port as its source port, and is then connected to itself. A proxy that listens on all addresses can reach
 /// itself at any of them.
-fn reject_loop(stream: TcpStream, port: &Port) -> io::Result<TcpStream> {
+fn reject_loop(stream: TcpStream, port: &ServedPort) -> io::Result<TcpStream> {
     let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
     let to_itself = local == peer;
     let to_listener = port.address.ip().is_unspecified()
@@ -286,14 +286,14 @@ pub(super) fn reset(stream: TcpStream) {
 /// Counts a connection as open until dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
-    pub(super) port: Arc<Port>,
+    pub(super) port: Arc<ServedPort>,
     pub(super) meter: Arc<Meter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionGuard {
     pub(super) fn new(
-        port: Arc<Port>,
+        port: Arc<ServedPort>,
         meter: Arc<Meter>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Self {

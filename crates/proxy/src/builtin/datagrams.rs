@@ -32,7 +32,7 @@ use super::{
     copy::byte_counters,
     link::is_blocked,
     meter::Meter,
-    port::Port,
+    port::ServedPort,
     session_budget::Seat,
     shared::Shared,
     tunnel,
@@ -110,7 +110,7 @@ impl ServiceSocket {
     /// Serves clients until `stop`. Replies pass for as long as the socket is open.
     pub(super) async fn serve(
         self: Arc<Self>,
-        port: Arc<Port>,
+        port: Arc<ServedPort>,
         shared: Arc<Shared>,
         stop: CancellationToken,
     ) {
@@ -163,7 +163,7 @@ impl ServiceSocket {
         Ok(SockRef::from(&self.socket).try_clone()?.into())
     }
 
-    fn reply(&self, client: Client, content: &[u8]) -> io::Result<()> {
+    fn reply(&self, client: UdpClient, content: &[u8]) -> io::Result<()> {
         let transmit = Transmit {
             destination: client.address,
             ecn: None,
@@ -211,16 +211,16 @@ fn enlarge_buffers(socket: &UdpSocket) {
 
 /// A client, and the address of this host that it has used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Client {
+struct UdpClient {
     address: SocketAddr,
     requested: Option<IpAddr>,
 }
 
 struct Relay {
-    port: Arc<Port>,
+    port: Arc<ServedPort>,
     shared: Arc<Shared>,
     socket: Arc<ServiceSocket>,
-    sessions: HashMap<Client, Arc<Session>>,
+    sessions: HashMap<UdpClient, Arc<Session>>,
     stop: CancellationToken,
     /// Number of the latest batch of datagrams.
     batch: u64,
@@ -255,7 +255,7 @@ impl Relay {
         };
         self.batch += 1;
         for (buffer, meta) in buffers.iter().zip(&metas).take(count) {
-            let client = Client {
+            let client = UdpClient {
                 address: meta.addr,
                 requested: meta.dst_ip,
             };
@@ -271,7 +271,7 @@ impl Relay {
         Ok(())
     }
 
-    fn forward(&mut self, client: Client, origin: ClientAddress, datagram: &[u8]) {
+    fn forward(&mut self, client: UdpClient, origin: ClientAddress, datagram: &[u8]) {
         let session = self.sessions.get(&client);
         let is_private = self.port.gate.is_private();
         // A datagram from another interface may only pretend to be part of the session.
@@ -301,7 +301,7 @@ impl Relay {
     /// admission.
     fn begin(
         &self,
-        client: Client,
+        client: UdpClient,
         origin: ClientAddress,
         is_admitted: bool,
         meter: &Arc<Meter>,
@@ -355,7 +355,7 @@ fn origin_of(meta: &RecvMeta) -> ClientAddress {
 /// Datagrams between one client and one endpoint.
 #[derive(Debug)]
 struct Session {
-    client: Client,
+    client: UdpClient,
     /// Origin of the first datagram.
     origin: ClientAddress,
     /// Whether a private route has admitted that origin. Other routes examine no client.
@@ -385,12 +385,12 @@ impl Session {
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
     /// its datagram arrived.
-    fn may_proceed(&self, port: &Port, shared: &Shared) -> bool {
+    fn may_proceed(&self, port: &ServedPort, shared: &Shared) -> bool {
         self.is_admitted || !port.gate.is_private() || admit(self.origin, port, shared)
     }
 
     /// Sends a datagram to the endpoint. Returns `false` if the client needs another session.
-    fn forward(&self, datagram: &[u8], batch: u64, port: &Port) -> bool {
+    fn forward(&self, datagram: &[u8], batch: u64, port: &ServedPort) -> bool {
         let mut target = lock(&self.target);
         let target = target
             .as_mut()
@@ -414,7 +414,12 @@ impl Session {
 
     /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns `false` if there is
     /// none.
-    fn redirect(&self, port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> bool {
+    fn redirect(
+        &self,
+        port: &ServedPort,
+        shared: &Arc<Shared>,
+        tried: &mut Vec<Destination>,
+    ) -> bool {
         let mut target = lock(&self.target);
         let (Some(target), Some(association)) =
             (target.as_mut(), Association::open(port, shared, tried))
@@ -451,7 +456,7 @@ enum DatagramTransport {
 
 impl Association {
     /// Opens an association with the next endpoint that is not in `tried`, and adds those without a route.
-    fn open(port: &Port, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> Option<Self> {
+    fn open(port: &ServedPort, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> Option<Self> {
         loop {
             let endpoint = port.pool.pick(tried, Instant::now())?;
             let destination = endpoint.destination();
@@ -486,7 +491,7 @@ impl Association {
     }
 
     /// Sends a datagram. A full buffer loses it, as any router does.
-    fn send(&self, datagram: &[u8], port: &Port) {
+    fn send(&self, datagram: &[u8], port: &ServedPort) {
         let is_sent = match &self.transport {
             DatagramTransport::Socket(socket) => {
                 match send(socket, self.endpoint.destination(), datagram) {
@@ -568,7 +573,7 @@ pub(super) fn connect(destination: Destination, shared: &Shared) -> io::Result<U
 }
 
 /// Records that an endpoint cannot be reached.
-fn reject(port: &Port, endpoint: &SelectedEndpoint, tried: &mut Vec<Destination>) {
+fn reject(port: &ServedPort, endpoint: &SelectedEndpoint, tried: &mut Vec<Destination>) {
     port.counts.connect_failures.fetch_add(1, Relaxed);
     port.pool.record_failure(endpoint, Instant::now());
     tried.push(endpoint.destination());

@@ -21,7 +21,7 @@ use super::{
     connection::{Caller, ConnectionGuard, admit, reset, serve_tcp},
     datagrams::ServiceSocket,
     http,
-    port::Port,
+    port::ServedPort,
     shared::{Shared, wait_for_turn},
 };
 use crate::{admission::ClientAddress, lock};
@@ -65,7 +65,7 @@ impl Listener {
     pub(super) fn start(
         socket: OpenSocket,
         intake: Intake,
-        port: &Arc<Port>,
+        port: &Arc<ServedPort>,
         shared: &Arc<Shared>,
     ) -> Self {
         let stop = CancellationToken::new();
@@ -143,7 +143,7 @@ pub(super) fn into_std(listener: Arc<TcpListener>) -> Option<std::net::TcpListen
 /// Acceptance of the connections of one TCP socket.
 #[derive(Debug, Clone)]
 struct Clients {
-    port: Arc<Port>,
+    port: Arc<ServedPort>,
     shared: Arc<Shared>,
     intake: Intake,
 }
@@ -208,7 +208,7 @@ fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
 /// waited when its port was closed has no permit.
 fn start_connection(
     (client, address): (TcpStream, SocketAddr),
-    port: &Arc<Port>,
+    port: &Arc<ServedPort>,
     shared: &Arc<Shared>,
     permit: Option<OwnedSemaphorePermit>,
 ) {
@@ -243,7 +243,7 @@ fn start_connection(
     };
 }
 
-async fn handle_accept_error(error: &io::Error, port: &Port, shared: &Shared) {
+async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Shared) {
     if is_client_abort(error) {
         return;
     }

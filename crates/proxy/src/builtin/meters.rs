@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 
 use super::{
     meter::{Holder, Meter},
-    port::Port,
+    port::ServedPort,
     upstream::Upstream,
 };
 use crate::{
@@ -52,14 +52,14 @@ struct AllMeters {
 #[derive(Debug, Default)]
 struct SourceMeters {
     /// By the address of the port in memory, which its entry reserves, and by client.
-    current: HashMap<(usize, Client), Entry>,
+    current: HashMap<(usize, CallerKey), Entry>,
     /// Replaced entries with open connections, and the calls of the other replaced ones.
     lingering: Vec<Entry>,
     ended: Vec<Calls>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Client {
+enum CallerKey {
     Host,
     Address(IpAddr),
     ControlGroup(u64),
@@ -69,8 +69,8 @@ enum Client {
 struct Entry {
     /// Each connection holds a reference.
     meter: Arc<Meter>,
-    client: Client,
-    port: Weak<Port>,
+    client: CallerKey,
+    port: Weak<ServedPort>,
     /// Service of the port, for the time after it is closed.
     service: String,
     unit: Unit,
@@ -82,22 +82,22 @@ impl Meters {
     /// Returns the meter for a new connection or session from `client`.
     pub(super) fn open(
         &self,
-        port: &Arc<Port>,
+        port: &Arc<ServedPort>,
         protocol: Protocol,
         client: SocketAddr,
     ) -> Arc<Meter> {
         let ip = client.ip().to_canonical();
         let client = if ip != port.address.ip() && !ip.is_loopback() {
-            Client::Address(ip)
+            CallerKey::Address(ip)
         } else if self.0.has_host_network.load(Relaxed) {
             let mut to = port.address;
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
             }
             net::connections::control_group_of(protocol, client, to)
-                .map_or(Client::Host, Client::ControlGroup)
+                .map_or(CallerKey::Host, CallerKey::ControlGroup)
         } else {
-            Client::Host
+            CallerKey::Host
         };
         lock(&self.0.sources).open(port, protocol, client, SystemTime::now())
     }
@@ -150,15 +150,15 @@ impl Counters for Meters {
 impl SourceMeters {
     fn open(
         &mut self,
-        port: &Arc<Port>,
+        port: &Arc<ServedPort>,
         protocol: Protocol,
-        client: Client,
+        client: CallerKey,
         now: SystemTime,
     ) -> Arc<Meter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
             Some(entry) if entry.may_have_another_client(now) => self.replace(key),
-            None if self.current.len() >= METERS_MAX => key.1 = Client::Host,
+            None if self.current.len() >= METERS_MAX => key.1 = CallerKey::Host,
             _ => {}
         }
         let entry = self.current.entry(key).or_insert_with(|| Entry {
@@ -177,7 +177,7 @@ impl SourceMeters {
     }
 
     /// Sets an entry aside with the time of its last connection, by which the agent finds the container that made it.
-    fn replace(&mut self, key: (usize, Client)) {
+    fn replace(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
@@ -203,7 +203,7 @@ impl Entry {
 
     fn may_have_another_client(&self, now: SystemTime) -> bool {
         let pause = now.duration_since(self.connected).unwrap_or_default();
-        matches!(self.client, Client::Address(_)) && pause >= REUSE_PAUSE_MIN
+        matches!(self.client, CallerKey::Address(_)) && pause >= REUSE_PAUSE_MIN
     }
 
     /// Adds the calls to `all`. Returns whether further ones may follow.
@@ -224,9 +224,9 @@ impl Entry {
         Calls {
             service: self.service.clone(),
             source: match self.client {
-                Client::Host => Source::Host,
-                Client::Address(ip) => Source::Address { ip, connected },
-                Client::ControlGroup(id) => Source::ControlGroup(id),
+                CallerKey::Host => Source::Host,
+                CallerKey::Address(ip) => Source::Address { ip, connected },
+                CallerKey::ControlGroup(id) => Source::ControlGroup(id),
             },
             unit: self.unit,
             open,
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn open_connection_counts_for_the_current_service_of_its_port() {
         let (meters, port) = (Meters::default(), ([192, 168, 168, 168], 80).into());
-        let port = Arc::new(Port::new(port));
+        let port = Arc::new(ServedPort::new(port));
         port.follow(&route("old", ProxyMode::default(), &[]));
         let meter = meters.open(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
@@ -268,7 +268,7 @@ mod tests {
     #[test]
     fn clients_beyond_the_limit_count_as_the_host() {
         let (meters, port) = (Meters::default(), ([0, 0, 0, 0], 80).into());
-        let port = Arc::new(Port::new(port));
+        let port = Arc::new(ServedPort::new(port));
         for number in 0..10_000_u32 {
             let client = ((0x0a00_0000 + number).to_be_bytes(), 1).into();
             meters.open(&port, Protocol::Tcp, client).count_call();
@@ -280,11 +280,11 @@ mod tests {
 
     #[test]
     fn connections_of_one_address_keep_their_times_after_a_pause() {
-        let port = Arc::new(Port::new(([192, 168, 168, 168], 80).into()));
+        let port = Arc::new(ServedPort::new(([192, 168, 168, 168], 80).into()));
         let (mut meters, ip) = (SourceMeters::default(), [172, 17, 0, 2].into());
         let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         let mut call = |millis| {
-            let meter = meters.open(&port, Protocol::Tcp, Client::Address(ip), at(millis));
+            let meter = meters.open(&port, Protocol::Tcp, CallerKey::Address(ip), at(millis));
             meter.count_call();
             meter
         };
@@ -303,7 +303,10 @@ mod tests {
 
     #[test]
     fn successor_at_an_address_has_its_own_calls() {
-        let (meters, port) = (Meters::default(), Port::new(([0, 0, 0, 0], 80).into()));
+        let (meters, port) = (
+            Meters::default(),
+            ServedPort::new(([0, 0, 0, 0], 80).into()),
+        );
         let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
         for (id, calls) in [("old", 2), ("new", 3)] {
             id.clone_into(&mut route.endpoints[0].id);

@@ -28,7 +28,7 @@ use crate::{admission::Gate, calls::InstanceName, is_listener, lock};
 
 /// ServicePort with its current route and its counters.
 #[derive(Debug)]
-pub(super) struct Port {
+pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
     pub(super) gate: Gate,
@@ -51,7 +51,7 @@ struct RouteInfo {
     vacant: Option<Instant>,
 }
 
-impl Port {
+impl ServedPort {
     pub(super) fn new(address: SocketAddr) -> Self {
         Self {
             address,

@@ -19,7 +19,7 @@ use super::{
     datagrams::ServiceSocket,
     listener::{self, Listener, OpenSocket},
     opening::{Opener, Receiver},
-    port::Port,
+    port::ServedPort,
     shared::Shared,
 };
 
@@ -54,13 +54,13 @@ pub(super) struct Ports {
     /// Sockets of a predecessor, until the first routes.
     inherited: Listeners,
     /// UDP sockets that receive nothing more. The last replies of their sessions pass over them.
-    replying: Vec<(Arc<Port>, Arc<ServiceSocket>)>,
+    replying: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
 }
 
 /// One port.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) port: Arc<Port>,
+    pub(super) port: Arc<ServedPort>,
     placement: Placement,
     listener: Option<Listener>,
     state: ListenState,
@@ -210,7 +210,7 @@ impl Ports {
             return previous != placement;
         }
         self.held.remove(&key);
-        let port = Arc::new(Port::new(SocketAddr::new(self.bind, key.1)));
+        let port = Arc::new(ServedPort::new(SocketAddr::new(self.bind, key.1)));
         port.follow(route);
         let listener = self.inherit(key, &port);
         let entry = Entry {
@@ -240,7 +240,7 @@ impl Ports {
     }
 
     /// Starts to serve the predecessor's socket for a port, if there is one.
-    fn inherit(&mut self, (protocol, number): PortKey, port: &Arc<Port>) -> Option<Listener> {
+    fn inherit(&mut self, (protocol, number): PortKey, port: &Arc<ServedPort>) -> Option<Listener> {
         let socket = match protocol {
             Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::adopt(
                 self.inherited.tcp.remove(&number)?,

@@ -23,7 +23,7 @@ use super::{
     local_ports::LocalPorts,
     meters::Meters,
     namespaces::ContainerNamespaces,
-    port::Port,
+    port::ServedPort,
     session_budget::{Seat, SessionBudget},
     tunnel::Tunnels,
 };
@@ -102,7 +102,7 @@ impl Shared {
 
     /// Client address to report to an endpoint of `port`. A program on this host connects from the bind address,
     /// which every host has, so the cluster address is reported instead.
-    pub(super) fn client_address(&self, client: IpAddr, port: &Port) -> IpAddr {
+    pub(super) fn client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
         if client == port.address.ip() || client.is_loopback() {
             lock(&self.host).unwrap_or(client)
         } else {
@@ -112,7 +112,7 @@ impl Shared {
 
     /// Returns whether a client's connection ends with the current response: because another plane serves the port,
     /// or because other clients wait for their turn.
-    pub(super) fn ends_connections(&self, port: &Port) -> bool {
+    pub(super) fn ends_connections(&self, port: &ServedPort) -> bool {
         self.retiring.is_cancelled() || port.is_closed() || self.is_crowded()
     }
 

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use routes::{Route, Routes, View};
 
-use super::{port::Port, shared::Shared, *};
+use super::{port::ServedPort, shared::Shared, *};
 use crate::{
     is_listener, lock,
     plane::Planes,

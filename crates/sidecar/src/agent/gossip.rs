@@ -11,7 +11,7 @@ use cluster::{
     query::{QueryResponder, Topic},
     reach::{self, ReachProber},
     readiness::JOIN_WITHIN,
-    registry::Command,
+    registry::WriterCommand,
     suspend::SuspendDetector,
 };
 use host::{state_file::StateDirectory, task::blocking};
@@ -188,7 +188,7 @@ impl Agent {
     pub(super) fn start_join(
         &self,
         gossip: memberlist::Handle,
-        commands_tx: mpsc::Sender<Command>,
+        commands_tx: mpsc::Sender<WriterCommand>,
         keys: Option<Arc<KeyStore>>,
         members: KnownMembers,
     ) {
@@ -196,7 +196,7 @@ impl Agent {
         self.spawn(async move {
             tokio::time::sleep(JOIN_WITHIN).await;
             // The writer ignores the second report.
-            let _ = timeout_tx.send(Command::Joined).await;
+            let _ = timeout_tx.send(WriterCommand::Joined).await;
         });
         let handle = gossip.clone();
         let joined = async move || {
@@ -204,7 +204,7 @@ impl Agent {
                 handle.add_lost(members.lost()).await;
             }
             // Fails only after the registry has stopped, which ends the agent anyway.
-            let _ = commands_tx.send(Command::Joined).await;
+            let _ = commands_tx.send(WriterCommand::Joined).await;
         };
         let joiner = Joiner::new(
             self.config.join_settings(),

@@ -13,14 +13,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use cluster::registry::Command;
+use cluster::registry::WriterCommand;
 
 /// Sends notifications: `READY` after `proxy_ready`, the start-up steps that `/ready` waits for as the
 /// status, and the watchdog while the writer behind `commands` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     awaited_rx: watch::Receiver<Vec<&'static str>>,
-    commands_tx: mpsc::Sender<Command>,
+    commands_tx: mpsc::Sender<WriterCommand>,
 ) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -69,7 +69,7 @@ async fn notify_status(mut awaited_rx: watch::Receiver<Vec<&'static str>>) -> io
     }
 }
 
-async fn notify_watchdog(commands_tx: mpsc::Sender<Command>) -> io::Result<()> {
+async fn notify_watchdog(commands_tx: mpsc::Sender<WriterCommand>) -> io::Result<()> {
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return Ok(());
     };
@@ -79,7 +79,12 @@ async fn notify_watchdog(commands_tx: mpsc::Sender<Command>) -> io::Result<()> {
     loop {
         interval.tick().await;
         let (alive_tx, alive_rx) = oneshot::channel();
-        if commands_tx.send(Command::Answer(alive_tx)).await.is_err() || alive_rx.await.is_err() {
+        if commands_tx
+            .send(WriterCommand::Answer(alive_tx))
+            .await
+            .is_err()
+            || alive_rx.await.is_err()
+        {
             return Ok(());
         }
         sd_notify::notify(&[NotifyState::Watchdog])?;

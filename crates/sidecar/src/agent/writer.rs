@@ -9,7 +9,8 @@ use cluster::{
     drains_file::{self, Kept, Written},
     query::Topic,
     registry::{
-        self, Command, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
+        self, DrainRequest, HostDrainRequest, Inputs, Outputs, Registry, RoutingRequest,
+        WriterCommand,
     },
     replica::Replica,
     route_ack::RoutedState,
@@ -32,7 +33,7 @@ type WriterOutputs = (
 
 /// Channels to the running writer.
 pub(super) struct Writer {
-    pub(super) commands_tx: mpsc::Sender<Command>,
+    pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
     pub(super) routing_tx: mpsc::Sender<RoutingRequest>,

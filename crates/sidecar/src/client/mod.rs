@@ -50,7 +50,7 @@ pub use preview::preview_lines;
 
 /// Commands for operators.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ClientCommand {
     /// Show the hosts of the cluster, their state and last contact.
     Members(members::Options),
     /// Show services with their health, or the instances of one.
@@ -100,25 +100,25 @@ async fn until_interrupted(
 /// # Errors
 /// If the command fails.
 pub async fn run(
-    command: &Command,
+    command: &ClientCommand,
     agent: &AgentFlags,
     whole: fn() -> clap::Command,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
     match command {
-        Command::Members(options) => members::run(options, output).await,
-        Command::Services(options) => services::run(options, output).await,
-        Command::Top(options) => top::run(options, output).await,
-        Command::Watch(options) => watch::run(options, output).await,
-        Command::Drain(options) => drain::drain(options, output).await,
-        Command::Undrain(options) => drain::undrain(options, output).await,
-        Command::Wait(options) => wait::run(options, output).await,
-        Command::History(options) => history::run(options, output).await,
-        Command::JoinToken(options) => join_token::run(options, agent, output).await,
-        Command::Explain(options) => explain::run(options, agent, output).await,
-        Command::Doctor(options) => doctor::run(options, agent, output).await,
-        Command::ServicesFile(options) => services_file::run(options, output).await,
-        Command::Completions(options) => completions::print_script(options, output),
-        Command::Complete(line) => completions::complete(line, whole(), output).await,
+        ClientCommand::Members(options) => members::run(options, output).await,
+        ClientCommand::Services(options) => services::run(options, output).await,
+        ClientCommand::Top(options) => top::run(options, output).await,
+        ClientCommand::Watch(options) => watch::run(options, output).await,
+        ClientCommand::Drain(options) => drain::drain(options, output).await,
+        ClientCommand::Undrain(options) => drain::undrain(options, output).await,
+        ClientCommand::Wait(options) => wait::run(options, output).await,
+        ClientCommand::History(options) => history::run(options, output).await,
+        ClientCommand::JoinToken(options) => join_token::run(options, agent, output).await,
+        ClientCommand::Explain(options) => explain::run(options, agent, output).await,
+        ClientCommand::Doctor(options) => doctor::run(options, agent, output).await,
+        ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
+        ClientCommand::Completions(options) => completions::print_script(options, output),
+        ClientCommand::Complete(line) => completions::complete(line, whole(), output).await,
     }
 }

@@ -29,7 +29,7 @@ use std::{
 use catalog::Locality;
 pub use cluster::seeds::Seed;
 use discovery::{
-    docker::{Endpoint, Naming},
+    docker::{EngineEndpoint, Naming},
     kubernetes::KubernetesConfig,
 };
 pub use host::log_format::LogFormat;
@@ -106,7 +106,7 @@ pub struct Config {
     /// `SIDECAR_DISCOVERY`.
     pub discovery: Discovery,
     /// `DOCKER_URL`.
-    pub docker: Endpoint,
+    pub docker: EngineEndpoint,
     /// `SERVICES_NAMER` and related variables.
     pub docker_naming: Naming,
     /// `SIDECAR_DOCKER_HOLD`; `None` for no limit.

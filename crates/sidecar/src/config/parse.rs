@@ -18,7 +18,7 @@ use control::{
 };
 use discovery::{
     SourceName,
-    docker::{Endpoint, Naming},
+    docker::{EngineEndpoint, Naming},
 };
 use host::values::{parse_bool, parse_duration, parse_int, parse_list};
 use keys::{key_file::parse_key, token::JoinToken};
@@ -359,7 +359,7 @@ pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
 /// Checks the URL of a container engine. Its meaning depends on the settings of TLS.
 pub(super) fn engine_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
-    checked(text, Endpoint::parse(text).is_ok(), expected)
+    checked(text, EngineEndpoint::parse(text).is_ok(), expected)
 }
 
 /// Parses the source of service names, and returns whether it is a pattern.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use discovery::{
     SourceName,
-    docker::{Encryption, Endpoint, Naming},
+    docker::{Encryption, EngineEndpoint, Naming},
     kubernetes::{Access, KubernetesConfig},
 };
 use net::{connector::Address, http_client::without_credentials};
@@ -39,7 +39,7 @@ impl Reader<'_> {
     }
 
     /// Reads the endpoint of the container engine, and the variables of Docker's command line.
-    pub(super) fn docker(&mut self) -> Endpoint {
+    pub(super) fn docker(&mut self) -> EngineEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
         let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {
             // An https address without these variables uses the system's certificate authorities.
@@ -48,7 +48,7 @@ impl Reader<'_> {
                 certificates: directory.or_else(|| Some(Path::new(home?).join(".docker"))),
             },
         };
-        let endpoint = Endpoint::with_encryption(&self.get(&DOCKER_URL), &encryption);
+        let endpoint = EngineEndpoint::with_encryption(&self.get(&DOCKER_URL), &encryption);
         endpoint.expect("invariant: a valid URL is valid with any encryption")
     }
 

@@ -396,7 +396,10 @@ fn private_clients_are_interfaces_and_networks() {
 fn docker_host_is_the_fallback_for_an_unset_or_empty_url() {
     let host = ("DOCKER_HOST", "tcp://10.0.0.5:2375");
     for variables in [&[host][..], &[host, ("DOCKER_URL", "")]] {
-        assert_eq!(config(variables).docker, Endpoint::parse(host.1).unwrap());
+        assert_eq!(
+            config(variables).docker,
+            EngineEndpoint::parse(host.1).unwrap()
+        );
     }
 }
 
@@ -431,7 +434,7 @@ fn docker_tls_variables_are_supported() {
         (&[("DOCKER_URL", "https://a")], tls(None)),
         (&[("DOCKER_URL", "http://a"), verify], Encryption::None),
     ] {
-        let Endpoint::Tcp { encryption, .. } = config(variables).docker else {
+        let EngineEndpoint::Tcp { encryption, .. } = config(variables).docker else {
             panic!("{variables:?} name no TCP endpoint");
         };
         assert_eq!(encryption, expected, "{variables:?}");

@@ -56,7 +56,7 @@ fn peers_get_records_with_hidden_ports_as_written() {
     });
     assert!(sent == written);
     let again = apply(&mut state, large(FITTING, 5, Alive), now(6));
-    assert_eq!(again, Applied::Known);
+    assert_eq!(again, MergeOutcome::Known);
 }
 
 #[test]
@@ -99,6 +99,6 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
     receive(&mut state, "a", "00000", Tombstone, 7);
     assert!(matches!(
         apply(&mut state, dropped, now(7)),
-        Applied::New(_)
+        MergeOutcome::New(_)
     ));
 }

@@ -84,8 +84,8 @@ impl Model {
             Step::Receive(record) => {
                 let applied = state.apply(record, Author::Own, now).unwrap();
                 match applied {
-                    Applied::New(change) => change.into_iter().collect(),
-                    Applied::Known => Vec::new(),
+                    MergeOutcome::New(change) => change.into_iter().collect(),
+                    MergeOutcome::Known => Vec::new(),
                 }
             }
             Step::Up(host, upkeep) => state.member_up(&host, upkeep, now),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    plan::{self, Command, DesiredBackends, ObservedState},
+    plan::{self, DesiredBackends, ObservedState, RuntimeCommand},
     state::{self, CommandOutcome},
 };
 use crate::haproxy::{error::HaproxyError, reconciliation::Scope, socket::AdminSession};
@@ -58,7 +58,7 @@ pub(super) async fn send(
 async fn delete_idle_servers(
     session: &mut AdminSession,
     observed: &mut ObservedState,
-    cleaning: &[Command],
+    cleaning: &[RuntimeCommand],
 ) -> Result<(), HaproxyError> {
     let lost = std::sync::LazyLock::new(lost_peers);
     for command in cleaning.iter().take(DELETIONS_PER_CHECK_MAX) {
@@ -67,7 +67,7 @@ async fn delete_idle_servers(
             (CommandOutcome::Refused(reason), _) => {
                 return Err(HaproxyError::Refused(format!("\"{command}\": {reason:?}")));
             }
-            (CommandOutcome::Busy, Command::DeleteServer(pool, name)) => {
+            (CommandOutcome::Busy, RuntimeCommand::DeleteServer(pool, name)) => {
                 let servers = observed.pools.get(pool);
                 let address = servers.and_then(|servers| servers.get(name)?.address);
                 if address.is_some_and(|address| lost.contains(&address)) {

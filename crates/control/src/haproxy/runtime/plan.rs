@@ -200,9 +200,9 @@ pub(super) struct ObservedState {
 
 /// A change, and the HAProxy command for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum RuntimeCommand {
     AddServer(Pool, String, SocketAddr, u8),
-    /// Needed after [`Command::AddServer`], because new servers start in maintenance.
+    /// Needed after [`RuntimeCommand::AddServer`], because new servers start in maintenance.
     Enable(Pool, String),
     SetWeight(Pool, String, u8),
     AddPort(u16, Pool),
@@ -215,7 +215,7 @@ pub(super) enum Command {
     DeleteServer(Pool, String),
 }
 
-impl Command {
+impl RuntimeCommand {
     /// Returns the pool of the changed server.
     pub(super) fn pool(&self) -> Option<Pool> {
         match self {
@@ -231,7 +231,7 @@ impl Command {
     }
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for RuntimeCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddServer(pool, name, address, weight) => {
@@ -259,10 +259,10 @@ impl fmt::Display for Command {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Plan {
     /// Commands that establish the desired state.
-    pub(super) changes: Vec<Command>,
+    pub(super) changes: Vec<RuntimeCommand>,
     /// Commands that delete servers without new connections. Each may have to wait for the last
     /// connection.
-    pub(super) cleaning: Vec<Command>,
+    pub(super) cleaning: Vec<RuntimeCommand>,
     /// Wanted ServicePorts without a pool, for now: `changes` may free pools for the next plan.
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
 }
@@ -278,18 +278,24 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     for (port, pool) in &placed {
         let value = pool.to_string();
         match observed.ports.get(port) {
-            None => mapping.push(Command::AddPort(*port, *pool)),
+            None => mapping.push(RuntimeCommand::AddPort(*port, *pool)),
             Some(values) if values.iter().ne([&value]) => {
-                mapping.push(Command::SetPort(*port, *pool));
+                mapping.push(RuntimeCommand::SetPort(*port, *pool));
             }
             Some(_) => {}
         }
     }
     let mapped = observed.ports.keys();
     for port in mapped.filter(|port| !placed.contains_key(port)) {
-        mapping.push(Command::DeletePort(*port));
+        mapping.push(RuntimeCommand::DeletePort(*port));
     }
-    mapping.extend(observed.strays.iter().cloned().map(Command::DeleteStray));
+    mapping.extend(
+        observed
+            .strays
+            .iter()
+            .cloned()
+            .map(RuntimeCommand::DeleteStray),
+    );
 
     let placed = placed.iter();
     let owners: BTreeMap<Pool, u16> = placed
@@ -306,10 +312,14 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
                 Some((name, server)) => {
                     kept.insert(name.as_str());
                     if server.state != ServerState::Ready {
-                        adding.push(Command::Enable(*pool, name.clone()));
+                        adding.push(RuntimeCommand::Enable(*pool, name.clone()));
                     }
                     if server.weight != u16::from(target.weight) {
-                        adding.push(Command::SetWeight(*pool, name.clone(), target.weight));
+                        adding.push(RuntimeCommand::SetWeight(
+                            *pool,
+                            name.clone(),
+                            target.weight,
+                        ));
                     }
                 }
                 None => add(*pool, servers, target, &mut adding),
@@ -318,9 +328,9 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
         let all = servers.iter();
         for (name, server) in all.filter(|(name, _)| !kept.contains(name.as_str())) {
             if server.state != ServerState::Maintenance {
-                removing.push(Command::Disable(*pool, name.clone()));
+                removing.push(RuntimeCommand::Disable(*pool, name.clone()));
             }
-            let delete = Command::DeleteServer(*pool, name.clone());
+            let delete = RuntimeCommand::DeleteServer(*pool, name.clone());
             plan.cleaning.push(delete);
         }
     }
@@ -431,22 +441,22 @@ fn add(
     pool: Pool,
     servers: &BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
-    commands: &mut Vec<Command>,
+    commands: &mut Vec<RuntimeCommand>,
 ) {
-    let is_free = |name: &String, commands: &[Command]| {
-        let given = |command: &Command| matches!(command, Command::AddServer(at, other, ..) if *at == pool && other == name);
+    let is_free = |name: &String, commands: &[RuntimeCommand]| {
+        let given = |command: &RuntimeCommand| matches!(command, RuntimeCommand::AddServer(at, other, ..) if *at == pool && other == name);
         !servers.contains_key(name) && !commands.iter().rev().any(given)
     };
     let numbered = (2u32..).map(|number| format!("{}.{number}", target.name));
     let mut names = std::iter::once(target.name.clone()).chain(numbered);
     if let Some(name) = names.find(|name| is_free(name, commands)) {
-        commands.push(Command::AddServer(
+        commands.push(RuntimeCommand::AddServer(
             pool,
             name.clone(),
             target.address,
             target.weight,
         ));
-        commands.push(Command::Enable(pool, name));
+        commands.push(RuntimeCommand::Enable(pool, name));
     }
 }
 
@@ -489,7 +499,7 @@ pub(super) fn expected_state(
 
 impl ObservedState {
     /// Applies a command to this state, as a HAProxy without connections would.
-    pub(super) fn apply(&mut self, command: &Command) {
+    pub(super) fn apply(&mut self, command: &RuntimeCommand) {
         let mut server = |pool: &Pool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
             let servers = self.pools.get_mut(pool);
             if let Some(server) = servers.and_then(|servers| servers.get_mut(name)) {
@@ -497,7 +507,7 @@ impl ObservedState {
             }
         };
         match command {
-            Command::AddServer(pool, name, address, weight) => {
+            RuntimeCommand::AddServer(pool, name, address, weight) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
                     servers
                         .entry(name.clone())
@@ -508,29 +518,31 @@ impl ObservedState {
                         });
                 }
             }
-            Command::Enable(pool, name) => {
+            RuntimeCommand::Enable(pool, name) => {
                 server(pool, name, &|server| server.state = ServerState::Ready);
             }
-            Command::SetWeight(pool, name, weight) => {
+            RuntimeCommand::SetWeight(pool, name, weight) => {
                 server(pool, name, &|server| server.weight = u16::from(*weight));
             }
-            Command::Disable(pool, name) => {
+            RuntimeCommand::Disable(pool, name) => {
                 server(pool, name, &|entry| entry.state = ServerState::Maintenance);
             }
-            Command::AddPort(port, pool) => {
+            RuntimeCommand::AddPort(port, pool) => {
                 self.ports
                     .entry(*port)
                     .or_default()
                     .insert(pool.to_string());
             }
-            Command::SetPort(port, pool) => {
+            RuntimeCommand::SetPort(port, pool) => {
                 if let Some(values) = self.ports.get_mut(port) {
                     *values = BTreeSet::from([pool.to_string()]);
                 }
             }
-            Command::DeletePort(port) => drop(self.ports.remove(port)),
-            Command::DeleteStray(reference) => self.strays.retain(|stray| stray != reference),
-            Command::DeleteServer(pool, name) => {
+            RuntimeCommand::DeletePort(port) => drop(self.ports.remove(port)),
+            RuntimeCommand::DeleteStray(reference) => {
+                self.strays.retain(|stray| stray != reference)
+            }
+            RuntimeCommand::DeleteServer(pool, name) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
                     let is_idle =
                         |server: &ObservedServer| server.state == ServerState::Maintenance;

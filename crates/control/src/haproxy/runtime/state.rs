@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::plan::{Command, MAP, ObservedServer, ObservedState, Pool, ServerState};
+use super::plan::{MAP, ObservedServer, ObservedState, Pool, RuntimeCommand, ServerState};
 use crate::haproxy::socket::{AdminSession, SocketError};
 
 /// The bit of `srv_admin_state` for maintenance by command.
@@ -211,23 +211,25 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
 
 /// Interprets HAProxy's response to a command. An empty response means success, except for commands
 /// with a success message.
-pub(super) fn outcome(command: &Command, response: &str) -> CommandOutcome {
+pub(super) fn outcome(command: &RuntimeCommand, response: &str) -> CommandOutcome {
     let is_done = match command {
-        Command::AddServer(..) => response == "New server registered.",
+        RuntimeCommand::AddServer(..) => response == "New server registered.",
         // Another program may have deleted the server already.
-        Command::DeleteServer(..) => ["Server deleted.", "No such server."].contains(&response),
-        Command::DeletePort(_) | Command::DeleteStray(_) => {
+        RuntimeCommand::DeleteServer(..) => {
+            ["Server deleted.", "No such server."].contains(&response)
+        }
+        RuntimeCommand::DeletePort(_) | RuntimeCommand::DeleteStray(_) => {
             ["", "Key not found."].contains(&response)
         }
-        Command::Enable(..)
-        | Command::SetWeight(..)
-        | Command::AddPort(..)
-        | Command::SetPort(..)
-        | Command::Disable(..) => response.is_empty(),
+        RuntimeCommand::Enable(..)
+        | RuntimeCommand::SetWeight(..)
+        | RuntimeCommand::AddPort(..)
+        | RuntimeCommand::SetPort(..)
+        | RuntimeCommand::Disable(..) => response.is_empty(),
     };
     match command {
         _ if is_done => CommandOutcome::Done,
-        Command::DeleteServer(..) if response.contains("still has connections") => {
+        RuntimeCommand::DeleteServer(..) if response.contains("still has connections") => {
             CommandOutcome::Busy
         }
         _ => CommandOutcome::Refused(excerpt(response)),
@@ -320,18 +322,24 @@ mod tests {
     fn responses_to_commands_are_classified() {
         use CommandOutcome::{Busy, Done, Refused};
         let pool: Pool = "t0".parse().unwrap();
-        let add = Command::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
-        let delete = Command::DeleteServer(pool, "a".into());
+        let add = RuntimeCommand::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
+        let delete = RuntimeCommand::DeleteServer(pool, "a".into());
         let busy = "Server still has connections attached to it, cannot remove it.";
         assert_eq!(outcome(&add, "New server registered."), Done);
         assert_eq!(outcome(&delete, "Server deleted."), Done);
         assert_eq!(outcome(&delete, busy), Busy);
-        assert_eq!(outcome(&Command::DeletePort(1), "Key not found."), Done);
+        assert_eq!(
+            outcome(&RuntimeCommand::DeletePort(1), "Key not found."),
+            Done
+        );
         for (command, response) in [
             (&add, "No such backend."),
             (&add, ""),
             (&delete, "Only servers in maintenance mode can be deleted."),
-            (&Command::AddPort(1, pool), "Unknown command:\n  add acl"),
+            (
+                &RuntimeCommand::AddPort(1, pool),
+                "Unknown command:\n  add acl",
+            ),
         ] {
             let first_line = response.lines().next().unwrap_or_default();
             assert_eq!(outcome(command, response), Refused(first_line.into()));

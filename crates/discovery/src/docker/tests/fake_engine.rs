@@ -70,8 +70,8 @@ impl FakeEngine {
         }
     }
 
-    pub(super) fn endpoint(&self) -> Endpoint {
-        Endpoint::Unix(self.socket())
+    pub(super) fn endpoint(&self) -> EngineEndpoint {
+        EngineEndpoint::Unix(self.socket())
     }
 
     /// Stops listening, like an engine that ends.
@@ -328,7 +328,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn start(endpoint: Endpoint) -> Self {
+    pub(super) fn start(endpoint: EngineEndpoint) -> Self {
         Self::with(config(endpoint))
     }
 
@@ -404,7 +404,7 @@ impl Source {
     }
 }
 
-fn config(endpoint: Endpoint) -> DockerConfig {
+fn config(endpoint: EngineEndpoint) -> DockerConfig {
     let advertise_ip = "10.20.0.11".parse().unwrap();
     DockerConfig {
         has_gossip_key: false,

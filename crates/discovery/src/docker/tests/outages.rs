@@ -31,10 +31,10 @@ async fn instances_outlast_an_engine_outage() {
 async fn ping_reports_missing_socket_and_error_status() {
     let engine = FakeEngine::start(vec![]);
     let resolver = Resolver::default();
-    let ping = async |endpoint: &Endpoint| ping_engine(endpoint, &resolver, PATIENCE).await;
+    let ping = async |endpoint: &EngineEndpoint| ping_engine(endpoint, &resolver, PATIENCE).await;
     ping(&engine.endpoint()).await.unwrap();
 
-    let missing = Endpoint::Unix(engine.directory.path().join("none.sock"));
+    let missing = EngineEndpoint::Unix(engine.directory.path().join("none.sock"));
     let error = ping(&missing).await.unwrap_err();
     assert!(
         matches!(&error, EngineError::Connect(cause) if cause.kind() == std::io::ErrorKind::NotFound)
@@ -53,7 +53,7 @@ async fn ping_reports_missing_socket_and_error_status() {
         stream.write_all(response.as_bytes()).await.unwrap();
         String::from_utf8_lossy(&request[..length]).into_owned()
     });
-    let endpoint = Endpoint::parse(&format!("tcp://127.0.0.1:{port}")).unwrap();
+    let endpoint = EngineEndpoint::parse(&format!("tcp://127.0.0.1:{port}")).unwrap();
     let error = ping(&endpoint).await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -183,7 +183,7 @@ async fn silent_engine_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    let endpoint = Endpoint::Unix(path);
+    let endpoint = EngineEndpoint::Unix(path);
     let started = Instant::now();
     let error = ping_engine(&endpoint, &Resolver::default(), Duration::from_secs(3)).await;
     assert!(matches!(error, Err(EngineError::Timeout(_))), "{error:?}");
@@ -206,7 +206,7 @@ async fn stalled_listing_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    let mut engine = DockerClient::new(Endpoint::Unix(path), Resolver::default());
+    let mut engine = DockerClient::new(EngineEndpoint::Unix(path), Resolver::default());
     let server = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let head = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n[";
@@ -228,7 +228,7 @@ async fn hold_does_not_expire_behind_a_stale_mount() {
 
     let mut mount = None;
     let through_mount = |config: &mut DockerConfig| {
-        let Endpoint::Unix(path) = &mut config.endpoint else {
+        let EngineEndpoint::Unix(path) = &mut config.endpoint else {
             unreachable!("the fake engine has a Unix socket")
         };
         let mut options = std::fs::OpenOptions::new();

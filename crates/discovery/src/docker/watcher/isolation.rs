@@ -89,18 +89,18 @@ enum EnginePlace {
 }
 
 /// Work for [`DockerWatcher::follow_ways`].
-pub(super) enum Step {
+pub(super) enum IsolationStep {
     Round,
     Tested(Box<(WayTarget, ContainerWay)>),
 }
 
 impl WayTests {
     /// Waits for the next round of tests, or the result of one. Cancel safe.
-    pub(super) async fn next_step(&mut self) -> Step {
+    pub(super) async fn next_step(&mut self) -> IsolationStep {
         tokio::select! {
-            () = until(self.next_round), if self.running.is_empty() => Step::Round,
+            () = until(self.next_round), if self.running.is_empty() => IsolationStep::Round,
             Some(tested) = self.running.join_next() => {
-                tested.map_or(Step::Round, |tested| Step::Tested(Box::new(tested)))
+                tested.map_or(IsolationStep::Round, |tested| IsolationStep::Tested(Box::new(tested)))
             }
         }
     }
@@ -368,8 +368,8 @@ impl DockerWatcher {
     }
 
     /// Starts a round of tests, or refreshes a container whose way has changed.
-    pub(super) fn follow_ways(&mut self, step: Step) {
-        let Step::Tested(tested) = step else {
+    pub(super) fn follow_ways(&mut self, step: IsolationStep) {
+        let IsolationStep::Tested(tested) = step else {
             return self.start_round();
         };
         let (target, way) = *tested;

@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use tokio::time::Instant;
 
 use super::{
-    super::{client::EngineError, endpoint::Endpoint},
+    super::{client::EngineError, endpoint::EngineEndpoint},
     DockerWatcher, SessionEnd,
 };
 use crate::{Instance, SourceEvent};
@@ -99,6 +99,8 @@ impl DockerWatcher {
             EngineError::Status { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
             _ => false,
         };
-        is_absent && matches!(self.config.endpoint, Endpoint::Unix(_)) && !self.announced.is_empty()
+        is_absent
+            && matches!(self.config.endpoint, EngineEndpoint::Unix(_))
+            && !self.announced.is_empty()
     }
 }

@@ -1,7 +1,7 @@
 //! One request in any version of HTTP: its attempts, the wait for the response, and the entry in the access log.
 //!
-//! [`Exchange::run`] selects endpoints. For each, the [`Client`] opens a connection and starts an [`Upload`],
-//! [`Exchange::await_head`] waits for the [`Endpoint`], and the client gets the response while the upload continues.
+//! [`Exchange::run`] selects endpoints. For each, the [`ClientSide`] opens a connection and starts an [`Upload`],
+//! [`Exchange::await_head`] waits for the [`EndpointSide`], and the client gets the response while the upload continues.
 //! An attempt can fail only until the client has the head of the response; after that, its transfer is broken off.
 //!
 //! Messages have no common representation: between two peers of one version nothing is converted or allocated.
@@ -31,7 +31,7 @@ use crate::builtin::{
 const LINKS_TRIED_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
-pub(super) trait Client: Send {
+pub(super) trait ClientSide: Send {
     /// The request. It is a value of its own, since it is uploaded while the client receives.
     type Request: Send;
     /// Head of a response from an HTTP/1.1 endpoint, prepared for this client.
@@ -67,7 +67,7 @@ pub(super) trait Client: Send {
 }
 
 /// The endpoint's side of an attempt: the source of the response for a client `C`.
-pub(super) trait Endpoint<C> {
+pub(super) trait EndpointSide<C> {
     /// Head of the final response.
     type Head;
     /// Whether the connection carries other requests, too. Its host is then watched for their sake. Otherwise it is
@@ -104,7 +104,7 @@ pub(super) struct Exchange<'a> {
 
 impl Exchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
-    pub(super) async fn run<C: Client>(&mut self, client: &mut C, request: &mut C::Request) {
+    pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
             if let Some(refusal) = self.refusal {
@@ -155,7 +155,7 @@ impl Exchange<'_> {
     ///
     /// # Errors
     /// When the endpoint fails or is late, its host vanishes, or the client leaves.
-    pub(super) fn await_head<C: Client, E: Endpoint<C>>(
+    pub(super) fn await_head<C: ClientSide, E: EndpointSide<C>>(
         &mut self,
         attempt: &Attempt<'_>,
         client: &mut C,

@@ -14,7 +14,7 @@ use crate::builtin::{
     copy::byte_counters,
     link::Socket,
     meter::Meter,
-    port::Port,
+    port::ServedPort,
     shared::Shared,
 };
 
@@ -41,7 +41,7 @@ pub(super) fn is_foreign(bytes: &[u8]) -> bool {
 pub(super) async fn serve_silent(
     client: TcpStream,
     caller: Caller,
-    port: &Port,
+    port: &ServedPort,
     meter: &Meter,
     shared: &Shared,
 ) -> Option<TcpStream> {

@@ -37,7 +37,7 @@ use self::h1::End;
 use super::{
     connection::{self, Caller},
     meter::Meter,
-    port::Port,
+    port::ServedPort,
     shared::Shared,
     socket::set_socket_options,
 };
@@ -55,7 +55,7 @@ const PREFACE: &[u8] = b"PRI";
 pub(super) async fn serve(
     client: TcpStream,
     caller: Caller,
-    port: Arc<Port>,
+    port: Arc<ServedPort>,
     meter: &Arc<Meter>,
     shared: Arc<Shared>,
 ) {
@@ -84,7 +84,7 @@ pub(super) async fn serve(
 async fn serve_connection(
     mut client: TcpStream,
     caller: Caller,
-    port: &Arc<Port>,
+    port: &Arc<ServedPort>,
     meter: &Arc<Meter>,
     shared: &Arc<Shared>,
 ) {

@@ -15,7 +15,7 @@ use routes::Destination;
 
 use super::{error::ProxyError, head_error::HeadError};
 use crate::builtin::{
-    balance::SelectedEndpoint, connection, link::Link, port::Port, shared::Shared,
+    balance::SelectedEndpoint, connection, link::Link, port::ServedPort, shared::Shared,
     upstream::Upstream,
 };
 
@@ -45,7 +45,7 @@ impl From<ProxyError> for AttemptError {
 /// Attempt to get a response from one endpoint.
 #[derive(Debug)]
 pub(super) struct Attempt<'a> {
-    pub(super) port: &'a Port,
+    pub(super) port: &'a ServedPort,
     pub(super) shared: &'a Shared,
     pub(super) selected: SelectedEndpoint,
     pub(super) begun: Instant,
@@ -98,7 +98,7 @@ impl Attempt<'_> {
 /// Attempts to send one request.
 #[derive(Debug)]
 pub(super) struct Attempts<'a> {
-    pub(super) port: &'a Port,
+    pub(super) port: &'a ServedPort,
     shared: &'a Shared,
     pub(super) started: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
@@ -121,7 +121,7 @@ pub(super) struct Attempts<'a> {
 
 impl<'a> Attempts<'a> {
     pub(super) fn new(
-        port: &'a Port,
+        port: &'a ServedPort,
         shared: &'a Shared,
         started: Instant,
         is_repeatable: bool,
@@ -252,7 +252,7 @@ mod tests {
 
     /// Those of four hosts that fail a request in turn, and the error for the client.
     fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
-        let port = Port::new(([127, 0, 0, 1], 80).into());
+        let port = ServedPort::new(([127, 0, 0, 1], 80).into());
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         port.pool.replace(&(1..=4).map(endpoint).collect());
         let shared = Shared::new(&Options::default(), 1024);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
-    builtin::{link::Link, port::Port, upstream::Upstream},
+    builtin::{link::Link, port::ServedPort, upstream::Upstream},
     lock,
 };
 
@@ -29,7 +29,7 @@ pub(super) const BEGINNING_BYTES: usize = 9;
 #[derive(Debug)]
 pub(super) enum ByteCounter {
     /// A client of this port.
-    Client(Arc<Port>),
+    Client(Arc<ServedPort>),
     /// This endpoint.
     Endpoint(Arc<Upstream>),
 }

@@ -555,7 +555,7 @@ async fn requests_are_written_to_the_access_log() {
 #[tokio::test]
 async fn idle_client_has_no_buffers() {
     let (listener, address) = listen().await;
-    let port = Arc::new(Port::new(address));
+    let port = Arc::new(ServedPort::new(address));
     port.follow(&route("web", ProxyMode::Tcp, &[named("one").await]));
     let shared = Arc::new(Shared::new(&Options::default(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();

@@ -34,7 +34,7 @@ const NETWORK: &str = "sidecar-names";
 
 /// Answer of one name server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum LookupOutcome {
     Found,
     NoName,
     /// It refuses, fails or is silent, so resolvers ask the next one.
@@ -45,7 +45,7 @@ enum Answer {
 #[derive(Debug)]
 struct Lookup {
     servers: Vec<IpAddr>,
-    answers: Vec<Answer>,
+    answers: Vec<LookupOutcome>,
     has_musl: bool,
     /// Whether the agent's server is silent when it is asked directly. Docker's own server hides that.
     is_agent_silent: bool,
@@ -54,8 +54,12 @@ struct Lookup {
 impl Lookup {
     /// glibc asks one server after the other. musl asks all at once, and takes the first answer.
     fn succeeds(&self) -> bool {
-        let first = self.answers.iter().find(|answer| **answer != Answer::None);
-        first == Some(&Answer::Found) && !(self.has_musl && self.answers.contains(&Answer::NoName))
+        let first = self
+            .answers
+            .iter()
+            .find(|answer| **answer != LookupOutcome::None);
+        first == Some(&LookupOutcome::Found)
+            && !(self.has_musl && self.answers.contains(&LookupOutcome::NoName))
     }
 }
 
@@ -111,7 +115,7 @@ async fn remedied(
             .fix("let the firewall pass the packets of containers (docs/docker.md)");
     }
     let problem = problem.because(match lookup.answers.first() {
-        Some(Answer::Found) => {
+        Some(LookupOutcome::Found) => {
             format!("{name} has musl, which takes \"no such name\" from any of its name servers")
         }
         _ => format!("the name servers of {name} do not forward the zone sidecar"),
@@ -177,9 +181,9 @@ fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
     for server in &servers {
         answers.push(ask_inside(process, inode, *server)?);
     }
-    let is_agent_silent = !answers.contains(&Answer::Found)
+    let is_agent_silent = !answers.contains(&LookupOutcome::Found)
         && is_usable(agent)
-        && ask_inside(process, inode, agent.ip())? == Answer::None;
+        && ask_inside(process, inode, agent.ip())? == LookupOutcome::None;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
@@ -193,16 +197,16 @@ fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
 }
 
 /// Asks one server from the network of a process; `None` if this process cannot enter it.
-fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<Answer> {
+fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
     };
     let socket = net::namespace::inside(process, inode, || UdpSocket::bind((any, 0))).ok()?;
-    Some(ask(&socket, server).unwrap_or(Answer::None))
+    Some(ask(&socket, server).unwrap_or(LookupOutcome::None))
 }
 
-fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<Answer> {
+fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
     socket.set_read_timeout(Some(ANSWER_WITHIN))?;
     socket.connect((server, DNS_PORT))?;
     socket.send(QUERY)?;
@@ -210,9 +214,9 @@ fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<Answer> {
     let mut head = [0xff; 4];
     socket.recv(&mut head)?;
     Ok(match head[3] & 0x0f {
-        0 => Answer::Found,
-        3 => Answer::NoName,
-        _ => Answer::None,
+        0 => LookupOutcome::Found,
+        3 => LookupOutcome::NoName,
+        _ => LookupOutcome::None,
     })
 }
 
@@ -223,10 +227,19 @@ mod tests {
     #[test]
     fn musl_fails_if_any_server_denies_the_name() {
         for (answers, expected) in [
-            (&[Answer::None, Answer::Found][..], [true, true]),
-            (&[Answer::Found, Answer::NoName], [true, false]),
-            (&[Answer::NoName, Answer::Found], [false, false]),
-            (&[Answer::None], [false, false]),
+            (
+                &[LookupOutcome::None, LookupOutcome::Found][..],
+                [true, true],
+            ),
+            (
+                &[LookupOutcome::Found, LookupOutcome::NoName],
+                [true, false],
+            ),
+            (
+                &[LookupOutcome::NoName, LookupOutcome::Found],
+                [false, false],
+            ),
+            (&[LookupOutcome::None], [false, false]),
         ] {
             let lookups = [false, true].map(|has_musl| Lookup {
                 servers: Vec::new(),

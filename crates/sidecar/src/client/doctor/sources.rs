@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 
 use discovery::{
     SourceName,
-    docker::{Endpoint, EngineError, ping_engine},
+    docker::{EngineEndpoint, EngineError, ping_engine},
     kubernetes,
 };
 use net::resolver::Resolver;
@@ -68,7 +68,7 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
         .collect())
 }
 
-async fn engine(endpoint: &Endpoint, is_optional: bool) -> Result<Vec<Finding>, Problem> {
+async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Finding>, Problem> {
     let what = match ping_engine(endpoint, &Resolver::default(), ENGINE_TIMEOUT).await {
         Ok(Some(version)) => format!("the engine at {endpoint} answers, API {version}"),
         Ok(None) => format!("the engine at {endpoint} answers"),

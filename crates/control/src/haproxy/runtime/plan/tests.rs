@@ -184,7 +184,7 @@ proptest! {
         prop_assert!(name.len() <= NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
         let pool = Pool { kind: PoolKind::Http, number: 7 };
-        let line = Command::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
+        let line = RuntimeCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
         prop_assert_eq!(line, format!("add server h7/{name} 10.0.0.1:80 weight 7"));
     }
 }
@@ -232,11 +232,14 @@ fn returning_endpoint_is_enabled_while_it_drains() {
     let leaving = plan(&observed, &one);
     let pool: Pool = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();
-    assert_eq!(leaving.changes, [Command::Disable(pool, name())]);
-    assert_eq!(leaving.cleaning, [Command::DeleteServer(pool, name())]);
+    assert_eq!(leaving.changes, [RuntimeCommand::Disable(pool, name())]);
+    assert_eq!(
+        leaving.cleaning,
+        [RuntimeCommand::DeleteServer(pool, name())]
+    );
     observed.apply(&leaving.changes[0]);
     let returning = plan(&observed, &both);
-    assert_eq!(returning.changes, [Command::Enable(pool, name())]);
+    assert_eq!(returning.changes, [RuntimeCommand::Enable(pool, name())]);
 }
 
 #[test]

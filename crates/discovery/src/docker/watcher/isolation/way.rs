@@ -71,7 +71,7 @@ pub(super) enum Obstacle {
 
 /// Result of a connection test, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum ConnectOutcome {
     Silent,
     /// The port is silent, but packets reach the container.
     Busy,
@@ -129,13 +129,13 @@ impl WayTarget {
             }
             (Ok(entrance), Some(mut answers)) => {
                 let inside = self.test(ip, Some(entrance), limit).await;
-                let is_better = |direct: &[Answer]| {
+                let is_better = |direct: &[ConnectOutcome]| {
                     inside
                         .iter()
                         .zip(direct)
                         .any(|(inside, direct)| inside > direct)
                 };
-                if is_better(&answers) && !answers.contains(&Answer::Silent) {
+                if is_better(&answers) && !answers.contains(&ConnectOutcome::Silent) {
                     // A firewall rejects the packets, or the program has just begun to listen.
                     answers = self.test(ip, None, limit).await;
                 }
@@ -153,9 +153,10 @@ impl WayTarget {
     }
 
     /// The ports without an answer. Those that were not tested count like the last one.
-    fn silent_ports(&self, answers: &[Answer]) -> Vec<u16> {
-        let is_silent =
-            |index: usize| answers.get(index).or_else(|| answers.last()) == Some(&Answer::Silent);
+    fn silent_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
+        let is_silent = |index: usize| {
+            answers.get(index).or_else(|| answers.last()) == Some(&ConnectOutcome::Silent)
+        };
         let ports = self.ports.iter().enumerate();
         ports
             .filter(|(index, _)| is_silent(*index))
@@ -169,7 +170,7 @@ impl WayTarget {
         current: Option<IpAddr>,
         bridges: &[IpAddr],
         limit: Duration,
-    ) -> Option<(IpAddr, Vec<Answer>)> {
+    ) -> Option<(IpAddr, Vec<ConnectOutcome>)> {
         let is_on_bridge = |address: &&IpNet| {
             let source = source_towards(address.addr());
             source.is_some_and(|source| {
@@ -183,11 +184,15 @@ impl WayTarget {
             .map(IpNet::addr)
             .collect();
         ips.sort_by_key(|ip| Some(*ip) != current);
-        let faults = |answers: &[Answer]| {
-            [Answer::Silent, Answer::Busy, Answer::Refused]
-                .map(|fault| answers.iter().filter(|answer| **answer == fault).count())
+        let faults = |answers: &[ConnectOutcome]| {
+            [
+                ConnectOutcome::Silent,
+                ConnectOutcome::Busy,
+                ConnectOutcome::Refused,
+            ]
+            .map(|fault| answers.iter().filter(|answer| **answer == fault).count())
         };
-        let mut best: Option<(IpAddr, Vec<Answer>)> = None;
+        let mut best: Option<(IpAddr, Vec<ConnectOutcome>)> = None;
         for ip in ips {
             let answers = self.test(ip, None, limit).await;
             if accepts_all(&answers) {
@@ -203,13 +208,20 @@ impl WayTarget {
     }
 
     /// Tests the ports at once, and returns the answers in their order.
-    async fn test(&self, ip: IpAddr, entrance: Option<Namespace>, limit: Duration) -> Vec<Answer> {
+    async fn test(
+        &self,
+        ip: IpAddr,
+        entrance: Option<Namespace>,
+        limit: Duration,
+    ) -> Vec<ConnectOutcome> {
         let mut tests = JoinSet::new();
         for port in self.ports.iter().copied().take(PORTS_MAX) {
             tests.spawn(async move {
                 let test = |port| test_port(SocketAddr::new(ip, port), entrance, limit);
                 let answer = match test(port).await {
-                    Answer::Silent if test(CLOSED_PORT).await != Answer::Silent => Answer::Busy,
+                    ConnectOutcome::Silent if test(CLOSED_PORT).await != ConnectOutcome::Silent => {
+                        ConnectOutcome::Busy
+                    }
                     answer => answer,
                 };
                 (port, answer)
@@ -245,17 +257,23 @@ impl WayTarget {
     }
 }
 
-async fn test_port(address: SocketAddr, entrance: Option<Namespace>, limit: Duration) -> Answer {
+async fn test_port(
+    address: SocketAddr,
+    entrance: Option<Namespace>,
+    limit: Duration,
+) -> ConnectOutcome {
     match timeout(limit, half_open::test_behind(address, entrance)).await {
-        Ok(Ok(())) => Answer::Accepted,
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Answer::Refused,
+        Ok(Ok(())) => ConnectOutcome::Accepted,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            ConnectOutcome::Refused
+        }
         // A shortage on this host must not withdraw a port.
         Ok(Err(error))
             if is_shortage(&error) || error.kind() == io::ErrorKind::AddrNotAvailable =>
         {
-            Answer::Refused
+            ConnectOutcome::Refused
         }
-        _ => Answer::Silent,
+        _ => ConnectOutcome::Silent,
     }
 }
 
@@ -269,8 +287,10 @@ pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool 
     })
 }
 
-fn accepts_all(answers: &[Answer]) -> bool {
-    answers.iter().all(|answer| *answer == Answer::Accepted)
+fn accepts_all(answers: &[ConnectOutcome]) -> bool {
+    answers
+        .iter()
+        .all(|answer| *answer == ConnectOutcome::Accepted)
 }
 
 /// The addresses of this host on its bridges.

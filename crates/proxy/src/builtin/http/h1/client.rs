@@ -16,7 +16,7 @@ use super::{
     super::{
         LINGER_MAX, boxed_cold,
         error::ProxyError,
-        exchange::{Client, Exchange},
+        exchange::{ClientSide, Exchange},
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
         timer::Timer,
@@ -36,7 +36,7 @@ use crate::builtin::{
     call::{Call, HALF_CLOSE_WITHIN},
     copy::{self, CopyError},
     link::Socket,
-    port::Port,
+    port::ServedPort,
     shared::Shared,
     socket::set_socket_options,
     upstream::{h1_pool::Login, wait_for_host_loss},
@@ -98,7 +98,7 @@ impl ClientConnection<'_> {
 struct H1Client<'a> {
     to: Writer<'a>,
     address: &'a SocketAddr,
-    port: &'a Port,
+    port: &'a ServedPort,
     shared: &'a Shared,
     login: &'a mut Option<Login>,
     head: Request,
@@ -127,7 +127,7 @@ struct Received {
     at: Instant,
 }
 
-impl<'a> Client for H1Client<'a> {
+impl<'a> ClientSide for H1Client<'a> {
     type Request = H1Request<'a>;
     type Head = Response;
 

@@ -9,7 +9,7 @@ use std::{
 use super::{
     super::{
         error::ProxyError,
-        exchange::{Client, Endpoint},
+        exchange::{ClientSide, EndpointSide},
         retry::{Attempt, AttemptError},
         upload::Progress,
     },
@@ -62,7 +62,7 @@ impl<'a> H1Endpoint<'a> {
     }
 }
 
-impl<C: Client> Endpoint<C> for H1Endpoint<'_> {
+impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
     type Head = C::Head;
     const IS_SHARED: bool = false;
 

@@ -54,7 +54,7 @@ use super::{
     timer::{self, Timer},
 };
 use crate::builtin::{
-    access_log::AccessRecord, connection::Caller, link::Socket, meter::Meter, port::Port,
+    access_log::AccessRecord, connection::Caller, link::Socket, meter::Meter, port::ServedPort,
     shared::Shared, upstream::h1_pool::Login,
 };
 
@@ -103,7 +103,7 @@ struct ClientConnection<'a> {
     caller: Caller,
     /// Client address that endpoints receive.
     name: Box<str>,
-    port: &'a Port,
+    port: &'a ServedPort,
     meter: &'a Meter,
     shared: &'a Shared,
     read_buffer: ReadBuffer,
@@ -137,7 +137,7 @@ enum ReadError {
 pub(super) async fn serve_connection(
     client: &mut TcpStream,
     caller: Caller,
-    port: &Port,
+    port: &ServedPort,
     meter: &Meter,
     shared: &Shared,
     is_new: bool,

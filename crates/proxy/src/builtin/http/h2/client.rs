@@ -20,7 +20,7 @@ use hyper::{
 use super::{
     super::{
         error::ProxyError,
-        exchange::{Client, Exchange},
+        exchange::{ClientSide, Exchange},
         fields::is_idempotent,
         h1::bridge,
         head_error::Parsed,
@@ -39,7 +39,7 @@ use crate::builtin::{
     copy::CopyError,
     counters::Tally,
     meter::Meter,
-    port::Port,
+    port::ServedPort,
     shared::Shared,
     upstream::h2_pool::{H1Permit, LinkOwner},
 };
@@ -47,7 +47,7 @@ use crate::builtin::{
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
 pub(super) struct ClientConnection {
-    pub(super) port: Arc<Port>,
+    pub(super) port: Arc<ServedPort>,
     pub(super) meter: Arc<Meter>,
     pub(super) shared: Arc<Shared>,
     pub(super) caller: Caller,
@@ -125,7 +125,7 @@ impl ClientConnection {
     }
 }
 
-impl Client for H2Client<'_> {
+impl ClientSide for H2Client<'_> {
     type Request = H2Request;
     type Head = bridge::Head;
 

@@ -14,7 +14,7 @@ use hyper::{Request, Response, Uri, Version, header, http::request};
 use super::{
     super::{
         error::ProxyError,
-        exchange::{Endpoint, Exchange},
+        exchange::{EndpointSide, Exchange},
         retry::{Attempt, AttemptError},
         upload::{Progress, Upload},
     },
@@ -69,7 +69,7 @@ struct H2Endpoint<'a> {
     host_loss: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
 }
 
-impl Endpoint<H2Client<'_>> for H2Endpoint<'_> {
+impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     type Head = Response<RecvStream>;
     const IS_SHARED: bool = true;
 

@@ -26,7 +26,7 @@ use super::{
     stream::{ByteCounter, CountedStream},
 };
 use crate::builtin::{
-    connection::Caller, link::Link, meter::Meter, port::Port, shared::Shared,
+    connection::Caller, link::Link, meter::Meter, port::ServedPort, shared::Shared,
     upstream::h2_pool::LinkOwner,
 };
 
@@ -76,7 +76,7 @@ pub(super) async fn serve(
     client: TcpStream,
     early: Bytes,
     caller: Caller,
-    port: &Arc<Port>,
+    port: &Arc<ServedPort>,
     meter: &Arc<Meter>,
     shared: &Arc<Shared>,
 ) {
