@@ -38,6 +38,7 @@ fn aside(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
 pub struct Relay<P> {
     proxy: P,
     share: Share,
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     gossip_port: u16,
     predecessor_rx: watch::Receiver<Predecessor>,
     is_started: bool,

@@ -154,6 +154,7 @@ impl Upstream {
 
 /// Completes when the endpoint has left the routes and its host does not acknowledge the data of this connection.
 /// While the connection is idle, [`super::socket::KEEPALIVE_SHORT`] detects a lost host.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
     upstream.retired.cancelled().await;
     #[cfg(target_os = "linux")]

@@ -253,6 +253,7 @@ async fn request(channel: &Channel, request: Request) -> io::Result<u8> {
 }
 
 /// Returns whether the peer fails to acknowledge the data in flight. Only Linux tells.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 async fn is_overdue(channel: &Channel) -> bool {
     #[cfg(target_os = "linux")]
     return crate::acknowledgements::are_overdue(channel.tcp()).await;

@@ -11,6 +11,7 @@ use crate::client::{Exit, address::Place, api::Agent, settings::Settings};
 
 /// Documents of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
+#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
 pub(super) struct Running {
     pub(super) overview: Overview,
     pub(super) local: Local,
