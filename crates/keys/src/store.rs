@@ -2,6 +2,8 @@
 //!
 //! Agents send each other their documents, encrypted with a common key, and the newer one wins. An agent asks a random member
 //! from time to time and after each join, so a host that was away during a change follows it when it returns.
+//!
+//! A file that cannot be read counts as lost, and is kept with the suffix `.unreadable`.
 
 use std::{
     collections::BTreeSet,

@@ -2,6 +2,9 @@
 //!
 //! The secret is read from the state directory, and never from the API. The agent changes the keys of the cluster; this
 //! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `key_proof`.
+//!
+//! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
+//! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
 
 use std::{io, path::Path, time::Duration};
 
