@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use host::text::some_of;
 use net::bind_address;
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
@@ -65,11 +66,7 @@ fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
 fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let names = closed.clone().take(PEERS_MAX).map(|path| &*path.peer);
-    let mut peers = names.collect::<Vec<_>>().join(", ");
-    if let Some(more) = closed.count().checked_sub(PEERS_MAX + 1) {
-        peers.push_str(&format!(" and {} more", more + 1));
-    }
+    let peers = some_of(closed.map(|path| &path.peer), PEERS_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",

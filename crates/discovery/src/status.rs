@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use host::text::abridged;
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -183,11 +184,7 @@ impl StatusReporter {
         state: Option<String>,
         problems: Vec<Problem>,
     ) {
-        let first = problems.iter().take(REMARKS_MAX);
-        let mut remarks = Vec::from_iter(state.into_iter().chain(first.map(Problem::to_string)));
-        if problems.len() > REMARKS_MAX {
-            remarks.push(format!("and {} more", problems.len() - REMARKS_MAX));
-        }
+        let remarks = Vec::from_iter(state.into_iter().chain(abridged(&problems, REMARKS_MAX)));
         if problems.is_empty() {
             self.subjects.remove(key).unwrap_or_default().set(None);
         } else if self.subjects.len() < REGISTERED_MAX || self.subjects.contains_key(key) {

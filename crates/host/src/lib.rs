@@ -21,6 +21,7 @@ pub mod suggest;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_witness;
+pub mod text;
 pub mod user_file;
 pub mod values;
 pub mod version;

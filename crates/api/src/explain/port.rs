@@ -1,5 +1,6 @@
 //! Explanation of a service port: its claims and its route.
 
+use host::text::some_of;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
@@ -112,12 +113,8 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
         let Endpoint { id, hostname, .. } = endpoint;
         format!("{} ({id} at {hostname})", way(endpoint))
     };
-    let named: Vec<String> = endpoints.iter().take(ENDPOINTS_MAX).map(name).collect();
-    let list = named.join(", ");
-    let mut what = format!("{port} leads to {service} in mode {mode}: {list}");
-    if let more @ 1.. = endpoints.len() - named.len() {
-        what.push_str(&format!(" and {more} more"));
-    }
+    let list = some_of(endpoints.iter().map(name), ENDPOINTS_MAX);
+    let what = format!("{port} leads to {service} in mode {mode}: {list}");
     let mut steps = vec![Finding::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);
     let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);

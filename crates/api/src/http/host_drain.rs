@@ -11,7 +11,7 @@ use cluster::{
     drains_file::Kept,
     registry::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use host::task::blocking;
+use host::{task::blocking, text::some_of};
 use net::connections::{Connection, InstancePort, Observer};
 use routes::View;
 use tokio::{
@@ -151,10 +151,7 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
     if services.is_empty() {
         return Ok(());
     }
-    let mut names = Vec::from_iter(services.iter().copied().take(SERVICES_NAMED_MAX)).join(", ");
-    if let more @ 1.. = services.len().saturating_sub(SERVICES_NAMED_MAX) {
-        names.push_str(&format!(" and {more} more"));
-    }
+    let names = some_of(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
     let message = format!(
         "{host} is not drained: no other host has a healthy instance of {names}; start one there that is reachable and has \

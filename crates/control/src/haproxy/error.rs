@@ -2,6 +2,7 @@
 
 use std::{io, net::IpAddr, path::PathBuf};
 
+use host::text::some_of;
 use net::bind_address;
 use problem::Problem;
 use tokio::time::Instant;
@@ -138,10 +139,5 @@ pub fn missing_program(problem: Problem, name: &str) -> Problem {
 }
 
 fn named(ports: &[u16]) -> String {
-    let mut items: Vec<_> = ports.iter().map(u16::to_string).collect();
-    if ports.len() > PORTS_NAMED_MAX {
-        items.truncate(PORTS_NAMED_MAX);
-        items.push(format!("and {} more", ports.len() - PORTS_NAMED_MAX));
-    }
-    items.join(", ")
+    some_of(ports, PORTS_NAMED_MAX)
 }

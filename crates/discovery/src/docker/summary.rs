@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use host::text::abridged;
+
 use super::{
     diagnose::absence,
     types::{Container, SERVICE_PORT, short_id},
@@ -32,13 +34,12 @@ pub(super) fn describe_containers(
         "{} containers, {reached} of them with a reachable ServicePort",
         containers.len()
     );
-    for reason in unreached.iter().take(NAMED_MAX) {
+    for reason in abridged(&unreached, NAMED_MAX) {
         summary.push_str("; ");
-        summary.push_str(reason);
+        summary.push_str(&reason);
     }
     if unreached.len() > NAMED_MAX {
-        let more = unreached.len() - NAMED_MAX;
-        summary.push_str(&format!("; and {more} more, see `sidecar explain NAME`"));
+        summary.push_str(", see `sidecar explain NAME`");
     }
     summary
 }

@@ -15,7 +15,10 @@ use super::{
     subject::{ONLY_LOCAL_NAMES, Subject},
     text::printable,
 };
-use ::host::values::{parse_duration, print_duration};
+use ::host::{
+    text::some_of,
+    values::{parse_duration, print_duration},
+};
 use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
 use api::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 
@@ -225,9 +228,9 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
         }
         [one] => Ok(one),
         several => {
-            let list = several.iter().take(8);
+            let list = several.iter();
             let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
-            let (count, list) = (several.len(), Vec::from_iter(list).join(", "));
+            let (count, list) = (several.len(), some_of(list, 8));
             let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
             Err(Failure::usage(text))
         }

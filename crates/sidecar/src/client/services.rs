@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, ValueEnum};
+use host::text::some_of;
 
 use super::{
     Exit, Failure,
@@ -182,7 +183,7 @@ fn reason(service: &ServiceSummary, failure: Option<&String>, failing: &Failing)
     causes.extend(match Vec::from_iter(&service.dead_hosts).as_slice() {
         [] => None,
         [host] => Some(format!("host {host} is dead")),
-        [host, others @ ..] => Some(format!("host {host} and {} more are dead", others.len())),
+        hosts => Some(format!("host {} are dead", some_of(hosts, 1))),
     });
     if counts.state() != ServiceState::Down {
         causes.extend(failing.of_service(&service.name));

@@ -60,12 +60,7 @@ pub(super) fn printable_json(document: &str) -> String {
 
 /// Lists the first few names, made printable, and the number of the others.
 pub(super) fn some_of(names: &[String]) -> String {
-    let first = names.iter().take(NAMED_MAX).map(|name| printable(name));
-    let first = Vec::from_iter(first).join(", ");
-    match names.len().saturating_sub(NAMED_MAX) {
-        0 => first,
-        others => format!("{first} and {others} more"),
-    }
+    host::text::some_of(names.iter().map(|name| printable(name)), NAMED_MAX)
 }
 
 /// Formats a number with two or more significant digits.

@@ -1,0 +1,41 @@
+//! Counts, lists and times in texts for people. Pure.
+
+use std::fmt::Display;
+
+/// Lists the first `named_max` items and the number of the others: `a, b and 3 more`.
+pub fn some_of(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
+    let (named, others) = split_off_excess(items, named_max);
+    let parts = [named.join(", ")].into_iter().chain(others);
+    Vec::from_iter(parts).join(" ")
+}
+
+/// Like [`some_of`], for items that are sentences: the number of the others is an item of its own.
+pub fn abridged(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
+    let (mut named, others) = split_off_excess(items, named_max);
+    named.extend(others);
+    named
+}
+
+fn split_off_excess(
+    items: impl IntoIterator<Item: Display>,
+    named_max: usize,
+) -> (Vec<String>, Option<String>) {
+    let mut items = items.into_iter().fuse();
+    let named = items.by_ref().take(named_max);
+    let named = Vec::from_iter(named.map(|item| item.to_string()));
+    let others = items.count();
+    (named, (others > 0).then(|| format!("and {others} more")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_end_with_the_number_of_other_items() {
+        let lists = [0, 2, 3].map(|length| some_of(0..length, 2));
+        assert_eq!(lists, ["", "0, 1", "0, 1 and 1 more"]);
+        assert_eq!(abridged(0..2, 2), ["0", "1"]);
+        assert_eq!(abridged(0..5, 2), ["0", "1", "and 3 more"]);
+    }
+}
