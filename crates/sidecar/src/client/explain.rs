@@ -7,7 +7,7 @@ use api::{
     schema::{Explanation, Hosts, Instances, TrafficSummary, encode},
 };
 use clap::Args;
-use net::{percent_encoded, resolver::Resolver};
+use net::resolver::Resolver;
 use problem::{Finding, Problem, shell_word};
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     callers, finding,
     output::{Colour, Output},
     settings::Settings,
-    subject::Subject,
+    subject::{Subject, path_segment},
     text::{printable, printable_message},
     traffic,
 };
@@ -130,9 +130,7 @@ fn may_drop_containers() -> bool {
 
 /// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
 async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Failure> {
-    // As segments of a path, `.` and `..` would be resolved.
-    let segment = percent_encoded(subject).replace('.', "%2E");
-    let path = format!("/api/v2/explain/{segment}");
+    let path = format!("/api/v2/explain/{}", path_segment(subject));
     let document = agent.get_later(&path, PATIENCE).await;
     match document.and_then(|document| document.read()) {
         Err(failure) if failure.exit == Exit::No => {}

@@ -38,11 +38,7 @@ impl<'a> Subject<'a> {
     pub(super) async fn look_up(agent: &Agent, word: &'a str) -> Self {
         let mut named = Named::default();
         if !is_id(word) && word.parse::<u16>().is_err() {
-            // As segments of a path, `.` and `..` would be resolved.
-            let path = format!(
-                "/api/v2/names/{}",
-                percent_encoded(word).replace('.', "%2E")
-            );
+            let path = format!("/api/v2/names/{}", path_segment(word));
             // An older agent knows no containers. The command's own request reports other failures.
             named = agent.read(&path).await.unwrap_or_default();
         }
@@ -99,6 +95,11 @@ impl<'a> Subject<'a> {
             )
         })
     }
+}
+
+/// Encodes a word as a segment of a path, including its dots: `.` and `..` would be resolved.
+pub(super) fn path_segment(word: &str) -> String {
+    percent_encoded(word).replace('.', "%2E")
 }
 
 /// Whether a word is the ID of a container in one of the two forms that engines print.
