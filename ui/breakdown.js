@@ -57,7 +57,7 @@ function noteOn(figures, calls) {
   if (!calls.report) return calls.trouble ? `No figures: ${calls.trouble}` : "Waiting for figures …";
   const instances = figures?.instances || [];
   const notes = [];
-  if (instances.length > INSTANCES_MAX) notes.push(`${whole(instances.length - INSTANCES_MAX)} more instances are not listed.`);
+  if (instances.length > INSTANCES_MAX) notes.push(`The list omits ${plural(instances.length - INSTANCES_MAX, "more instance")}.`);
   if (figures?.waiting) notes.push(`${plural(figures.waiting, "request")} without a response for over 1 s.`);
   // Requests in flight have no instance yet.
   const others = (figures?.total || 0) - (figures?.open || 0) - instances.reduce((sum, instance) => sum + instance.total, 0);

@@ -160,7 +160,7 @@ fn top_follows_keys_and_restores_the_terminal() {
         screen = screen.display()
     );
     let output = lab.host(0).output(&["sh", "-c", &typing]);
-    assert_contains(&output, &["last 10m on 1 of 1 hosts, by errors"]);
+    assert_contains(&output, &["last 10m on 1 of 1 host, by errors"]);
     let (before, after) = output.split_once("\u{1b}[?1049l").expect(&output);
     let modes = before.lines().next().expect("the modes");
     assert_eq!(Vec::from_iter(after.lines()), ["exit 0", modes]);

@@ -49,7 +49,7 @@ fn startup_log_is_short_and_its_join_command_works() {
     let version = output_of(lab.host(0), &["--version"]);
     let docker = engine.cli("version -f {{.Server.Version}}");
     let containers = format!(
-        "Docker {docker} runs 4 containers, 2 of them … shy: its label SidecarDiscover=false hides it … \
+        "Docker {docker} runs 4 containers, 2 with a reachable ServicePort … shy: its label SidecarDiscover=false hides it … \
          inner: it has no label ServicePort_80 … docker.sock"
     );
     let lines = [

@@ -335,7 +335,7 @@ fn doctor_previews_pods_without_an_agent() {
         let output = lab.host(0).run(&["sh", "-c", &line, &program]);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let preview = "lists 1 pods to announce … default/web-1: it is not reachable from outside";
+    let preview = "lists 1 pod to announce … default/web-1: it is not reachable from outside";
     assert_parts(doctor("node-a", "default"), preview);
     assert_parts(doctor("laptop", "default"), "the cluster has no node");
     let refusal = "HTTP status 403: pods is forbidden … rbac-namespace.yaml";

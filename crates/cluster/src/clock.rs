@@ -25,6 +25,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
+use host::text::counted;
 
 /// Clocks with a smaller offset are not corrected. Half of the accepted lead of stamps, so that two
 /// hosts with opposite offsets still accept each other's records.
@@ -289,7 +290,7 @@ pub fn humanize(seconds: u64) -> String {
     ];
     let fits = UNITS.iter().find(|(unit, _)| seconds >= 2 * unit);
     fits.map_or_else(
-        || format!("{seconds} seconds"),
+        || counted(seconds, "second"),
         |(unit, word)| format!("{}.{} {word}", seconds / unit, seconds % unit * 10 / unit),
     )
 }

@@ -117,7 +117,7 @@ impl Quota {
         let own = self.waiting.iter().map(|(host, waiting)| {
             let count = waiting.len();
             problem(host).because(format!(
-                "{count} of its instances are announced without their ports, or not at all"
+                "it announces {count} of its instances without ports, or not at all"
             ))
         });
         let others = overloaded.filter(|(host, _)| !self.waiting.contains_key(*host));

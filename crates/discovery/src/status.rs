@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use host::text::abridged;
+use host::text::{abridged, counted};
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -156,10 +156,8 @@ impl StatusReporter {
             status.instances = instances;
             if instances > 0 {
                 let until = status.held_until.as_deref().unwrap_or("it is corrected");
-                let cause = format!(
-                    "{}; its {instances} known instances stay until {until}",
-                    problem.cause
-                );
+                let known = counted(instances, "known instance");
+                let cause = format!("{}; its {known} will stay until {until}", problem.cause);
                 problem.cause = cause.trim_start_matches("; ").to_owned();
             }
         });
@@ -170,8 +168,8 @@ impl StatusReporter {
     pub(crate) fn expired(&self, instances: usize, variable: &str) {
         tracing::warn!(
             source = self.name.as_str(),
-            "a source was unreachable for too long: its {instances} instances are deregistered until it answers \
-             ({variable})"
+            "a source was unreachable for too long: deregistering its {} until it answers ({variable})",
+            counted(instances, "instance")
         );
         self.update(|status| (status.instances, status.held_until) = (0, None));
     }
@@ -273,7 +271,7 @@ mod tests {
         let until = status().held_until.unwrap();
         reporter.lost("unreachable", outage("reset"), 2, left(30));
         assert_eq!(status().trouble.unwrap(), "down: reset");
-        let cause = format!("reset; its 2 known instances stay until {until}");
+        let cause = format!("reset; its 2 known instances will stay until {until}");
         assert_eq!(reporter.outage.problems(), [outage(&cause)]);
         reporter.expired(2, "SIDECAR_DOCKER_HOLD");
         assert_eq!((status().instances, status().held_until), (0, None));

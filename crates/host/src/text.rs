@@ -2,6 +2,13 @@
 
 use std::fmt::Display;
 
+/// Formats a count with its noun, whose plural ends in `s`: `1 host`, `2 hosts`.
+pub fn counted(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    let ending = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{ending}")
+}
+
 /// Lists the first `named_max` items and the number of the others: `a, b and 3 more`.
 pub fn some_of(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
     let (named, others) = split_off_excess(items, named_max);
@@ -37,5 +44,14 @@ mod tests {
         assert_eq!(lists, ["", "0, 1", "0, 1 and 1 more"]);
         assert_eq!(abridged(0..2, 2), ["0", "1"]);
         assert_eq!(abridged(0..5, 2), ["0", "1", "and 3 more"]);
+    }
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        let texts = [0, 1, 2, 11].map(|count| counted(count, "warning"));
+        assert_eq!(
+            texts,
+            ["0 warnings", "1 warning", "2 warnings", "11 warnings"]
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Explanation of one instance, from its container to its clients.
 
 use catalog::Status;
+use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
@@ -311,7 +312,8 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
     if let Some(route) = routes.iter().find(|route| route.service_port == port) {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
             let (way, total, mode) = (way(endpoint), route.endpoints.len(), &route.mode);
-            let what = format!("{port} leads to {way}, 1 of {total} endpoints, mode {mode}");
+            let endpoints = counted(total, "endpoint");
+            let what = format!("{port} leads to {way}, 1 of {endpoints}, mode {mode}");
             let mut steps = vec![Finding::ok("route", what)];
             steps.extend(plane::serving(route, world));
             steps.extend(plane::avoided(route, endpoint, world));

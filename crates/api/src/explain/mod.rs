@@ -15,6 +15,7 @@ mod world;
 
 use std::collections::BTreeSet;
 
+use host::text::counted;
 use problem::{Finding, Mark, Problem};
 
 pub use self::world::{Engine, World};
@@ -41,7 +42,8 @@ pub fn explain(subject: &str, world: &World) -> Explanation {
         }
     };
     if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
-        let omitted = Problem::warning("more", format!("{more} instances are not explained"))
+        let what = format!("this explanation omits {}", counted(more, "instance"));
+        let omitted = Problem::warning("more", what)
             .fix("specify one by its ID; to list the IDs")
             .run(format!(
                 "sidecar services {}",

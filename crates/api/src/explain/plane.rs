@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 use proxy::{builtin::Intake, kernel::KernelState};
 
@@ -135,7 +136,8 @@ pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option
     let (host, port) = via.as_ref().unwrap_or(address).rsplit_once(':')?;
     let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_word);
     let what = format!("{} is used only as a last resort", way(routed));
-    let cause = format!("{} connections to it failed", endpoint.connect_failures);
+    let connections = counted(endpoint.connect_failures, "connection");
+    let cause = format!("{connections} to it failed");
     let avoided = Problem::warning("proxy", what)
         .because(cause)
         .fix("to test, on this host");

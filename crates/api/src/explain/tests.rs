@@ -121,7 +121,7 @@ fn private_port_without_a_key_names_the_command() {
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 leads to 10.0.0.1:8300, a private port
           ! tunnel   other hosts cannot reach it: its port is not published, and without a gossip key there is no tunnel → start all agents with the line of this command, or publish the port with -p: sidecar join-token
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111"#]]
 .assert_eq(&explained("aaaa1111", &world));
@@ -165,7 +165,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
           ✓ ports    service port 10080 leads to 10.0.0.1:8300
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
@@ -385,7 +385,7 @@ fn problems_of_the_register_replace_plain_causes() {
           ! network  web-01 cannot connect to db-01 at 10.0.0.2:7946: timed out → sidecar doctor
           ✓ ports    service port 10080 leads to 10.0.0.1:8300
           ! ports    db-01 cannot connect to 10.0.0.1:8300: refused → sidecar doctor
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: it is opening the port → sidecar doctor
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
@@ -421,7 +421,7 @@ fn problems_of_the_register_replace_plain_causes() {
           ! network  db-01 is cut off: status 503 → repair it: true
           ✓ ports    service port 10080 leads to 10.0.0.1:8300
           ! ports    peers cannot connect: status 503 → repair it: true
-          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoints, mode http
+          ✓ route    10080 leads to 10.0.0.1:8300, 1 of 1 endpoint, mode http
           ✗ proxy    the port is in use: status 503 → repair it: true
           ! excluded the port has an owner: status 503 → repair it: true
         web bbbb1111 at web-01: not routed on web-01

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use host::text::counted;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -51,8 +52,8 @@ impl RequestHandler {
         reader: impl FnOnce() -> R,
     ) -> Outcome {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            let watchers = self.watchers_max;
-            let message = format!("{watchers} clients are watching already; try again later");
+            let watchers = counted(self.watchers_max, "watching client");
+            let message = format!("the limit of {watchers} is reached; try again later");
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let parts = streaming::body(reader(), self.shutdown.clone(), permit);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use host::text::abridged;
+use host::text::{abridged, counted};
 
 use super::{
     diagnose::absence,
@@ -31,8 +31,8 @@ pub(super) fn describe_containers(
         .collect();
     let reached = containers.len() - unreached.len();
     let mut summary = format!(
-        "{} containers, {reached} of them with a reachable ServicePort",
-        containers.len()
+        "{}, {reached} with a reachable ServicePort",
+        counted(containers.len(), "container")
     );
     for reason in abridged(&unreached, NAMED_MAX) {
         summary.push_str("; ");
@@ -105,7 +105,7 @@ mod tests {
         ]);
         assert_eq!(
             summarize(&containers),
-            "4 containers, 2 of them with a reachable ServicePort; \
+            "4 containers, 2 with a reachable ServicePort; \
              plain: it has no label ServicePort_80; shy: its label SidecarDiscover=false \
              hides it"
         );
@@ -118,7 +118,7 @@ mod tests {
         assert!(summary.contains("and 14 more"), "{summary}");
         assert_eq!(
             summarize(&json!([])),
-            "0 containers, 0 of them with a reachable ServicePort"
+            "0 containers, 0 with a reachable ServicePort"
         );
     }
 }

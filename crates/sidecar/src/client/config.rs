@@ -1,5 +1,6 @@
 //! `sidecar config`: prints the settings of its shell or, if that has none, those of the service.
 
+use host::text::counted;
 use problem::{Finding, Mark};
 
 use super::{finding, output::Output, packaged::Packaged, settings::Comparison};
@@ -51,8 +52,8 @@ pub async fn print_config(
         (Ok(_), _) => None,
         (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),
         (Err(errors), _) if json => Some(anyhow::anyhow!(
-            "{UNUSABLE}: it has {} problems",
-            errors.len()
+            "{UNUSABLE}: it has {}",
+            counted(errors.len(), "problem")
         )),
         (Err(errors), _) => Some(unusable(errors)),
     };

@@ -1,6 +1,7 @@
 //! Text of `sidecar static check`. Pure.
 
 use catalog::Port;
+use host::text::counted;
 
 use super::{output::Output, table::Table, text::printable_message};
 use crate::static_check::Preview;
@@ -31,8 +32,9 @@ pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
         excluded.row([&port, &claim.service, &claim.id, &reason]);
     }
     let path = preview.path.display();
-    let (services, routes) = (preview.services.len(), preview.routes.by_port.len());
-    let mut lines = vec![format!("{path}: services {services}, routes {routes}")];
+    let services = counted(preview.services.len(), "service");
+    let routes = counted(preview.routes.by_port.len(), "route");
+    let mut lines = vec![format!("{path}: {services}, {routes}")];
     let tables = [
         ("announced:", announced),
         ("routed, once the checks pass:", routed),

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use ::traffic::WINDOWS;
 use api::schema::{ServiceState, ServiceSummary, ServiceTraffic, Services, TrafficSummary, Unit};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
+use host::text::counted;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -149,10 +150,10 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
     let window = windows.find(|(_, seconds)| *seconds == summary.window_seconds);
     let hosts = summary.hosts.iter();
     let heading = format!(
-        "last {} on {} of {} hosts, by {}   w: window  s: sort  q: quit",
+        "last {} on {} of {}, by {}   w: window  s: sort  q: quit",
         window.map_or("?", |(name, _)| name),
         hosts.filter(|host| host.missing.is_none()).count(),
-        summary.hosts.len(),
+        counted(summary.hosts.len(), "host"),
         format!("{sort:?}").to_lowercase(),
     );
     let mut head = [vec![heading], notes(sample), vec![String::new()]].concat();

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use catalog::{Author, Now, Service, Snapshot, State, Timestamp, Upkeep, json};
+use host::text::counted;
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
@@ -77,7 +78,7 @@ impl StateDocument {
         let records = json::decode_state(text.as_bytes())?;
         let (count, readable) = (records.len(), records.iter().flatten().count());
         if let (0, Some(Err(error))) = (readable, records.first()) {
-            anyhow::bail!("none of its {count} records can be read: {error}");
+            anyhow::bail!("its {} cannot be read: {error}", counted(count, "record"));
         }
         for record in records.into_iter().flatten() {
             add(&mut state, record, now);

@@ -8,7 +8,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
 use super::mirror::StateDocument;
-use host::backoff::Backoff;
+use host::{backoff::Backoff, text::counted};
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
 
 /// Fetch timeout, as in the original.
@@ -42,7 +42,8 @@ pub(super) enum FetchError {
     InvalidState { url: String, reason: String },
     /// The agent has just returned and knows fewer healthy instances than the current state.
     #[error(
-        "the agent has just restarted and knows only {healthy} of {previous} healthy instances"
+        "the agent has just restarted and knows only {healthy} of {}",
+        counted(.previous, "healthy instance")
     )]
     Settling { healthy: usize, previous: usize },
 }

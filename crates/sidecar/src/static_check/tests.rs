@@ -35,7 +35,7 @@ const FILE: &str = r#"[
 async fn preview_lists_instances_routes_and_exclusions() {
     let (printed, document) = checked(FILE).await;
     expect![[r#"
-        FILE: services 3, routes 1
+        FILE: 3 services, 1 route
 
         announced:
           SERVICE    ID            HOST    MODE  PORTS                                        CHECK

@@ -61,7 +61,7 @@ async fn streams_hold_watcher_permits_instead_of_connection_permits() {
     }
     for path in paths {
         let refused = handler.get(path).await;
-        refused.assert_error(503, "8 clients are watching already");
+        refused.assert_error(503, "the limit of 8 watching clients is reached");
         streams.remove(0);
         streams.push(handler.open(path, &[]).await);
     }

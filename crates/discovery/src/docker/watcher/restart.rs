@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
+use host::text::counted;
 use hyper::StatusCode;
 use tokio::time::Instant;
 
@@ -78,8 +79,7 @@ impl DockerWatcher {
         let withdrawn = mem::take(&mut self.announced);
         tracing::info!(
             endpoint = %self.config.endpoint,
-            "docker engine starting: its {} instances are withdrawn until it lists them",
-            withdrawn.len()
+            "docker engine starting: withdrawing {} until it lists its containers", counted(withdrawn.len(), "instance")
         );
         self.publish();
         for id in withdrawn.keys().cloned() {

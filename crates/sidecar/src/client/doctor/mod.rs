@@ -20,6 +20,7 @@ mod taken_ports;
 #[cfg(test)]
 mod tests;
 
+use ::host::text::counted;
 use clap::Args;
 
 use super::{
@@ -75,13 +76,11 @@ pub(super) async fn run(
             .iter()
             .map(|finding| super::finding::line(finding, output))
             .collect();
+        let totals = format!("{failed} failed, {}", counted(warnings, "warning"));
         lines.push(match (failed, warnings) {
             (0, 0) => output.paint(Colour::Green, "no problems found"),
-            (0, warnings) => format!("0 failed, {warnings} warnings"),
-            (failed, warnings) => {
-                let text = format!("{failed} failed, {warnings} warnings");
-                output.paint(Colour::Red, &text)
-            }
+            (0, _) => totals,
+            _ => output.paint(Colour::Red, &totals),
         });
         output.lines(&lines)?;
     }

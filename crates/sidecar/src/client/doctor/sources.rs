@@ -8,6 +8,7 @@ use discovery::{
     docker::{EngineEndpoint, EngineError, ping_engine},
     kubernetes,
 };
+use host::text::counted;
 use net::resolver::Resolver;
 use problem::{Finding, Problem, shell_word};
 
@@ -57,7 +58,8 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
     let what = format!("the API server at {server} lists no pods within {CLUSTER_TIMEOUT:?}");
     let preview = tokio::time::timeout(CLUSTER_TIMEOUT, preview).await;
     let (count, problems) = preview.map_err(|_| Problem::failed("pods", what))??;
-    let what = format!("the API server at {server} lists {count} pods to announce");
+    let pods = counted(count, "pod");
+    let what = format!("the API server at {server} lists {pods} to announce");
     let problems = problems
         .into_iter()
         .take(POD_PROBLEMS_MAX)
@@ -92,7 +94,7 @@ async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let preview = checked.map_err(|error| error.problem(&config.static_file))?;
     let fact = Finding::ok(
         "static",
-        format!("{path} has {} services", preview.services.len()),
+        format!("{path} has {}", counted(preview.services.len(), "service")),
     );
     let remarks = preview.remarks.iter();
     let remarks = remarks.map(|remark| Problem::warning("static", remark).run(&command).into());

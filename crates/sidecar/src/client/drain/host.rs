@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, Overview};
-use host::values::print_duration;
+use host::{text::counted, values::print_duration};
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::client::{
@@ -127,8 +127,7 @@ fn connections(instance: &HostInstance, wait: Duration) -> String {
     let count = match instance.connections {
         None => return "may have open connections: the agent cannot see them".to_owned(),
         Some(0) => return "has no open connection".to_owned(),
-        Some(1) => "1 open connection".to_owned(),
-        Some(count) => format!("{count} open connections"),
+        Some(count) => counted(count, "open connection"),
     };
     let clients = Vec::from_iter(instance.clients.iter().map(ToString::to_string)).join(", ");
     format!(
