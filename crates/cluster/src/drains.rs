@@ -18,7 +18,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use host::backoff::Backoff;
+use host::{backoff::Backoff, text::to_millis};
 use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +74,7 @@ impl HostDrain {
     /// Returns the reminder for an operator who has forgotten the drain.
     pub(super) fn problem(self) -> Problem {
         let end = match self.until {
-            Some(time) => time.to_string(),
+            Some(time) => to_millis(time),
             None => "it is undrained".to_owned(),
         };
         Problem::warning("drain", "this host is drained")

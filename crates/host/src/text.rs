@@ -1,6 +1,8 @@
 //! Counts, lists and times in texts for people. Pure.
 
-use std::fmt::Display;
+use std::{fmt::Display, time::Duration};
+
+use jiff::Timestamp;
 
 /// Formats a count with its noun, whose plural ends in `s`: `1 host`, `2 hosts`.
 pub fn counted(count: impl Display, noun: &str) -> String {
@@ -34,6 +36,20 @@ fn split_off_excess(
     (named, (others > 0).then(|| format!("and {others} more")))
 }
 
+/// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.
+pub fn to_millis(time: impl Display) -> String {
+    let text = time.to_string();
+    match text.parse::<Timestamp>() {
+        Ok(time) => format!("{time:.3}"),
+        Err(_) => text,
+    }
+}
+
+/// Cuts a measured duration to the precision of [`to_millis`].
+pub fn cut_to_millis(duration: Duration) -> Duration {
+    Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,5 +69,20 @@ mod tests {
             texts,
             ["0 warnings", "1 warning", "2 warnings", "11 warnings"]
         );
+    }
+
+    #[test]
+    fn timestamps_are_cut_to_milliseconds() {
+        assert_eq!(
+            to_millis("2026-02-03T12:00:00.123456789Z"),
+            "2026-02-03T12:00:00.123Z"
+        );
+        assert_eq!(to_millis("soon"), "soon");
+    }
+
+    #[test]
+    fn durations_are_cut_to_milliseconds() {
+        let measured = Duration::new(2, 987_654_321);
+        assert_eq!(format!("{:?}", cut_to_millis(measured)), "2.987s");
     }
 }

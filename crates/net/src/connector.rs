@@ -31,7 +31,7 @@ use super::{
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
-use host::descriptors::is_shortage;
+use host::{descriptors::is_shortage, text::cut_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -100,7 +100,7 @@ pub enum DialError {
 
 /// The deadline passed before the operation finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no answer within {limit:?}: still {doing}")]
+#[error("no answer within {:?}: still {doing}", cut_to_millis(*.limit))]
 pub struct Late {
     /// The timeout.
     pub limit: Duration,

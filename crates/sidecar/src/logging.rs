@@ -10,6 +10,7 @@ use std::{
 };
 
 use catalog::Timestamp;
+use host::text::to_millis;
 use tracing::{
     Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
@@ -127,9 +128,12 @@ where
     }
 }
 
+/// Formats a line for people: all its timestamps have milliseconds.
 fn text_line(time: &str, level: &str, fields: &Fields) -> String {
+    let time = to_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);
     for (name, value) in &fields.rest {
+        let value = to_millis(value);
         let plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+[]".contains(c);
         let written = if !value.is_empty() && value.chars().all(plain) {
             write!(line, " {name}={value}")
@@ -183,8 +187,8 @@ mod tests {
     #[test]
     fn text_is_logfmt() {
         assert_eq!(
-            text_line("2026-01-01T00:00:00Z", "info", &fields()),
-            "time=\"2026-01-01T00:00:00Z\" level=info msg=\"joined \\\"x\\\"\" \
+            text_line("2026-01-01T00:00:00.123456789Z", "info", &fields()),
+            "time=\"2026-01-01T00:00:00.123Z\" level=info msg=\"joined \\\"x\\\"\" \
              peer=10.0.0.1:7946 why=\"no answer\"\n"
         );
     }

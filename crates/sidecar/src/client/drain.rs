@@ -16,7 +16,7 @@ use super::{
     text::printable,
 };
 use ::host::{
-    text::some_of,
+    text::{some_of, to_millis},
     values::{parse_duration, print_duration},
 };
 use api::schema::{Applied, Commanded, Hosts, Instance, Instances, Overview};
@@ -144,7 +144,8 @@ impl Options {
     fn lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
         let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
         let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
-        outcome.extend(commanded.until.iter().map(|time| format!(" until {time}")));
+        let until = commanded.until.map(to_millis);
+        outcome.extend(until.map(|time| format!(" until {time}")));
         let mut lines = vec![printable(&outcome)];
         if commanded.host_drained {
             let hint = "its whole host is drained, until `sidecar undrain --host`";
@@ -314,7 +315,7 @@ mod tests {
             let mut output = Output::kept();
             let outcome = drained(&agent, "web", wait, &mut output).await;
             assert_eq!(outcome, Ok(exit), "{applied}");
-            let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00Z\n";
+            let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00.000Z\n";
             assert_eq!(output.text(), format!("{first}{lines}"));
             let last = std::iter::from_fn(|| heads_rx.try_recv().ok())
                 .last()

@@ -82,7 +82,7 @@ fn table(events: &[ClusterEvent]) -> Table {
             } => (service, id, version, reason.unwrap_or_default()),
             Incident::Host { .. } => Default::default(),
         };
-        let (at, host) = (to_millis(&event.at.to_string()), event.host.clone());
+        let (at, host) = (to_millis(event.at), event.host.clone());
         let summary = summary(&event.incident);
         table.row([at, host, service, id, version, summary, spread, reason]);
     }

@@ -2,7 +2,7 @@
 
 pub(super) use api::durations::{age, millis};
 use host::invisible::is_format;
-use jiff::Timestamp;
+pub(super) use host::text::to_millis;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;
@@ -73,14 +73,6 @@ pub(super) fn figure(value: f64) -> String {
     }
 }
 
-/// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.
-pub(super) fn to_millis(time: &str) -> String {
-    match time.parse::<Timestamp>() {
-        Ok(time) => format!("{time:.3}"),
-        Err(_) => time.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,11 +120,6 @@ mod tests {
         }
         assert_eq!(millis(3.7), "4 ms");
         assert_eq!(millis(86_400_000.0), "24 h");
-        assert_eq!(
-            to_millis("2026-02-03T12:00:00.123456789Z"),
-            "2026-02-03T12:00:00.123Z"
-        );
-        assert_eq!(to_millis("soon"), "soon");
     }
 
     proptest::proptest! {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, Overview};
-use host::{text::counted, values::print_duration};
+use host::{
+    text::{counted, to_millis},
+    values::print_duration,
+};
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::client::{
@@ -114,7 +117,7 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
     } else if is_drained {
         let end = commanded
             .until
-            .map(|time| format!("{time} or "))
+            .map(|time| format!("{} or ", to_millis(time)))
             .unwrap_or_default();
         lines.push(format!(
             "it stays drained, also after a reboot, until {end}`sidecar undrain --host`"
