@@ -97,8 +97,8 @@ fn log_ready(snapshot: &Snapshot) {
     info!(hosts, instances, healthy, "ready");
 }
 
-/// Returns the command that starts another host and joins it to this one; `None` if other hosts cannot reach this
-/// one.
+/// Returns how to join another host to this one: by a join line, unless this host has its own settings for seeds or keys.
+/// `None` if other hosts cannot reach this one.
 fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
     if advertised.is_loopback() {
         return None;
@@ -118,20 +118,24 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
         command.push_str(&format!(" {}", setting.in_shell()));
     }
     let security = &config.gossip_security;
-    let keys = match security.keys {
-        GossipKeys::None => "",
-        GossipKeys::Given(_) => " with the same SIDECAR_GOSSIP_KEY",
-        GossipKeys::File(_) => " with a copy of the key file",
-        GossipKeys::Token(_) => {
-            return Some(
-                "to add a host, run `sidecar join-token` here and use its line there".to_owned(),
-            );
-        }
-    };
     let allowed = if security.allow_from.is_empty() {
         ""
     } else {
         " at an address in SIDECAR_GOSSIP_ALLOW"
+    };
+    let by_join_line = |hosts: &str| {
+        format!(
+            "to add a host{allowed}, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints {hosts}"
+        )
+    };
+    let keys = match security.keys {
+        GossipKeys::Token(_) => return Some(by_join_line("there, and restart its agent")),
+        GossipKeys::None if config.join_settings().list.is_empty() => {
+            return Some(by_join_line("on both hosts, and restart their agents"));
+        }
+        GossipKeys::None => "",
+        GossipKeys::Given(_) => " with the same SIDECAR_GOSSIP_KEY",
+        GossipKeys::File(_) => " with a copy of the key file",
     };
     Some(format!(
         "to add a host{keys}{allowed}, run there: {command} sidecar"
@@ -149,7 +153,8 @@ mod tests {
             join_command(&config(settings), advertised.parse().unwrap())
         };
         let expected = "to add a host, run there: SIDECAR_SEEDS=10.0.0.1 sidecar";
-        assert_eq!(command("10.0.0.1", &[]).unwrap(), expected);
+        let seeds = [("SIDECAR_SEEDS", "10.0.0.9")];
+        assert_eq!(command("10.0.0.1", &seeds).unwrap(), expected);
         let named = [
             ("SIDECAR_CLUSTER_NAME", "two words"),
             ("SIDECAR_BIND_PORT", "7000"),
@@ -170,5 +175,13 @@ mod tests {
                         SIDECAR_GOSSIP_VERIFY_INCOMING=false sidecar";
         assert_eq!(command("10.0.0.1", &key).unwrap(), expected);
         assert_eq!(command("127.0.0.1", &[]), None);
+    }
+
+    #[test]
+    fn new_host_proposes_a_join_line() {
+        let advice = join_command(&config(&[]), "10.0.0.1".parse().unwrap());
+        let expected = "to add a host, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints \
+                        on both hosts, and restart their agents";
+        assert_eq!(advice.unwrap(), expected);
     }
 }

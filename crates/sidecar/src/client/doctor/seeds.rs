@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::{address::Place, api::Agent};
 
-pub(super) const NONE: &str = "no seeds: other hosts must name this one";
+pub(super) const NONE: &str = "none are set, so this host waits for others to join it";
 /// Maximum number of seeds to check.
 const SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
