@@ -315,7 +315,7 @@ fn explain_finds_containers_that_are_not_announced() {
     run_until(host, "explain jobs", 1, &["it has no service port"]);
     engine.docker(&["kill", "jobs-1"]);
     run_until(host, "explain jobs", 1, &["not running: Exited (137)"]);
-    let following = "✓ docker   the agent is following docker";
+    let following = "✓ docker   the agent is watching the container engine";
     assert_contains(&run(host, "doctor").stdout, &[following]);
 }
 
@@ -415,15 +415,15 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
     let findings = [
         "✓ config   the settings of the running agent are valid",
         concat!(
-            "✓ agent    the agent ",
+            "✓ agent    the agent of alpha (version ",
             env!("CARGO_PKG_VERSION"),
-            " of alpha answers at 127.0.0.1:7777 and is ready"
+            ") answers at 127.0.0.1:7777 and is ready"
         ),
         "✓ clock    ",
         "✓ gossip   the agent gossips at 10.88.0.1:7946",
         "10.88.0.1:7946 (chosen by SIDECAR_ADVERTISE_IP)",
         "✓ bind-ip  192.168.168.168 is on an interface",
-        "✓ static   the agent is following static; instances: 3",
+        "✓ static   the agent is watching the static file (3 instances)",
         "is unhealthy: HttpGet",
         "! route    instance is not routed",
         "✓ seeds    10.88.0.2:7946 ",

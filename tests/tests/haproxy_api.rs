@@ -132,7 +132,7 @@ fn redeploying_agent_or_companion_fails_no_request() {
     let keeps_serving = || throughout("HAProxy serves", AWAY, || serves(front, PORT, "far"));
     let requests = under_load(front, &[PORT], || {
         for signal in [Signal::TERM, Signal::USR1] {
-            let watches = || companion.mentions("msg=\"following\"");
+            let watches = || companion.mentions("msg=\"watching the agent for changes\"");
             let before = watches();
             stop(&mut agent, signal);
             keeps_serving();

@@ -198,8 +198,10 @@ impl Joiner {
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
             // A seed would announce an address to the cluster that each host has.
-            let problem =
-                Problem::failed("seeds", "no seed is joined before this host has an address");
+            let problem = Problem::failed(
+                "seeds",
+                "this host cannot join a cluster until it has an address",
+            );
             self.reporter
                 .set([problem.fix("connect it to a network, or set SIDECAR_ADVERTISE_IP")]);
             return false;

@@ -45,6 +45,24 @@ pub struct SourceStatus {
     pub held_until: Option<String>,
 }
 
+impl SourceStatus {
+    /// Describes the state of the source with this name, for people.
+    pub fn describe(&self, name: &str) -> String {
+        let source = match name {
+            "docker" => "the container engine",
+            "static" => "the static file",
+            "kubernetes_api" => "the Kubernetes API",
+            other => other,
+        };
+        match self.state.as_str() {
+            "listing" => format!("the agent is loading services from {source}"),
+            "following" => format!("the agent is watching {source}"),
+            "unreachable" => format!("the agent cannot access {source}"),
+            state => format!("{source} is {state}"),
+        }
+    }
+}
+
 /// The remarks about a container, a pod or a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Remarked {

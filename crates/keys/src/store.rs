@@ -197,7 +197,7 @@ impl KeyStore {
         let document = KeyDocument::resumed(stored.as_ref(), token);
         if stored.is_some_and(|stored| stored.document != document) {
             info!(
-                "SIDECAR_JOIN is of another cluster: the previous gossip keys are now in {FILE}.{REPLACED}"
+                "SIDECAR_JOIN belongs to another cluster: the previous gossip keys are now in {FILE}.{REPLACED}"
             );
             directory.back_up(KEYS, REPLACED);
         }

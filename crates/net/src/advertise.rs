@@ -31,10 +31,10 @@ impl fmt::Display for Rule {
         f.write_str(match self {
             Self::Configured => "SIDECAR_ADVERTISE_IP",
             Self::Bound => "SIDECAR_GOSSIP_BIND_IP",
-            Self::Seed => "a seed that is this host",
+            Self::Seed => "this host's entry in the seed list",
             Self::Route => "the route to the seeds",
             Self::Interface => "the first network interface",
-            Self::Nothing => "no network interface has an address",
+            Self::Nothing => "default, as no network interface has an address",
         })
     }
 }

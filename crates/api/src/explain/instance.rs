@@ -100,7 +100,7 @@ fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
     let watch = format!("sidecar watch --service {}", shell_word(&instance.name));
     let Some(last) = &check.last else {
         let pending = failed("has no result yet".to_owned())
-            .because("the instance is new, or its check takes long");
+            .because("the instance is new, or its check is slow");
         return pending.run(watch).into();
     };
     let (times, ago) = (in_a_row(check.in_a_row), span(last.ended.elapsed()));

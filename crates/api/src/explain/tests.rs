@@ -115,7 +115,7 @@ fn private_port_without_a_key_names_the_command() {
     world.instances[0].ports[0].private = Some("local".into());
     expect![[r#"
         web aaaa1111 at web-01: routed on web-01
-          ✓ source   docker is following
+          ✓ source   the agent is watching the container engine
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -160,7 +160,7 @@ fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
 fn explains_routed_and_failing_instances_of_a_service() {
     expect![[r#"
         web aaaa1111 at web-01: routed on web-01
-          ✓ source   docker is following
+          ✓ source   the agent is watching the container engine
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -169,7 +169,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
           ✓ proxy    the built-in proxy listens at 192.168.168.168:10080
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
-          ✓ source   docker is following
+          ✓ source   the agent is watching the container engine
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -181,7 +181,7 @@ fn explains_routed_and_failing_instances_of_a_service() {
 fn port_owned_by_another_service_is_explained() {
     expect![[r#"
             shop cccc1111 at web-01: not routed on web-01
-              ✓ source   docker is following
+              ✓ source   the agent is watching the container engine
               ✓ check    AlwaysSuccessful passed 7 times in a row, 2 min ago in 3 ms: always
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
@@ -242,7 +242,7 @@ fn instance_of_a_dead_host_is_explained_beside_healthy_ones() {
 fn instance_without_a_service_port_is_explained() {
     expect![[r#"
             cron eeee1111 at web-01: not routed on web-01
-              ✓ source   docker is following
+              ✓ source   the agent is watching the container engine
               ✓ check    Tcp 10.0.0.1:8300 passed 7 times in a row, 2 min ago in 3 ms: connected
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
@@ -378,7 +378,7 @@ fn problems_of_the_register_replace_plain_causes() {
     world.proxy.ports[0].listening = false;
     expect![[r#"
         web aaaa1111 at web-01: not routed on web-01
-          ! source   docker is following: denied → sidecar doctor
+          ! source   the agent is watching the container engine: denied → sidecar doctor
           ✓ check    HttpGet http://10.0.0.1:8300/ passed 7 times in a row, 2 min ago in 3 ms: status 200
           ✓ record   its status is Alive, updated 60 s ago
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -389,7 +389,7 @@ fn problems_of_the_register_replace_plain_causes() {
           ✗ proxy    the built-in proxy does not listen at 192.168.168.168:10080: it is opening the port → sidecar doctor
           ! excluded shop cccc1111 at web-01 is excluded: the ServicePort belongs to web, which announced it first → sidecar explain cccc1111
         web bbbb1111 at web-01: not routed on web-01
-          ! source   docker is following: denied → sidecar doctor
+          ! source   the agent is watching the container engine: denied → sidecar doctor
           ✗ check    HttpGet http://10.0.0.1:8301/a b failed 7 times in a row, 2 min ago after 3 ms: status 503
           ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
           ✓ host     web-01 at 10.0.0.1 is alive
@@ -514,7 +514,7 @@ fn pods_are_explained_in_kubernetes_terms() {
     world.local.checks.insert(id(1), check);
     expect![[r#"
             shop 83b312a9-0dc7-4255-acdc-000000000001 at web-01: not routed on web-01
-              ✓ source   kubernetes_api is following
+              ✓ source   the agent is watching the Kubernetes API
               ! remark   default/shop-0: Service default/web with the label ServiceName=shop does not lead to it
               ✗ check    Kubernetes failed 7 times in a row, 2 min ago after 3 ms: Kubernetes reports that the pod is not ready
               ✗ record   its status is Unhealthy, updated 60 s ago: its check fails
@@ -523,7 +523,7 @@ fn pods_are_explained_in_kubernetes_terms() {
 .assert_eq(&explained("shop", &world));
     expect![[r#"
             mail 83b312a9-0dc7-4255-acdc-000000000002 at web-01: not routed on web-01
-              ✓ source   kubernetes_api is following
+              ✓ source   the agent is watching the Kubernetes API
               ✓ record   its status is Alive, updated 60 s ago
               ✓ host     web-01 at 10.0.0.1 is alive
               ✗ ports    it has no service port: it has no port → kubectl get services --all-namespaces --selector ServiceName=mail"#]]

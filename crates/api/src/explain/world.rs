@@ -154,7 +154,7 @@ impl World {
 
     /// Reports a discovery source.
     pub(super) fn source(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
-        let what = format!("{name} is {}", source.state);
+        let what = source.describe(name);
         let Some(trouble) = &source.trouble else {
             return vec![Finding::ok("source", what)];
         };

@@ -72,7 +72,7 @@ impl Delivery {
         info!(
             listener = name,
             url = status.url,
-            "listener gets every change"
+            "sending changes to a listener"
         );
         Self {
             name: name.to_owned(),

@@ -224,7 +224,7 @@ impl Agent {
         let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
             let problem = bind_address::not_added(
                 wanted,
-                "it is that of a seed, so it belongs to another host",
+                "a seed has this address, so it belongs to another host",
             );
             let remedy =
                 "set SIDECAR_BIND_IP to an address that no host has, the same on every host";

@@ -341,7 +341,7 @@ impl QueriedAgent {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
                 }
                 KeyTest::Rejected => {
-                    "the running agent has another key than the one that this shell finds"
+                    "the running agent uses a different key from the one that this shell finds"
                 }
             };
         }
@@ -496,7 +496,7 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure
 }
 
 fn state_directory(config: &Config) -> Result<&Path, Failure> {
-    let text = "SIDECAR_STATE_DIR is empty: the key of the cluster has no place on this host";
+    let text = "SIDECAR_STATE_DIR is empty: this host cannot store the key of the cluster";
     config.state_dir.as_deref().ok_or_else(|| Failure::no(text))
 }
 

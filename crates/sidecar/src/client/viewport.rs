@@ -71,7 +71,7 @@ fn fitting<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> 
 fn shortened(mut head: Vec<String>, height: usize) -> Vec<String> {
     if head.len() > height.max(3) {
         let cut = height.max(3) - 2..head.len() - 1;
-        let notice = format!("({} more lines need a higher window)", cut.len());
+        let notice = format!("({} more lines need a taller window)", cut.len());
         head.splice(cut, [notice]);
     }
     head
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn long_head_leaves_room_for_rows() {
         let lines = Viewport::default().lines(frame("1234567H", &["a", "b", "c", "d"]), 8);
-        let expected = "1|2|(5 more lines need a higher window)|H|a|b|c|rows 1 to 3 of 4";
+        let expected = "1|2|(5 more lines need a taller window)|H|a|b|c|rows 1 to 3 of 4";
         assert!(lines.join("|").starts_with(expected), "{lines:?}");
     }
 

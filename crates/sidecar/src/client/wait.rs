@@ -141,7 +141,7 @@ impl Options {
                     .map(|instance| format!("{} on {}", instance.id, instance.hostname))
                     .collect();
                 let alive = printable(&alive.join(", "));
-                lines.push(format!("{subject}: healthy are {alive}"));
+                lines.push(format!("{subject}: healthy instances: {alive}"));
             }
             _ => {
                 let wanted = match (self.gone, self.count.unwrap_or(1)) {
@@ -233,7 +233,7 @@ mod tests {
         ];
         expect![[r#"
             GET /api/v2/wait/web?timeout=30s&version=1.4%2F2&count=1 HTTP/1.1
-            web 1.4/2: healthy are aaaa1111 on web-01
+            web 1.4/2: healthy instances: aaaa1111 on web-01
             routed by web-01 after 3 ms, web-02 after 12 ms
             exit: Ok
 

@@ -180,7 +180,7 @@ pub(super) async fn watch(
         let trouble = match client.open(&url, FETCH_TIMEOUT).await {
             Ok(response) if response.status != 200 => format!("status {}", response.status),
             Ok(mut response) => {
-                info!(url = public_url, "following");
+                info!(url = public_url, "watching the agent for changes");
                 retries.reset();
                 reporter.set(None);
                 loop {

@@ -76,7 +76,7 @@ impl DockerWatcher {
         for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
             tracing::info!(
                 instance = id,
-                "the container has gone from its address; withdrawing it"
+                "the container no longer has its address; withdrawing it"
             );
             self.withdraw(&id).await?;
         }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use api::schema::{Local, Overview};
+use host::text::counted;
 use net::port_trouble::AgentPort;
 use problem::{Finding, Problem, Severity};
 
@@ -108,7 +109,7 @@ fn plain_text() -> Problem {
 
 fn readiness(agent: &Agent, overview: &Overview) -> Finding {
     let (host, version, place) = (&overview.hostname, &overview.agent_version, &agent.place);
-    let what = format!("the agent {version} of {host} answers at {place}");
+    let what = format!("the agent of {host} (version {version}) answers at {place}");
     if overview.status.ready {
         return Finding::ok("agent", format!("{what} and is ready"));
     }
@@ -156,11 +157,8 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
         } else {
             name
         };
-        let (state, count) = (&source.state, source.instances);
-        facts.push((
-            step,
-            format!("the agent is {state} {name}; instances: {count}"),
-        ));
+        let instances = counted(source.instances, "instance");
+        facts.push((step, format!("{} ({instances})", source.describe(name))));
     }
     let plane = &*overview.proxy.plane;
     if let Some(ip) = &overview.proxy.bind_ip {

@@ -143,7 +143,7 @@ fn health(instance: &HostInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, print_duration(wait));
     match &*instance.status {
         "Alive" => "is Alive".to_owned(),
-        "Draining" => format!("has a drain of its own, until `sidecar undrain {id}`"),
+        "Draining" => format!("was drained separately, and stays so until `sidecar undrain {id}`"),
         status => format!("is still {status} after {wait}; see `sidecar explain {id}`"),
     }
 }
