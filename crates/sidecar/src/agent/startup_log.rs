@@ -123,9 +123,14 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
     } else {
         " at an address in SIDECAR_GOSSIP_ALLOW"
     };
+    // A join line does not contain the label.
+    let label = match config.setting(variables::GOSSIP_LABEL.name()) {
+        Some(label) if !label.is_default() => format!(" with {}", label.in_shell()),
+        _ => String::new(),
+    };
     let by_join_line = |hosts: &str| {
         format!(
-            "to add a host{allowed}, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints {hosts}"
+            "to add a host{label}{allowed}, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints {hosts}"
         )
     };
     let keys = match security.keys {
@@ -183,5 +188,8 @@ mod tests {
         let expected = "to add a host, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints \
                         on both hosts, and restart their agents";
         assert_eq!(advice.unwrap(), expected);
+        let labelled = config(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
+        let advice = join_command(&labelled, "10.0.0.1".parse().unwrap());
+        assert!(advice.unwrap().contains("with SIDECAR_GOSSIP_LABEL=blue"));
     }
 }
