@@ -10,7 +10,7 @@ impl Metrics {
         let Version { number, commit } = self.version;
         text.help("Version and commit of the program, as labels; the value is always 1.")
             .gauge("sidecar_build_info")
-            .add(&format!("version=\"{number}\",commit=\"{commit}\""), 1);
+            .add(format!("version=\"{number}\",commit=\"{commit}\""), 1);
         text.help("Whether the agent has finished starting.")
             .gauge("sidecar_ready")
             .value(u8::from(self.ready_rx.borrow().is_empty()));
