@@ -267,7 +267,7 @@ impl Registry {
                 let _ = reply_tx.send(());
             }
             Input::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
-                self.core.merge_departed(hosts, now)
+                self.core.merge_departed(hosts, now);
             }
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::Tick => self.core.tick(now),
