@@ -21,11 +21,11 @@ const REASONS: &[(&str, &[&str])] = &[
         &["HTTP/1.0", "HTTP/1.0 kept", "HTTP/1.0 without Host"],
     ),
     (
-        "HTTP/1.0 has no informational answers",
+        "HTTP/1.0 clients get no 1xx responses",
         &["HTTP/1.0 /hints"],
     ),
     (
-        "fields of one connection stay on it",
+        "hop-by-hop headers are not forwarded",
         &[
             "GET /fields",
             "HEAD /fields",
@@ -39,7 +39,7 @@ const REASONS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "what two readers could read differently is refused",
+        "ambiguous or malformed requests are rejected",
         &[
             "HTTP/1.0 with chunks",
             "HTTP/1.1 without Host",
@@ -55,7 +55,7 @@ const REASONS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "a target with a host becomes a path and `Host`",
+        "an absolute URL is split into a path and a `Host` header",
         &[
             "target HTTP://W/x",
             "target http://other:81/x?y",
@@ -65,7 +65,7 @@ const REASONS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "letters beyond ASCII pass, and a fragment is cut off",
+        "non-ASCII characters in URLs are forwarded, and fragments are removed",
         &[
             "target /?a#b",
             "target /?ü",
@@ -74,11 +74,11 @@ const REASONS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "an answer that ends with its connection is given an end",
+        "a response delimited by connection close is forwarded with explicit framing",
         &["GET /old", "GET /until-end"],
     ),
     (
-        "`Max-Forwards` is counted",
+        "`Max-Forwards` is decremented",
         &["Max-Forwards", "Max-Forwards at its end"],
     ),
     (

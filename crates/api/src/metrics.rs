@@ -274,8 +274,8 @@ impl Metrics {
         text.help("Records sent, including forwarded ones.")
             .counter("sidecar_records_broadcast_total")
             .value(read(&counters.records_broadcast));
-        let help = "State exchanges that this host started with agents of this implementation, by \
-                    whether the states were the same.";
+        let help = "State exchanges that this host started with other agents (not Go Sidecars), \
+                    by whether both states matched.";
         let mut exchanges = text.help(help).counter("sidecar_exchanges_total");
         exchanges.add("result=\"same\"", read(&counters.exchanges_same));
         exchanges.add("result=\"different\"", read(&counters.exchanges_different));

@@ -20,7 +20,7 @@ the same while draining | catalog/src/entry.rs DRAINING_LIFESPAN
 age of a tombstone | catalog/src/entry.rs TOMBSTONE_LIFESPAN
 tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
 time since a host died or left | catalog/src/departed.rs DEPARTED_LIFESPAN
-dead and left hosts | catalog/src/departed.rs DEPARTED_MAX
+hosts that died or left | catalog/src/departed.rs DEPARTED_MAX
 instances of a dead host | catalog/src/departed.rs INSTANCES_MAX
 instances of one host | catalog/src/load.rs HOST_INSTANCES_MAX
 instance ports per host | catalog/src/load.rs HOST_PORTS_MAX
@@ -70,12 +70,12 @@ request head | api/src/http/connection.rs BUFFER_BYTES_MAX
 request header fields | api/src/http/connection.rs HEADERS_MAX
 request body | api/src/http/connection.rs BODY_BYTES_MAX
 time to send headers, or between requests | api/src/http/connection.rs HEAD_TIMEOUT
-a client that does not read | api/src/http/connection.rs WRITE_TIMEOUT
+time that a client leaves a response unread | api/src/http/connection.rs WRITE_TIMEOUT
 tokens | api/src/api_tokens.rs TOKENS_MAX
 `wait` of a drain | api/src/http/commands.rs WAIT_MAX
 `timeout` of a drain | api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
-instances in a wait | api/src/http/v2/wait.rs INSTANCES_MAX
+instances that `wait` tracks | api/src/http/v2/wait.rs INSTANCES_MAX
 concurrent route confirmations | cluster/src/route_ack.rs INQUIRIES_MAX
 simultaneous explanations | api/src/http/request_handler.rs EXPLANATIONS_MAX
 instances in an explanation | api/src/explain/mod.rs INSTANCES_MAX

@@ -117,7 +117,7 @@ fn membership(stats: &Stats, text: &mut MetricsText) {
     text.help("Announcements that changed the member table.")
         .counter("sidecar_gossip_announcements_applied_total")
         .value(node.announcements_applied);
-    text.help("Suspicions of members.")
+    text.help("Times that a member was suspected of being dead.")
         .counter("sidecar_gossip_suspicions_total")
         .value(node.suspicions);
     text.help("Members that this host declared dead.")

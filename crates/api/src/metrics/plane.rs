@@ -123,7 +123,7 @@ fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
         .counter("sidecar_proxy_retries_total")
         .each(ports, |port| port.retries_total);
     let mut own_answers = text
-        .help("Responses that the proxy generated because no endpoint did, by status.")
+        .help("Responses that the proxy generated because no endpoint responded, by status.")
         .counter("sidecar_proxy_own_answers_total");
     for (labels, port) in ports {
         for (code, count) in &port.own_answers {

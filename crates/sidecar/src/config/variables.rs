@@ -130,8 +130,7 @@ table! {
         .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
                or ws; none if empty");
     HAPROXY_DISABLE: bool = row("HAPROXY_DISABLE", "false", switch)
-        .help("Disable the built-in data plane if SIDECAR_PROXY is not set; if an ENVOY_* variable is set, use envoy \
-               instead");
+        .help("Make SIDECAR_PROXY default to none, or to envoy if an ENVOY_* variable is set");
     HAPROXY_MODE: Option<HaproxyMode> = row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
         .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
                (classic if a template or command is set)");
@@ -188,7 +187,7 @@ table! {
         .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
     ENVOY_ADMIN: Option<String> = row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
         |text| optional(text, "HOST:PORT", |text| Some(Address::parse(text).ok()?.authority())))
-        .help("Envoy's administration interface, HOST:PORT, which provides traffic figures while the page is open; \
+        .help("Envoy's administration interface, HOST:PORT, from which the agent reads traffic figures; \
                empty for none");
     DNS_BIND: Option<SocketAddr> = row("SIDECAR_DNS_BIND", "",
         |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", standard))
