@@ -540,7 +540,7 @@ impl ObservedState {
             }
             RuntimeCommand::DeletePort(port) => drop(self.ports.remove(port)),
             RuntimeCommand::DeleteStray(reference) => {
-                self.strays.retain(|stray| stray != reference)
+                self.strays.retain(|stray| stray != reference);
             }
             RuntimeCommand::DeleteServer(pool, name) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
