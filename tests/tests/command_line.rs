@@ -434,7 +434,7 @@ fn doctor_shows_facts_and_warnings_of_a_working_agent() {
     // The agent's settings apply, not those of the command's environment.
     run(host, "SIDECAR_DISCOVERY=docker SIDECAR_BIND_PORT=0 doctor").prints(0, &findings);
     // For another host, only the data of its agent's API is available.
-    let remote = run(host, "doctor --addr 10.88.0.2").prints(0, &["of beta answers"]);
+    let remote = run(host, "doctor --addr 10.88.0.2").prints(0, &["the agent of beta (version"]);
     assert!(!remote.stdout.contains("config"), "{remote:?}");
     assert_eq!(run(host, "doctor --json").json(0)["ok"], true);
 

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
+    agent_fixtures::succeeds,
     check::{SETTLED, ensure},
     source_fixtures::await_lines,
 };
@@ -40,8 +41,7 @@ pub(crate) fn await_samples(client: &Host, addresses: [SocketAddr; 3], hosts: &[
 /// Waits until each service has had more calls than the start of the demo makes.
 fn await_calls(client: &Host) {
     eventually("both services are called", SETTLED, || {
-        let response = client.get(on_demo_host(1, 7777), "/api/v2/traffic");
-        let body = response.map_err(|error| error.to_string())?.body;
+        let body = succeeds(client, "top --json --addr 127.0.0.1");
         let traffic: Value = serde_json::from_str(&body).expect("JSON");
         let totals = [0, 1].map(|service| traffic["services"][service]["total"].as_u64());
         ensure(totals.iter().all(|total| *total > Some(30)), body)

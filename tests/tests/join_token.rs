@@ -354,7 +354,7 @@ fn host_key_is_not_printed_for_agent_in_container() {
     on_host("").token();
     let agent = in_container(&lab, private(&lab, 0, &token));
     let file = lab.dir().join("state-one/gossip-keys.json");
-    on_host("").assert_refers_to_container("has another key", "");
+    on_host("").assert_refers_to_container("uses a different key", "");
     on_host("--rotate").assert_refers_to_container("state directory", " --rotate");
     fs::remove_file(&file).expect("the host has a key");
     on_host("").assert_refers_to_container("neither the key file", "");
@@ -366,7 +366,7 @@ fn host_key_is_not_printed_for_agent_in_container() {
     assert_eq!(on_host("").token(), inside);
     exec_join_token(&lab, &agent, "--rotate").token();
     let newer = exec_join_token(&lab, &agent, "--finish").token();
-    on_host("").assert_refers_to_container("has another key", "");
+    on_host("").assert_refers_to_container("uses a different key", "");
     expect_join(&lab, &newer);
 }
 
@@ -389,7 +389,7 @@ fn key_file_is_used_only_if_agent_has_its_key() {
     let agent = in_container(&lab, agent);
     join_token(&lab, lab.host(0), "").assert_refers_to_container("neither the key file", "");
     fs::write(&file, KEYS[1]).expect("the directory exists");
-    join_token(&lab, lab.host(0), "").assert_refers_to_container("has another key", "");
+    join_token(&lab, lab.host(0), "").assert_refers_to_container("uses a different key", "");
     expect_join(&lab, &exec_join_token(&lab, &agent, "").token());
 }
 
@@ -402,7 +402,7 @@ fn key_variable_is_used_only_if_agent_has_its_key() {
     let _agent = agent.env("SIDECAR_GOSSIP_ALLOW", &allowed).start();
     let with_key = |key| join_token_with(&lab, host, &format!("SIDECAR_GOSSIP_KEY={key}"), "");
     join_token(&lab, host, "").assert_refers_to_container("nor the variable", "");
-    with_key(KEYS[1]).assert_refers_to_container("has another key", "");
+    with_key(KEYS[1]).assert_refers_to_container("uses a different key", "");
     expect_join(&lab, &with_key(KEYS[0]).token());
 }
 
