@@ -7,6 +7,7 @@ import { Coverage, errorText, rate, writeErrors } from "./figures.js";
 import { hostState } from "./hosts.js";
 import { exactly, hostSearch, matches, parse, routeSearch } from "./filter.js";
 
+const SOURCE_STATES = { listing: "loading", following: "up to date" };
 const LINES = 12;
 const CHANGES = 8;
 const PLOT_MS = 600_000;
@@ -176,7 +177,7 @@ export class OverviewView {
     for (const [name, source] of Object.entries(sources)) {
       const instances = plural(source.instances, "instance");
       if (source.held_until) add("suspect", name, `${instances} kept until ${when(source.held_until)}`);
-      else if (!source.trouble) add(source.state === "following" ? "alive" : "suspect", name, `${source.state}, ${instances}`);
+      else if (!source.trouble) add(source.state === "following" ? "alive" : "suspect", name, `${SOURCE_STATES[source.state] || source.state}, ${instances}`);
     }
     for (const [name, listener] of Object.entries(listeners)) {
       if (!listener.trouble) add("alive", `listener ${name}`, `${plural(listener.delivered, "event")} delivered to ${listener.url}`);
