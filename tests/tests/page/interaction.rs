@@ -79,6 +79,10 @@ pub(super) fn url_keeps_section_and_filter(site: &Site) {
     site.until(
         "location.hash.startsWith('#hosts') && visibleText('#hosts .hosts tbody').includes('beta')",
     );
+    let version = env!("CARGO_PKG_VERSION");
+    site.until(&format!(
+        "visibleText('#hosts .of-version').includes('{version}')"
+    ));
     browser.back();
     site.until(is_filtered);
     browser.back();
