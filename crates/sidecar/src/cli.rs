@@ -102,7 +102,7 @@ pub enum Command {
         /// Response to `GET /`; default: the name of this host.
         #[arg(long)]
         name: Option<String>,
-        /// Request this URL before each response; if that fails, respond with 502.
+        /// Request this URL before each response.
         #[arg(long, value_name = "URL")]
         calls: Vec<String>,
     },

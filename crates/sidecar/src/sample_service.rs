@@ -82,15 +82,12 @@ pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
     response.is_ok_and(|response| response.status == 200)
 }
 
-async fn respond(State(service): State<Arc<SampleService>>) -> (StatusCode, String) {
-    let name = &service.name;
+async fn respond(State(service): State<Arc<SampleService>>) -> String {
     for url in &service.calls {
-        if !responds(&service.client, url).await {
-            let text = format!("{name}: the call to {url} failed\n");
-            return (StatusCode::BAD_GATEWAY, text);
-        }
+        // A failure is not passed on: in the demo, the loss of one agent would look like lost requests on all hosts.
+        responds(&service.client, url).await;
     }
-    (StatusCode::OK, format!("{name}\n"))
+    format!("{}\n", service.name)
 }
 
 async fn report_health(State(service): State<Arc<SampleService>>) -> StatusCode {

@@ -245,6 +245,7 @@ impl DemoProcesses {
             "Three hosts run on this machine, at 127.0.0.1, .2 and .3. Each one discovers
 and checks its services, and routes to the healthy instances of all hosts.
 The demo keeps sending requests to \"hello\", which calls \"world\" for each.
+The map shows hosts as the callers, because the samples are not containers.
 
   http://127.0.0.1:{HTTP_PORT}/   the web page of the first host
   http://127.0.0.1:9500/   service \"hello\", served by all three hosts in turn

@@ -19,7 +19,7 @@ const VISITORS: [(u8, Duration); 2] = [
 /// Returns once every service responds through the proxy of every host.
 pub(super) async fn wait_until_served() {
     let client = client();
-    // "hello" fails for as long as "world" does.
+    // "hello" calls "world", and a call that comes too early counts as an error.
     for service_port in [WORLD, HELLO] {
         for host in HOSTS {
             let url = service_url(host, service_port);
