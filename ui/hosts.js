@@ -108,7 +108,8 @@ export class HostsView {
     const { selection } = this.app;
     const found = selection.services();
     const instances = selection.instancesByHost();
-    const columns = hosts.filter(host => host.state !== "left").slice(0, 100);
+    const present = hosts.filter(host => host.state !== "left");
+    const columns = present.slice(0, 100);
     const services = found.rows.map(it => it.service).filter(service => columns.some(host => instances.get(host.name)?.has(service.name)));
     const room = Math.max(1, Math.floor(CELLS / Math.max(1, columns.length)));
     const rows = services.slice(0, room);
@@ -132,7 +133,7 @@ export class HostsView {
       place(row, [row.firstChild, ...columns.map(host => mapCell(instances.get(host.name)?.get(service.name), service.name, host.name))]);
     });
     const left = services.length - rows.length;
-    const away = hosts.length - columns.length;
+    const away = present.length - columns.length;
     const words = [];
     if (left > 0) words.push(`${plural(left, "more service")}`);
     if (away > 0) words.push(`${plural(away, "more host")}`);

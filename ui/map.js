@@ -39,7 +39,7 @@ export class MapView {
     const isFiltered = Boolean(state.q.trim());
     if (this.stamp !== stamp) this.drawLines(scope, isFiltered);
     this.stamp = stamp;
-    this.app.tell(isFiltered && calls.report ? `${plural(this.found, "line")} found` : "");
+    this.app.tell(isFiltered && calls.report ? `${plural(this.found, "dependency", "dependencies")} found` : "");
   }
 
   drawLines(scope, isFiltered) {
@@ -60,7 +60,8 @@ export class MapView {
     this.graph.draw(shown, scope, this.frame.clientWidth);
     this.table.draw([...shown, ...lines.filter(line => !this.drawn.has(line.key))]);
     write(this.summary, shown.length < lines.length
-      ? `The busiest ${shown.length} of ${whole(lines.length)} lines. Select a node or use the filter to see others.` : plural(lines.length, "line"));
+      ? `The busiest ${shown.length} of ${whole(lines.length)} dependencies. Select a node or use the filter to see others.`
+      : plural(lines.length, "dependency", "dependencies"));
   }
 
   drawSelected() {

@@ -64,13 +64,13 @@ fn startup_log_is_short_and_its_join_command_works() {
     has_lines(startup, &lines).unwrap();
     assert!(!log.contains(key.trim()), "a key is in the log");
 
-    let (_, command) = log.split_once("run there: ").expect("a join command");
-    let (command, _) = command
+    let (_, settings) = log.split_once("these settings: ").expect("advice");
+    let (settings, _) = settings
         .split_once("\"\n")
-        .expect("the command ends its line");
+        .expect("the settings end their line");
     // Replace the settings of the test machine.
     let script = format!(
-        "export PATH={}:$PATH SIDECAR_STATE_DIR= SIDECAR_DISCOVERY=\n{command}",
+        "export PATH={}:$PATH SIDECAR_STATE_DIR= SIDECAR_DISCOVERY=\n{settings} sidecar",
         program.parent().expect("it lies in a directory").display()
     );
     let _second = lab.program(1, "second", &["sh", "-c", &script]);

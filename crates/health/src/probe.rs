@@ -172,7 +172,7 @@ impl Prober {
 impl Probe for Prober {
     async fn run(&mut self, check: &Check, limit: Duration) -> Result<ProbeSuccess, ProbeFailure> {
         match check {
-            Check::AlwaysSuccessful => Ok(passed("not checked", "")),
+            Check::AlwaysSuccessful => Ok(passed("this check always passes", "")),
             Check::Crashed(crash) => Err(ProbeFailure::Crashed(crash.clone())),
             Check::Unusable { reason } => Err(ProbeFailure::Unusable {
                 reason: reason.clone(),

@@ -247,7 +247,7 @@ fn unusual_and_large_traffic_is_drawn_in_place() {
     });
     set_calls(many.collect());
     site.eval("location.hash = '#map'");
-    site.until("/The busiest \\d+ of 5,000 lines/.test(text('#map .view-head'))");
+    site.until("/The busiest \\d+ of 5,000 dependencies/.test(text('#map .view-head'))");
     site.until(&format!(
         "{LINES}.includes('host:host-99 service:service-499')"
     ));

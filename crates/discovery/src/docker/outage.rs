@@ -59,7 +59,8 @@ fn absent(problem: Problem, socket: &Path, kind: ErrorKind) -> Problem {
             "{check}, and start the agent's container with {mount}"
         ))
     } else if is_default {
-        let remedy = "on a host without Docker, set SIDECAR_DISCOVERY to static or leave it empty; else start the engine";
+        let remedy = "on a host without Docker, write a static file and set SIDECAR_DISCOVERY=static, or set \
+                      SIDECAR_DISCOVERY= to announce no services; otherwise start the engine";
         problem.fix(remedy).run("sudo systemctl start docker")
     } else if Path::new(default).exists() {
         let problem = problem.fix(format!("{check}; there is a socket at the default path"));

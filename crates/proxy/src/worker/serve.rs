@@ -327,7 +327,8 @@ impl Session {
                     return true;
                 }
                 Err(error) => {
-                    info!(reason = %error, "no agent controls the proxy; keeping the last routes");
+                    // Only the next agent can print this line.
+                    info!(reason = %error, "the previous agent disconnected; the proxy kept its routes");
                     return false;
                 }
             }

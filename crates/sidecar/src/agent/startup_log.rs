@@ -71,14 +71,14 @@ impl Agent {
         mut ready_rx: watch::Receiver<Vec<&'static str>>,
         mut views_rx: watch::Receiver<Arc<View>>,
     ) {
-        let join_command = join_command(&self.config, self.advertised());
+        let join_advice = join_advice(&self.config, self.advertised());
         self.spawn(async move {
             if routes::routing_begins(&mut views_rx).await.is_none() {
                 return;
             }
             api_logged.cancelled().await;
-            if let Some(join_command) = join_command {
-                info!("{join_command}");
+            if let Some(join_advice) = join_advice {
+                info!("{join_advice}");
             }
             // Fails only when the agent stops.
             if ready_rx.wait_for(Vec::is_empty).await.is_ok() {
@@ -99,7 +99,7 @@ fn log_ready(snapshot: &Snapshot) {
 
 /// Returns how to join another host to this one: by a join line, unless this host has its own settings for seeds or keys.
 /// `None` if other hosts cannot reach this one.
-fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
+fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
     if advertised.is_loopback() {
         return None;
     }
@@ -110,12 +110,12 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
     } else {
         SocketAddr::new(advertised, port).to_string()
     };
-    let mut command = format!("SIDECAR_SEEDS={}", shell_word(&seed));
+    let mut settings = format!("SIDECAR_SEEDS={}", shell_word(&seed));
     let shared = SHARED_SETTINGS
         .iter()
         .filter_map(|name| config.setting(name));
     for setting in shared.filter(|setting| !setting.is_default()) {
-        command.push_str(&format!(" {}", setting.in_shell()));
+        settings.push_str(&format!(" {}", setting.in_shell()));
     }
     let security = &config.gossip_security;
     let allowed = if security.allow_from.is_empty() {
@@ -143,7 +143,7 @@ fn join_command(config: &Config, advertised: IpAddr) -> Option<String> {
         GossipKeys::File(_) => " with a copy of the key file",
     };
     Some(format!(
-        "to add a host{keys}{allowed}, run there: {command} sidecar"
+        "to add a host{keys}{allowed}, start its agent with these settings: {settings}"
     ))
 }
 
@@ -153,11 +153,11 @@ mod tests {
     use crate::config::tests::config;
 
     #[test]
-    fn join_command_has_shared_settings_but_no_secret() {
+    fn join_advice_has_shared_settings_but_no_secret() {
         let command = |advertised: &str, settings: &[(&str, &str)]| {
-            join_command(&config(settings), advertised.parse().unwrap())
+            join_advice(&config(settings), advertised.parse().unwrap())
         };
-        let expected = "to add a host, run there: SIDECAR_SEEDS=10.0.0.1 sidecar";
+        let expected = "to add a host, start its agent with these settings: SIDECAR_SEEDS=10.0.0.1";
         let seeds = [("SIDECAR_SEEDS", "10.0.0.9")];
         assert_eq!(command("10.0.0.1", &seeds).unwrap(), expected);
         let named = [
@@ -166,30 +166,30 @@ mod tests {
             ("SIDECAR_SEEDS", "10.0.0.9"),
             ("SIDECAR_GOSSIP_LABEL", ""),
         ];
-        let expected = "to add a host, run there: SIDECAR_SEEDS=10.0.0.1:7000 SIDECAR_CLUSTER_NAME='two words' sidecar";
+        let expected = "to add a host, start its agent with these settings: SIDECAR_SEEDS=10.0.0.1:7000 SIDECAR_CLUSTER_NAME='two words'";
         assert_eq!(command("10.0.0.1", &named).unwrap(), expected);
         let file = [("SIDECAR_GOSSIP_KEY_FILE", "/etc/keys")];
-        let expected = "to add a host with a copy of the key file, run there: SIDECAR_SEEDS=fd00::1 \
-                        SIDECAR_GOSSIP_KEY_FILE=/etc/keys sidecar";
+        let expected = "to add a host with a copy of the key file, start its agent with these settings: SIDECAR_SEEDS=fd00::1 \
+                        SIDECAR_GOSSIP_KEY_FILE=/etc/keys";
         assert_eq!(command("fd00::1", &file).unwrap(), expected);
         let key = [
             ("SIDECAR_GOSSIP_KEY", "MDEyMzQ1Njc4OWFiY2RlZg=="),
             ("SIDECAR_GOSSIP_VERIFY_INCOMING", "false"),
         ];
-        let expected = "to add a host with the same SIDECAR_GOSSIP_KEY, run there: SIDECAR_SEEDS=10.0.0.1 \
-                        SIDECAR_GOSSIP_VERIFY_INCOMING=false sidecar";
+        let expected = "to add a host with the same SIDECAR_GOSSIP_KEY, start its agent with these settings: SIDECAR_SEEDS=10.0.0.1 \
+                        SIDECAR_GOSSIP_VERIFY_INCOMING=false";
         assert_eq!(command("10.0.0.1", &key).unwrap(), expected);
         assert_eq!(command("127.0.0.1", &[]), None);
     }
 
     #[test]
     fn new_host_proposes_a_join_line() {
-        let advice = join_command(&config(&[]), "10.0.0.1".parse().unwrap());
+        let advice = join_advice(&config(&[]), "10.0.0.1".parse().unwrap());
         let expected = "to add a host, run `sidecar join-token` here, set the SIDECAR_JOIN line that it prints \
                         on both hosts, and restart their agents";
         assert_eq!(advice.unwrap(), expected);
         let labelled = config(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
-        let advice = join_command(&labelled, "10.0.0.1".parse().unwrap());
+        let advice = join_advice(&labelled, "10.0.0.1".parse().unwrap());
         assert!(advice.unwrap().contains("with SIDECAR_GOSSIP_LABEL=blue"));
     }
 }

@@ -71,7 +71,7 @@ mod tests {
               any client of host a   70           1       0
               service shop\u{1b}[2J  0            0       8
               c, d\u{1b}: no figures: no answer in time
-              b (4 min): the agent has run only this long; earlier calls are unknown
+              b (4 min): calls from before the start of the agent are unknown
               a: callers are unknown"#]]
         .assert_eq(&lines("db", &summary, 80).join("\n"));
         let unknown =

@@ -83,7 +83,7 @@ fn started_since(summary: &TrafficSummary) -> Option<String> {
     let hosts = hosts.iter();
     let names = hosts.map(|host| format!("{} ({})", host.name, seconds(host.seconds)));
     let names = Vec::from_iter(names);
-    let note = "the agent has run only this long; earlier calls are unknown";
+    let note = "calls from before the start of the agent are unknown";
     (!names.is_empty()).then(|| format!("{}: {note}", some_of(&names)))
 }
 
@@ -125,8 +125,7 @@ mod tests {
     fn each_restarted_host_has_its_own_time() {
         let hosts =
             r#"{"name":"a","seconds":2400},{"name":"b","seconds":2},{"name":"c","seconds":3450}"#;
-        let note =
-            "b (2 s), a (40 min): the agent has run only this long; earlier calls are unknown";
+        let note = "b (2 s), a (40 min): calls from before the start of the agent are unknown";
         assert_eq!(gaps(&hour(hosts), Figures::Callers), [note]);
     }
 }

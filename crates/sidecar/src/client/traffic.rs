@@ -60,7 +60,7 @@ impl Failing {
         };
         Self {
             services: Vec::new(),
-            gap: Some(format!("failing calls are unknown: {reason}")),
+            gap: Some(format!("traffic figures are missing: {reason}")),
         }
     }
 
@@ -69,7 +69,7 @@ impl Failing {
         let hosts = some_of(&Vec::from_iter(hosts.map(|host| host.name)));
         let mut services = summary.services;
         services.retain(|service| service.failing);
-        let gap = format!("failing calls from {hosts} are unknown; `sidecar top` says why");
+        let gap = format!("traffic figures of {hosts} are missing; `sidecar top` says why");
         Self {
             services,
             gap: (!hosts.is_empty()).then_some(gap),
@@ -163,6 +163,6 @@ mod tests {
         });
         assert_eq!(failing.of_removed(&services), expected);
         assert_eq!(failing.of_service("web").unwrap(), "30 % of calls fail");
-        assert!(failing.gap.unwrap().contains("from b are unknown"));
+        assert!(failing.gap.unwrap().contains("of b are missing"));
     }
 }

@@ -108,7 +108,12 @@ fn plain_text() -> Problem {
 }
 
 fn readiness(agent: &Agent, overview: &Overview) -> Finding {
-    let (host, version, place) = (&overview.hostname, &overview.agent_version, &agent.place);
+    let (host, place) = (&overview.hostname, &agent.place);
+    let version = match overview.agent_version.as_str() {
+        // Three releases report this number.
+        "0.1.0" => "0.3.0 or older",
+        version => version,
+    };
     let what = format!("the agent of {host} (version {version}) answers at {place}");
     if overview.status.ready {
         return Finding::ok("agent", format!("{what} and is ready"));
