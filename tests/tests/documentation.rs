@@ -26,7 +26,7 @@ use crate::{
 const ASIDE: &[(&str, &str, &str)] = &[
     (
         "README.md",
-        "cargo run -- demo",
+        "cargo run --profile demo -- demo",
         "demo.rs::printed_commands_work_and_no_process_remains",
     ),
     ("README.md", "tests/run", "this is a part of it"),
