@@ -250,12 +250,20 @@ fn containers_are_named(lab: &Lab, agent: AgentBuilder<'_>, by_kernel: f64) {
     call(host, DB, "/", 200, 5);
     expect_callers(&[("host", &host.name, 5)]);
     // No reading lies between these jobs, which get one address in turn.
-    for name in ["dump", "upload", "dump", "upload"] {
+    for (number, service) in ["dump", "upload", "dump", "upload"].iter().enumerate() {
+        let name = format!("{service}-{number}");
         let job = format!(
-            "run --rm -l ServiceName={name} -l SidecarDiscover=false {IMAGE} /bin/busybox wget -qO- http://{}/",
-            proxied(DB)
+            "run -d --name {name} -l ServiceName={service} -p 80 -l HealthCheck=AlwaysSuccessful {IMAGE} \
+             /bin/busybox sleep 600"
         );
-        engine.docker(&Vec::from_iter(job.split(' ')));
+        let id = engine.docker(&Vec::from_iter(job.split(' ')));
+        call_from(&name, 1);
+        // A container that ends before the agent has listed it counts as the host.
+        wait("the agent has listed the job", || {
+            let catalog = document(&agent, "/api/services.json")?.to_string();
+            ensure(catalog.contains(&id[..12]), catalog)
+        });
+        engine.docker(&["rm", "-f", &name]);
     }
     expect_callers(&[("service", "dump", 2), ("service", "upload", 2)]);
     wait("the kernel counts its connections", || {
