@@ -30,11 +30,12 @@ export class FoldList {
   }
 
   // Shows these items, each `{key, label, head, inside}`. A row is redrawn when its text `head` differs, its details
-  // when `inside` differs.
+  // when `inside` differs. An optional `group` is a heading above the first of consecutive items that have it.
   draw(items, open) {
     this.element.hidden = !items.length;
     const nodes = [];
     const seen = new Set();
+    let group;
     for (const item of items) {
       seen.add(item.key);
       let fold = this.folds.get(item.key);
@@ -45,6 +46,8 @@ export class FoldList {
       fold.item = item;
       fold.open = open(item);
       if (fold.near || fold.open || fold.shown) this.update(fold);
+      if (item.group && item.group !== group) nodes.push(this.groupHeading(fold, item.group));
+      group = item.group;
       nodes.push(fold.element);
     }
     for (const [key, fold] of this.folds) {
@@ -60,6 +63,12 @@ export class FoldList {
   markSorted(column, isDescending, isPaused) {
     this.heads.classList.toggle("paused", isPaused);
     for (const [name, heading] of this.headings) attribute(heading, "aria-sort", name !== column ? "none" : isDescending ? "descending" : "ascending");
+  }
+
+  groupHeading(fold, text) {
+    fold.heading ||= make("div", { class: "group", role: "row" }, make("span", { role: "rowheader" }));
+    write(fold.heading.firstChild, text);
+    return fold.heading;
   }
 
   create(item) {

@@ -81,7 +81,7 @@ export class InstanceTable {
     write(parts.version, it.version || "–");
     parts.version.title = it.image;
     parts.ports.replaceChildren(...portsOf(it), ...excluded.map(x =>
-      make("span", { class: "why" }, icon("suspect"), `not routed on port ${x.service_port}: ${x.explanation}`)));
+      make("span", { class: "why" }, icon("suspect"), `not routed${x.service_port ? ` on port ${x.service_port}` : ""}: ${x.explanation}`)));
     setMoment(parts.created.firstChild, it.created);
     setMoment(parts.updated.firstChild, it.updated);
     parts.check.replaceChildren(...this.evidence(it, own, check));
@@ -172,7 +172,7 @@ class Detail {
     const routes = (document?.routes || []).map(route => make("li", { class: route.routed ? "" : "why" },
       route.routed ? icon("alive", "alive") : icon("suspect"), ` ${route.service_port || "no port"}: `,
       route.routed ? "routed" : route.explanation || route.reason || "not routed"));
-    if (document) parts.push(make("div", {}, make("h4", { text: "Routes" }), routes.length ? make("ul", {}, ...routes) : make("p", { text: "The instance has no service port." })));
+    if (document) parts.push(make("div", {}, make("h4", { text: "Routes" }), routes.length ? make("ul", {}, ...routes) : make("p", { text: it.project ? "Its project reaches it by name, through stand-ins." : "The instance has no service port." })));
     if (trouble) parts.push(make("p", { class: "why" }, icon("suspect"), trouble));
     place(this.box, [...parts, this.steps]);
   }

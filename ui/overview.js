@@ -158,7 +158,7 @@ export class OverviewView {
       left.set(key, { ...it, number: (left.get(key)?.number || 0) + 1 });
     }
     for (const [key, it] of left) {
-      lines.push({ key: `left ${key}`, sign: "suspect", text: `${it.service} :${it.service_port}`, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, weight: 4 });
+      lines.push({ key: `left ${key}`, sign: "suspect", text: it.service_port ? `${it.service} :${it.service_port}` : it.service, href: this.app.link({ tab: "routes", q: exactly("name", it.service), open: new Set([String(it.service_port), `${it.service_port} ${it.service}`]) }), words: `${plural(it.number, "instance")} not routed: ${it.explanation}`, weight: 4 });
     }
     lines.sort((a, b) => a.weight - b.weight || (a.text < b.text ? -1 : 1));
     return this.attentionLines = lines;

@@ -103,7 +103,7 @@ export class ServicesView {
     const value = ({ service }) => valueOf({ name: service.name, facts: service.summary(), figures: this.figuresOf(service) });
     // By default, services with failing calls follow those that are down.
     const urgency = ({ service }) => service.isDown() ? 0 : calls.isFailing(service.name) ? 1 : 2;
-    const wanted = sortedBy(items, column ? value : urgency, isDescending);
+    const wanted = column ? sortedBy(items, value, isDescending) : byProject(sortedBy(items, urgency, isDescending));
     // Rows keep their places while the user points at the list or has the focus in it, until the user asks for others.
     this.seconds = calls.report?.window_seconds ?? this.seconds;
     const request = JSON.stringify([state.sort, state.q, state.gone, this.seconds]);
@@ -238,6 +238,18 @@ export class ServicesView {
     fold.inner.table.draw(list);
     fold.inner.history.draw(service.revision);
   }
+}
+
+// Groups the services of each Compose project under a heading, at the place of the first one.
+function byProject(items) {
+  const groups = new Map();
+  for (const item of items) {
+    const { project } = item.service.summary();
+    if (!groups.has(project)) groups.set(project, []);
+    groups.get(project).push(item);
+  }
+  if (groups.size === 1 && groups.has("")) return items;
+  return [...groups].flatMap(([project, list]) => list.map(item => ({ ...item, group: project ? `Project ${project}` : "Other services" })));
 }
 
 // Unknown values come last in both directions.

@@ -64,20 +64,21 @@ class Service {
   summary() {
     if (this.facts) return this.facts;
     const by = {}, versions = new Map(), ports = new Set(), hosts = new Set(), modes = new Set();
-    let newest = "", labelled = false;
+    let newest = "", labelled = false, project = "";
     for (const it of this.instances.values()) {
       by[it.status] = (by[it.status] || 0) + 1;
       if (it.updated > newest) newest = it.updated;
+      project ||= it.project?.name ?? "";
       if (it.status === TOMBSTONE) continue;
       versions.set(it.version, (versions.get(it.version) || 0) + 1);
       hosts.add(it.hostname);
       modes.add(it.mode);
-      for (const port of it.ports || []) if (port.service_port) ports.add(port.service_port);
+      for (const port of it.ports || []) if (port.service_port || port.private) ports.add(port.service_port || port.port);
       labelled ||= it.name !== it.image || it.status === "Unhealthy";
     }
     const present = this.instances.size - (by[TOMBSTONE] || 0);
     this.facts = {
-      by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest,
+      by, present, alive: by.Alive || 0, versions, hosts, modes: [...modes], newest, project,
       // Containers without labels have the name of their image and no service port, and are never unhealthy.
       isUnlabelled: !labelled && !ports.size,
       ports: [...ports].sort((a, b) => a - b),

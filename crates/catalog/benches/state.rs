@@ -130,6 +130,7 @@ fn record(host: usize, id: usize, nanos: usize, status: Status) -> Service {
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status,
     }
 }

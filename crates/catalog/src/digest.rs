@@ -143,6 +143,7 @@ pub fn content_hash(record: &Service) -> u64 {
         status: _,
         weight,
         locality,
+        traits: _,
     } = record;
     let mut hash = Xxh3Default::new();
     let mut add = |field: &str| {
@@ -153,7 +154,13 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    for port in ports.iter().flatten().filter_map(Port::gossiped) {
+    let traits = record.traits_entry();
+    for port in ports
+        .iter()
+        .flatten()
+        .chain(&traits)
+        .filter_map(Port::gossiped)
+    {
         add(&port.kind);
         add(&port.ip);
         add(&format!("{} {}", port.port, port.service_port));

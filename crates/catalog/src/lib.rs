@@ -29,6 +29,7 @@ mod snapshot;
 mod state;
 pub mod template_context;
 mod timestamp;
+mod traits;
 mod tunnel;
 
 pub use change::Change;
@@ -52,4 +53,5 @@ pub use state::{
     Author, FUTURE_STAMP_MAX, MergeOutcome, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
 };
 pub use timestamp::{InvalidTimestamp, Timestamp};
+pub use traits::Traits;
 pub use tunnel::{TunnelHost, TunnelKey};

@@ -36,6 +36,8 @@ pub struct LocalHost {
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.
     pub containers: BTreeMap<String, PrivateContainer>,
+    /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
+    pub unshared_services: BTreeSet<String>,
 }
 
 impl LocalHost {

@@ -124,6 +124,17 @@ impl Port {
         self.access != Access::Public
     }
 
+    /// Whether clients reach it by the name of its service and its own number, through a stand-in. It is a private port
+    /// without a ServicePort, which no older version routes.
+    pub fn is_named(&self) -> bool {
+        self.is_private() && self.service_port == 0
+    }
+
+    /// Whether proxies lead clients to it, by a ServicePort or by name.
+    pub fn is_offered(&self) -> bool {
+        self.service_port != 0 || self.is_named()
+    }
+
     /// Returns its entry in the `Ports` of gossip, if it has one.
     pub(crate) fn gossiped(&self) -> Option<Cow<'_, Self>> {
         let tunnel = match self.access {

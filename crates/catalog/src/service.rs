@@ -9,7 +9,7 @@ use std::{fmt, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{LocalityPolicy, Port, Protocol, Standing, Timestamp};
+use crate::{LocalityPolicy, Port, Protocol, Standing, Timestamp, Traits};
 
 /// Health of an instance. The numbers are those on the wire and keep Go Sidecar's order.
 #[derive(
@@ -124,6 +124,8 @@ pub struct Service {
     /// Preference of the service's clients for near instances. Like the weight, Go Sidecar neither writes nor forwards
     /// it.
     pub locality: Option<LocalityPolicy>,
+    /// Further properties, which all versions pass on.
+    pub traits: Traits,
 }
 
 /// Weight of an instance without an explicit one.
@@ -171,6 +173,21 @@ impl Service {
     /// The ports that other hosts can connect to without a tunnel.
     pub fn public_ports(&self) -> impl Iterator<Item = &Port> {
         self.port_list().iter().filter(|port| !port.is_private())
+    }
+
+    /// Returns the entry of its traits in the `Ports` of gossip, if they travel there.
+    pub(crate) fn traits_entry(&self) -> Option<Port> {
+        let entry = self.traits.gossiped()?;
+        let mut ports = self.ports.as_ref()?.iter();
+        ports
+            .all(|port| port.access != crate::Access::Local)
+            .then_some(entry)
+    }
+
+    /// Name of its project, if it is [part of one](Traits::is_in_project).
+    pub fn project(&self) -> Option<&str> {
+        let (project, _) = self.name.rsplit_once('/')?;
+        self.traits.is_in_project().then_some(project)
     }
 
     /// Proxy mode; `None` for an unknown one.
@@ -248,6 +265,7 @@ impl Service {
             status: _,
             weight,
             locality,
+            traits,
         } = self;
         *id == other.id
             && *name == other.name
@@ -258,6 +276,7 @@ impl Service {
             && *proxy_mode == other.proxy_mode
             && *weight == other.weight
             && *locality == other.locality
+            && *traits == other.traits
     }
 
     /// Returns whether this record replaces `entry`. The newer stamp wins; on equal stamps a tombstone wins and
@@ -276,7 +295,9 @@ impl Service {
                 return Err(InvalidService::Empty { field });
             }
         }
-        let length = self.port_list().len();
+        let traits = self.traits.gossiped();
+        let ports = self.port_list().iter().chain(&traits);
+        let length = ports.clone().count();
         if length > PORTS_MAX {
             return Err(InvalidService::TooLong {
                 field: "Ports",
@@ -291,10 +312,7 @@ impl Service {
             ("Hostname", &self.hostname),
             ("ProxyMode", &self.proxy_mode),
         ];
-        let ports = self
-            .port_list()
-            .iter()
-            .flat_map(|port| [("Type", &port.kind), ("IP", &port.ip)]);
+        let ports = ports.flat_map(|port| [("Type", &port.kind), ("IP", &port.ip)]);
         for (field, value) in own.into_iter().chain(ports) {
             check_text(field, value)?;
         }
@@ -345,6 +363,7 @@ pub(crate) mod tests {
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
+            traits: Traits::default(),
             status,
         }
     }

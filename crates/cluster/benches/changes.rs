@@ -144,6 +144,7 @@ fn service(number: usize, kind: usize, status: Status) -> Service {
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status,
     }
 }

@@ -495,6 +495,7 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status,
     }
 }

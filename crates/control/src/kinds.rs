@@ -33,7 +33,7 @@ pub enum Share {
     All,
     /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
     Relayed,
-    /// None: this host serves no routes. It still accepts tunnels to its instances.
+    /// None: this host serves no service port. It still serves stand-ins, and tunnels to its instances.
     None,
 }
 
@@ -45,6 +45,7 @@ impl Share {
             Self::Relayed => routes.relayed(),
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
+                named: routes.named.clone(),
                 number: routes.number,
                 ..Routes::default()
             },

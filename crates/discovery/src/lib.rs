@@ -78,6 +78,8 @@ pub struct Instance {
     pub crash: Option<Crash>,
     /// Compose project of a container.
     pub project: Option<String>,
+    /// The same with its service, such as `shop/db`.
+    pub compose_service: Option<String>,
     /// Advice for the problems of its check.
     pub guidance: Guidance,
 }
@@ -97,6 +99,7 @@ impl Instance {
             is_leaving: false,
             crash: None,
             project: None,
+            compose_service: None,
             guidance: Guidance::default(),
         }
     }
@@ -199,8 +202,8 @@ pub fn listener_url(ip: &str, port: u16) -> String {
     format!("http://{host}:{port}/sidecar/update")
 }
 
-/// The value of a label that hides or shows an instance, in any case; `None` for any other value.
-fn parse_discover(text: &str) -> Option<bool> {
+/// The value of a label that is true or false, in any case; `None` for any other value.
+pub fn parse_switch(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "1" => Some(true),
         "false" | "no" | "0" => Some(false),

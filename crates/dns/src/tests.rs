@@ -42,6 +42,7 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status: Status::Alive,
     }
 }

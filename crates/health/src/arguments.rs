@@ -88,7 +88,15 @@ fn execute<'a>(
             let number = arguments[0].as_int();
             let matched = number
                 .and_then(|number| u16::try_from(number).ok())
-                .and_then(|number| service.port_for_service_port(number, protocol));
+                .and_then(|number| {
+                    let is_named = |port: &&Port| {
+                        port.is_named() && port.port == number && port.protocol() == Some(protocol)
+                    };
+                    let by_name = || service.port_list().iter().find(is_named);
+                    service
+                        .port_for_service_port(number, protocol)
+                        .or_else(by_name)
+                });
             named.borrow_mut().extend(matched);
             if let (None, Some(number)) = (matched, number) {
                 let call = PortCall { protocol, number };
@@ -97,7 +105,10 @@ fn execute<'a>(
                     missing.push(call);
                 }
             }
-            Ok(real_port(service, number, protocol))
+            Ok(match matched {
+                Some(port) => Value::Int(port.port.into()),
+                None => real_port(service, number, protocol),
+            })
         }
     };
     let functions = Functions::new()
@@ -144,6 +155,7 @@ mod tests {
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
             status: Status::Alive,
         }
     }

@@ -178,6 +178,12 @@ pub(super) enum Check {
         /// listen at that moment notices it.
         may_confirm: bool,
     },
+    /// Healthy while one of these addresses accepts connections. Images expose ports that their programs may not open.
+    AnyTcp {
+        /// The address whose failure is reported.
+        first: Address,
+        others: Vec<Address>,
+    },
     /// Healthy while a server reports `SERVING` by grpc.health.v1.
     Grpc {
         /// Server and service to check.
@@ -231,6 +237,12 @@ impl fmt::Display for Check {
                 f.write_str(&shell_words::join(&words))
             }
             Self::Tcp { address, .. } => address.fmt(f),
+            Self::AnyTcp { first, others } => {
+                first.fmt(f)?;
+                others
+                    .iter()
+                    .try_for_each(|other| write!(f, " or {}", other.port))
+            }
             Self::Grpc { target } => target.fmt(f),
             Self::AlwaysSuccessful
             | Self::Docker { .. }
@@ -253,7 +265,7 @@ impl Check {
     pub(super) fn connects(&self) -> bool {
         matches!(
             self,
-            Self::HttpGet { .. } | Self::Tcp { .. } | Self::Grpc { .. }
+            Self::HttpGet { .. } | Self::Tcp { .. } | Self::AnyTcp { .. } | Self::Grpc { .. }
         )
     }
 
@@ -427,7 +439,11 @@ impl CheckPlan {
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let authority = port::default_authority(instance, defaults.advertise_ip);
-        if let Some(authority) = authority.filter(|_| !port::is_unchecked(instance)) {
+        if instance.service.traits.is_in_project() {
+            if let Some(check) = kinds::any_tcp(instance) {
+                (self.kind, self.check) = (CheckKind::Tcp, check);
+            }
+        } else if let Some(authority) = authority.filter(|_| !port::is_unchecked(instance)) {
             let endpoint = &defaults.default_endpoint;
             let slash = if endpoint.starts_with('/') { "" } else { "/" };
             let mut url = format!("http://{authority}{slash}{endpoint}");

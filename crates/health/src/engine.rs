@@ -472,7 +472,8 @@ impl<P: Probe> HealthChecker<P> {
         if has_start_ended {
             monitored.starting_until = None;
         }
-        if healthy && monitored.plan.check.connects() {
+        // In a project, the program may have further ports that are not exposed.
+        if healthy && monitored.plan.check.connects() && !monitored.service.traits.is_in_project() {
             // The container accepts connections, so there is no refusal to explain.
             monitored.examination = None;
             monitored.fault = None;
@@ -636,12 +637,18 @@ impl MonitoredInstance {
             policy.interval
         };
         let notices = self.notices().chain(&self.plan.default);
+        // A port that is not exposed may be private to the program, so it is no problem while another one works.
+        let unexposed = self
+            .fault
+            .iter()
+            .filter(|fault| !fault.is_certain && self.service.traits.is_in_project());
+        let unexposed = unexposed.map(|fault| format!("{}; {}", fault.cause, fault.remedy));
         let endpoint = self.findings.endpoint.as_ref();
         CheckStatus {
             service: self.service.name.clone(),
             kind: self.plan.kind.as_str().into(),
             args: endpoint.map_or_else(|| self.plan.check.to_string(), ToString::to_string),
-            notices: notices.map(Remark::to_string).collect(),
+            notices: notices.map(Remark::to_string).chain(unexposed).collect(),
             interval_ms: whole_millis(interval),
             timeout_ms: whole_millis(policy.timeout),
             rise: policy.rise,

@@ -134,6 +134,7 @@ mod tests {
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
             status: Status::Unknown,
         }
     }

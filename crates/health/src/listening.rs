@@ -5,6 +5,7 @@
 //! these processes only knows that connections are refused.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -14,11 +15,11 @@ use catalog::{Port, Protocol};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use discovery::{Instance, docker::find_process};
-use host::backoff::Backoff;
+use host::{backoff::Backoff, text::some_of};
 use net::{half_open, port_owner};
 
 /// First and longest pause between two examinations. The kernel searches all its connections for each.
@@ -29,7 +30,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
 const PORTS_MAX: usize = 8;
 
-/// A container with service ports for TCP.
+/// Time in which a program of a project is expected to open its ports.
+const OPENING_TIME: Duration = Duration::from_secs(300);
+
+/// A container with service ports for TCP, or one of a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Container {
     id: String,
@@ -37,6 +41,8 @@ pub(super) struct Container {
     ip: IpAddr,
     /// The ports behind its service ports.
     ports: Vec<u16>,
+    /// Whether it is part of a project. `ports` are then all that it exposes.
+    is_in_project: bool,
 }
 
 /// Reason why a port of a container refuses connections.
@@ -73,21 +79,35 @@ impl Container {
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
         let ports = instance.service.port_list().iter();
         let ports = ports
-            .filter(|port| port.service_port != 0 && port.protocol() == Some(Protocol::Tcp))
+            .filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp))
             .map(|port| container_port(instance, port));
-        let ports: Vec<u16> = ports.take(PORTS_MAX).collect();
+        let ports: Vec<u16> = ports.collect();
+        let is_in_project = instance.service.traits.is_in_project();
         let id = instance.service.id.clone();
-        (!ports.is_empty()).then_some(Self { id, ip, ports })
+        (is_in_project || !ports.is_empty()).then_some(Self {
+            id,
+            ip,
+            ports,
+            is_in_project,
+        })
     }
 
     /// Examines the container until all its ports are open.
     pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<Examined>) {
         let mut pauses = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut process = None;
+        let started = Instant::now();
         loop {
             sleep(pauses.next_pause()).await;
-            let state = self.examine(&mut process).await;
-            let is_settled = state == PortState::Settled;
+            let state = match self.is_in_project {
+                true => self.examine_exposure(&mut process).await,
+                false => self.examine(&mut process).await,
+            };
+            let is_settled = match &state {
+                PortState::Faulty(fault) if fault.is_certain => false,
+                _ if self.is_in_project => started.elapsed() > OPENING_TIME,
+                state => *state == PortState::Settled,
+            };
             let fault = match state {
                 PortState::Faulty(fault) => Some(fault),
                 PortState::Settled | PortState::Awaited => None,
@@ -103,9 +123,20 @@ impl Container {
         }
     }
 
+    /// Compares the ports that a container of a project exposes with those of its program.
+    async fn examine_exposure(&self, process: &mut Option<u32>) -> PortState {
+        let (id, known) = (self.id.clone(), *process);
+        let Ok(Some((found, listeners))) = spawn_blocking(move || find_listeners(&id, known)).await
+        else {
+            return PortState::Settled;
+        };
+        *process = Some(found);
+        judge_exposure(self.ip, &self.ports, &listeners)
+    }
+
     /// The state of the first port that is not open. `process` is one of the container, kept from one call to the next.
     async fn examine(&self, process: &mut Option<u32>) -> PortState {
-        for port in &self.ports {
+        for port in self.ports.iter().take(PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::test(endpoint)).await {
                 Ok(Ok(())) => continue,
@@ -187,6 +218,35 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
         ),
         is_certain: false,
     })
+}
+
+/// The state of a container of a project at `ip`. Any of its `exposed` ports may be unused.
+fn judge_exposure(ip: IpAddr, exposed: &[u16], listeners: &[SocketAddr]) -> PortState {
+    let open = listeners
+        .iter()
+        .filter(|listener| !listener.ip().to_canonical().is_loopback());
+    let (served, hidden): (BTreeSet<u16>, BTreeSet<u16>) = open
+        .map(SocketAddr::port)
+        .partition(|port| exposed.contains(port));
+    if let Some(port) = hidden.first() {
+        return PortState::Faulty(Fault {
+            cause: format!(
+                "its program listens on port {}, which the service does not expose",
+                some_of(&hidden, PORTS_MAX)
+            ),
+            remedy: format!(
+                "if other services call it there, add `expose: [{port}]` to it in the Compose file"
+            ),
+            is_certain: served.is_empty(),
+        });
+    }
+    match listeners
+        .iter()
+        .find(|listener| exposed.contains(&listener.port()))
+    {
+        Some(local) if served.is_empty() => judge(SocketAddr::new(ip, local.port()), listeners),
+        _ => PortState::Settled,
+    }
 }
 
 /// The likely fault of a container that refuses connections, and whose processes the agent does not see.

@@ -191,6 +191,18 @@ impl Probe for Prober {
                 self.tcp(address, endpoints, *may_confirm, Deadline::after(limit))
                     .await
             }
+            Check::AnyTcp { first, others } => {
+                let deadline = Deadline::after(limit);
+                let outcome = self.tcp(first, &[], false, deadline).await;
+                if outcome.is_err() {
+                    for other in others {
+                        if let Ok(success) = self.tcp(other, &[], false, deadline).await {
+                            return Ok(success);
+                        }
+                    }
+                }
+                outcome
+            }
             Check::Grpc { target } => {
                 // Boxed, because this future is three times as large as those of the other checks.
                 let deadline = Deadline::after(limit);

@@ -136,6 +136,7 @@ pub(crate) mod tests {
             status,
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
         }
     }
 

@@ -10,3 +10,5 @@ pub mod nft;
 pub mod resolved_link;
 pub mod rtnetlink;
 pub mod sock_diag;
+pub mod stand_in;
+pub mod unix_socket;

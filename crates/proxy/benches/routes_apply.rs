@@ -134,6 +134,7 @@ impl Cluster {
             proxy_mode: "tcp".to_owned(),
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
             status,
         };
         self.state.apply(record, Author::Own, self.now).unwrap();

@@ -98,6 +98,7 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status: Status::Alive,
     }
 }

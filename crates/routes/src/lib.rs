@@ -19,13 +19,18 @@
 //! Private ports of other hosts, and all their ports if one of the two hosts is private, are reached through [`tunnels`].
 //! And each host decides the [`placement`] of a port. The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
+//!
+//! The services of projects have [`named`] routes.
 
 mod address;
 mod datagrams;
 mod locality;
+mod named;
+mod offer;
 mod ownership;
 mod placement;
 mod port_map;
+mod preferences;
 mod report;
 mod router;
 mod tunnels;
@@ -33,10 +38,12 @@ mod view;
 
 pub use address::is_loopback;
 pub use datagrams::udp_endpoints;
+pub use named::{Availability, NamedService, NamedServices};
+pub use offer::addresses_of;
 pub use ownership::{CheckResult, Contender, RESERVED_FOR, Tenure, Tenures};
 pub use placement::{Listen, Placement};
 pub use port_map::PortMap;
-pub use router::{Router, addresses_of};
+pub use router::Router;
 pub use tunnels::{Destination, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
 
@@ -57,6 +64,8 @@ pub struct Routes {
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
+    /// Routes of the services of projects.
+    pub named: Arc<NamedServices>,
     /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
     /// at the number.
     pub vacant: Arc<BTreeMap<PortKey, Placement>>,
@@ -187,7 +196,7 @@ impl Endpoint {
 /// An instance that is left out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Exclusion {
-    /// Requested ServicePort.
+    /// Requested ServicePort; 0 for the named ports of the instance.
     pub service_port: u16,
     /// Protocol of the port.
     pub protocol: Protocol,
@@ -316,6 +325,7 @@ impl Routes {
             by_port: self.tcp_routes(Route::is_relayed),
             tunnels: self.tunnels.clone(),
             udp: self.udp.clone(),
+            named: self.named.clone(),
             host: self.host,
             number: self.number,
             ..Self::default()
@@ -368,10 +378,10 @@ impl Routes {
         wanted.map(|(port, route)| (*port, route.clone())).collect()
     }
 
-    /// Returns whether a proxy has nothing to serve: no port, and no tunnel of other hosts.
+    /// Returns whether a proxy has nothing to serve: no port, no project, and no tunnel of other hosts.
     pub fn is_empty(&self) -> bool {
         let has_ports = !(self.by_port.is_empty() && self.udp.is_empty() && self.vacant.is_empty());
-        !has_ports && !self.tunnels.is_expected
+        !has_ports && self.named.is_empty() && !self.tunnels.is_expected
     }
 
     /// Derives the routes of a snapshot. Pure: the same snapshot gives the same routes on every host.

@@ -27,8 +27,12 @@ impl Exclusion {
             }
             ExclusionReason::NoKey => {
                 command = "sidecar join-token";
-                "start all agents with the line of this command, or publish the port with -p"
-                    .to_owned()
+                let other_way = if port == 0 {
+                    ""
+                } else {
+                    ", or publish the port with -p"
+                };
+                format!("start all agents with the line of this command{other_way}")
             }
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
@@ -36,8 +40,10 @@ impl Exclusion {
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());
-        let summary =
-            format!("instance is not routed: {service} {id} at {host}, {protocol} port {port}");
+        let mut summary = format!("instance is not routed: {service} {id} at {host}");
+        if port != 0 {
+            summary.push_str(&format!(", {protocol} port {port}"));
+        }
         Problem::warning("route", summary)
             .about(id)
             .because(&self.reason)

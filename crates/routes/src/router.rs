@@ -3,22 +3,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::Arc,
     time::Instant,
 };
 
-use catalog::{
-    LocalHost, LocalityPolicy, Port, Protocol, ProxyMode, Service, Snapshot, Standing,
-    merge_join_by,
-};
+use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
 
 use super::{
-    Destination, Endpoint, Exclusion, ExclusionReason, PortKey, Route, Routes, Target, Tunnels,
+    Destination, Exclusion, ExclusionReason, PortKey, Routes, Target, Tunnels,
     address::{is_host_only, is_loopback, target},
-    locality::{Preference, Surroundings},
-    ownership::{self, Rank},
+    offer::{Claim, Offer, ServiceInstances, exclusion, locality, route},
+    ownership,
     placement::{Claimant, Placement, placement},
+    preferences::{Preferences, RouteKey},
 };
 
 /// Derives routes from consecutive snapshots.
@@ -33,57 +31,21 @@ pub struct Router {
     relocated: BTreeSet<String>,
     /// Ports that depend on changed facts about this host.
     due: BTreeSet<PortKey>,
+    /// The same for the services of projects.
+    due_names: BTreeSet<String>,
     /// Whether the way to every instance may have changed.
     is_all_due: bool,
     /// Whether [`Routes::tunnels`] depends on changed facts.
     are_tunnels_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
-    /// Services with an instance that offers a ServicePort.
+    /// Services with an instance that offers a ServicePort, or is part of a project.
     services: BTreeMap<String, ServiceInstances>,
     /// Names of the services that claim each ServicePort.
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
     /// Instances excluded because another service owns their ServicePort.
     port_conflicts: BTreeMap<PortKey, Vec<Exclusion>>,
-    /// Routes with a preference for near instances.
-    preferences: BTreeMap<PortKey, Preference>,
-    /// Present while there are such routes.
-    surroundings: Option<Surroundings>,
-}
-
-/// Existing instances of one service, healthy or not, and the decisions that depend on them alone.
-#[derive(Debug, Default)]
-struct ServiceInstances {
-    offers: Vec<Offer>,
-    /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
-    claims: BTreeMap<PortKey, Vec<Claim>>,
-    excluded: Vec<Exclusion>,
-}
-
-/// The ServicePorts of one existing instance.
-#[derive(Debug)]
-struct Offer {
-    service: Arc<Service>,
-    mode: Option<ProxyMode>,
-    addresses: Vec<(PortKey, OfferedPort)>,
-    /// ServicePorts that none of the instance's ports can serve.
-    rejected: Vec<Exclusion>,
-}
-
-/// One existing instance that offers one ServicePort at one address.
-#[derive(Debug)]
-struct Claim {
-    service: Arc<Service>,
-    offered: OfferedPort,
-}
-
-/// A port of an instance, as this host reaches it.
-#[derive(Debug, Clone, Copy)]
-struct OfferedPort {
-    destination: Destination,
-    /// See [`Route::is_private`].
-    is_private: bool,
-    standing: Standing,
+    preferences: Preferences,
 }
 
 impl Router {
@@ -115,6 +77,7 @@ impl Router {
         self.relocated.extend(relocated.cloned());
         if differs_for_all_ports(&before, host) {
             self.due.extend(self.claimants.keys());
+            self.due_names.extend(self.routes.named.keys().cloned());
         } else {
             let published = before.published.symmetric_difference(&host.published);
             self.due.extend(published);
@@ -132,7 +95,7 @@ impl Router {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offers have changed.
-        let mut names = BTreeSet::new();
+        let mut names = std::mem::take(&mut self.due_names);
         for difference in snapshot.changes_since(&older) {
             let mut records = difference.before.into_iter().chain(difference.after);
             self.are_tunnels_due |= records.any(|record| *record.hostname == *snapshot.hostname);
@@ -153,10 +116,16 @@ impl Router {
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
-        ports.extend(self.due_preferences(snapshot, now));
+        for key in self.preferences.due(snapshot, now) {
+            match key {
+                RouteKey::ServicePort(port) => ports.insert(port),
+                RouteKey::Named(name, _) => names.insert(name),
+            };
+        }
         // All services come before the first port: its owner depends on the claims of each of them.
         for name in &names {
             exclusions_change |= self.update_service(name, &mut ports);
+            self.update_named(name, snapshot, now);
         }
         for &port in &ports {
             exclusions_change |= self.update_port(port, snapshot, now);
@@ -228,7 +197,10 @@ impl Router {
         let offer = Offer::of(service, |port, target| {
             self.destination(service, port, target, snapshot)
         });
-        if offer.addresses.is_empty() && offer.rejected.is_empty() {
+        if offer.addresses.is_empty()
+            && offer.rejected.is_empty()
+            && !service.traits.is_in_project()
+        {
             return None;
         }
         let instances = self.services.entry(service.name.clone()).or_default();
@@ -280,7 +252,7 @@ impl Router {
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
         for service in own.flat_map(|host| host.live()) {
             for port in service.port_list() {
-                let protocol = port.protocol().filter(|_| port.service_port != 0);
+                let protocol = port.protocol().filter(|_| port.is_offered());
                 let target = protocol.and_then(|protocol| target(service, port, protocol).ok());
                 if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
                     let target = self.identified(target, service, port);
@@ -322,6 +294,37 @@ impl Router {
         had_exclusions || has_exclusions
     }
 
+    /// Derives the named routes of a service.
+    fn update_named(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
+        let key = |port| RouteKey::Named(name.to_owned(), port);
+        let new = self.services.get(name).and_then(|instances| {
+            instances.named(name, |port, route, claims| {
+                self.preferences.arrange(
+                    key(port),
+                    locality(claims),
+                    route,
+                    &self.host,
+                    snapshot,
+                    now,
+                );
+            })
+        });
+        let old = self.routes.named.get(name).map(Arc::as_ref);
+        if old == new.as_ref() {
+            return;
+        }
+        for (port, _) in old.iter().flat_map(|old| &old.ports) {
+            if new.as_ref().is_none_or(|new| new.route(*port).is_none()) {
+                self.preferences.forget(&key(*port));
+            }
+        }
+        let named = Arc::make_mut(&mut self.routes.named);
+        match new {
+            Some(new) => named.insert(name.to_owned(), Arc::new(new)),
+            None => named.remove(name),
+        };
+    }
+
     /// Decides the owner and the route of a port. Returns whether there were or are exclusions.
     fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
         let old_conflicts = self.port_conflicts.remove(&port);
@@ -354,25 +357,22 @@ impl Router {
             if vacancy.is_none() {
                 self.claimants.remove(&port);
             }
-            self.preferences.remove(&port);
+            self.preferences.forget(&RouteKey::ServicePort(port));
             self.routes.of_protocol_mut(port.0).remove(&port.1);
             return had_exclusions || has_exclusions;
         };
         let (protocol, number) = port;
         let mut route = route(owner, protocol, owned);
         route.place(self.placement(port, Some(owner), &claims, snapshot));
-        let unreachable = take_unreachable(&mut route, &self.host);
-        // Instances may differ in their locality policy; that of the oldest one applies.
-        let oldest = owned
-            .iter()
-            .min_by_key(|claim| Rank::of(Standing::Holding, &claim.service));
-        let policy = oldest.and_then(|claim| claim.service.locality);
-        if let Some(policy) = policy {
-            self.prefer_near(port, policy, &mut route, &unreachable, snapshot, now);
-        } else {
-            self.preferences.remove(&port);
+        let key = RouteKey::ServicePort(port);
+        let after_return =
+            self.preferences
+                .arrange(key, locality(owned), &mut route, &self.host, snapshot, now);
+        if let Some(after_return) = after_return.filter(|_| protocol == Protocol::Tcp) {
+            self.routes
+                .after_return
+                .insert(number, Arc::new(after_return));
         }
-        route.reserve.extend(unreachable);
         // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In other modes the route
         // stays, so that the proxy answers with an error.
         let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
@@ -385,40 +385,6 @@ impl Router {
             routes.insert(number, Arc::new(route));
         }
         had_exclusions || has_exclusions
-    }
-
-    /// Divides the traffic of a route by the distance of its endpoints. `unreachable` are those that were taken out of it.
-    fn prefer_near(
-        &mut self,
-        port: PortKey,
-        policy: LocalityPolicy,
-        route: &mut Route,
-        unreachable: &[Endpoint],
-        snapshot: &Snapshot,
-        now: Instant,
-    ) {
-        let (protocol, number) = port;
-        let around = &*self
-            .surroundings
-            .get_or_insert_with(|| Surroundings::of(snapshot));
-        match self.preferences.get_mut(&port) {
-            Some(preference) if preference.policy == policy => {
-                let mut after_return = route.clone();
-                preference.update(route, around, now);
-                if protocol == Protocol::Tcp && preference.next_step(now).is_some() {
-                    // A new preference knows of no return, so it gives the route its final weights.
-                    Preference::new(policy, &mut after_return, around);
-                    after_return.reserve.extend_from_slice(unreachable);
-                    self.routes
-                        .after_return
-                        .insert(number, Arc::new(after_return));
-                }
-            }
-            _ => {
-                let new = Preference::new(policy, route, around);
-                self.preferences.insert(port, new);
-            }
-        }
     }
 
     /// Returns the placement of a port with these claims, by service.
@@ -443,29 +409,9 @@ impl Router {
         placement(port, &claimants, &self.host, previous)
     }
 
-    /// Ports whose preference depends on changed members, or on the time.
-    fn due_preferences(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<PortKey> {
-        if self.preferences.is_empty() {
-            self.surroundings = None;
-            return Vec::new();
-        }
-        let topology = self.surroundings.as_ref().map(|around| around.topology);
-        let is_changed = topology != Some(snapshot.topology);
-        if is_changed {
-            self.surroundings = Some(Surroundings::of(snapshot));
-        }
-        let ports = self.preferences.iter();
-        let ports =
-            ports.filter(|(_, preference)| is_changed || preference.next_step(now).is_some());
-        ports.map(|(port, _)| *port).collect()
-    }
-
     /// Time at which routes change without a new snapshot.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let preferences = self.preferences.values();
-        preferences
-            .filter_map(|preference| preference.next_step(now))
-            .min()
+        self.preferences.next_step(now)
     }
 
     fn collect_exclusions(&mut self) {
@@ -479,91 +425,6 @@ impl Router {
         excluded.dedup();
         self.routes.excluded = excluded;
     }
-}
-
-impl ServiceInstances {
-    /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no mode.
-    fn select_mode(&mut self) {
-        let tcp_claims = self.offers.iter().flat_map(|offer| {
-            let addresses = offer.addresses.iter();
-            let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
-            tcp.map(|(_, offered)| (offered.standing, &*offer.service))
-        });
-        let mode = ownership::mode(tcp_claims);
-        self.excluded = self
-            .offers
-            .iter()
-            .flat_map(|offer| offer.rejected.clone())
-            .collect();
-        self.claims = BTreeMap::new();
-        for offer in &self.offers {
-            for &(port, offered) in &offer.addresses {
-                if port.0 == Protocol::Udp || offer.mode == mode {
-                    let service = offer.service.clone();
-                    let claims = self.claims.entry(port).or_default();
-                    claims.push(Claim { service, offered });
-                } else if let Some(mode) = offer.mode {
-                    let reason = ExclusionReason::ModeDiffers(mode);
-                    self.excluded.push(exclusion(&offer.service, port, reason));
-                }
-            }
-        }
-    }
-}
-
-impl Offer {
-    /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
-    /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
-    /// a port.
-    fn of(
-        service: &Arc<Service>,
-        destination: impl Fn(&Port, Target) -> Result<Destination, ExclusionReason>,
-    ) -> Self {
-        let mut addresses = Vec::new();
-        let mut rejected = Vec::new();
-        for port in service.port_list() {
-            let Some(protocol) = port.protocol().filter(|_| port.service_port != 0) else {
-                continue;
-            };
-            let key = (protocol, port.service_port);
-            match target(service, port, protocol).and_then(|target| destination(port, target)) {
-                Ok(destination) => {
-                    let is_private = port.is_private() || destination.tunnel.is_some();
-                    addresses.push((
-                        key,
-                        OfferedPort {
-                            destination,
-                            is_private,
-                            standing: port.standing,
-                        },
-                    ));
-                }
-                Err(reason) => rejected.push(exclusion(service, key, reason)),
-            }
-        }
-        rejected.retain(|exclusion| {
-            let port = (exclusion.protocol, exclusion.service_port);
-            service.is_alive() && !addresses.iter().any(|(served, _)| *served == port)
-        });
-        Self {
-            service: service.clone(),
-            mode: service.mode(),
-            addresses,
-            rejected,
-        }
-    }
-}
-
-/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
-pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
-    let addresses = Offer::of(service, |_, target| Ok(target.address.into()))
-        .addresses
-        .into_iter();
-    let addresses = addresses
-        .filter(|((protocol, _), offered)| *protocol == Protocol::Tcp && !offered.is_private);
-    addresses
-        .map(|((_, port), offered)| (port, offered.destination.address))
-        .collect()
 }
 
 /// Whether facts differ on which the route of every port depends.
@@ -598,54 +459,4 @@ fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a
     changed
         .filter_map(|(before, after)| Some(&**before.or(after)?.0))
         .collect()
-}
-
-fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
-    let alive = claims.iter().filter(|claim| claim.service.is_alive());
-    let endpoints = alive.map(|claim| Endpoint {
-        hostname: claim.service.hostname.clone(),
-        id: claim.service.id.clone(),
-        address: claim.offered.destination.address,
-        tunnel: claim.offered.destination.tunnel,
-        residence: claim.offered.destination.residence,
-        weight: claim.service.weight(),
-    });
-    let mut endpoints: Vec<_> = endpoints.collect();
-    endpoints.sort();
-    endpoints.dedup();
-    let mode = match protocol {
-        Protocol::Tcp => claims.first().and_then(|claim| claim.service.mode()),
-        Protocol::Udp => Some(ProxyMode::Tcp),
-    };
-    Route {
-        service: service.to_owned(),
-        mode: mode.unwrap_or_default(),
-        endpoints,
-        ..Route::default()
-    }
-}
-
-/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no others.
-fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
-    let hosts = &host.unreachable;
-    let mut endpoints = route.endpoints.iter();
-    if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {
-        return Vec::new();
-    }
-    route
-        .endpoints
-        .extract_if(.., |endpoint| hosts.contains(&endpoint.hostname))
-        .collect()
-}
-
-fn exclusion(service: &Service, port: PortKey, reason: ExclusionReason) -> Exclusion {
-    let (protocol, service_port) = port;
-    Exclusion {
-        service_port,
-        protocol,
-        service: service.name.clone(),
-        hostname: service.hostname.clone(),
-        id: service.id.clone(),
-        reason,
-    }
 }

@@ -1,5 +1,6 @@
 mod data_planes;
 mod direct_clients;
+mod named;
 mod near_instances;
 mod problems;
 mod properties;
@@ -44,6 +45,7 @@ pub(super) fn instance(
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status: Status::Alive,
     }
 }

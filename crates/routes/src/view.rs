@@ -10,7 +10,7 @@ use catalog::{LocalHost, Snapshot};
 use problem::Reporter;
 use tokio::sync::watch;
 
-use super::{Exclusion, Router, Routes};
+use super::{Exclusion, Router, Routes, named::split_data};
 
 /// State shared by all readers. Its version is that of the catalog.
 #[derive(Debug, Clone)]
@@ -61,6 +61,7 @@ pub struct RouteDeriver {
     routes: Arc<Routes>,
     number: u64,
     exclusions: Reporter,
+    split_data: Reporter,
 }
 
 impl RouteDeriver {
@@ -73,6 +74,7 @@ impl RouteDeriver {
             router: Router::of_host_at(advertised),
             routes: Arc::default(),
             exclusions: Reporter::default(),
+            split_data: Reporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
     }
@@ -82,10 +84,12 @@ impl RouteDeriver {
         self.router.next_deadline(Instant::now())
     }
 
-    /// Returns the routes of a snapshot for this host. Reports the exclusions as problems.
+    /// Returns the routes of a snapshot for this host. Reports exclusions and split data as problems.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
+        self.split_data
+            .set(split_data(&newest.named, host, &snapshot.hostname));
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.
         let is_unchanged = current.number > 0
@@ -93,6 +97,7 @@ impl RouteDeriver {
             && current.by_port == newest.by_port
             && current.after_return == newest.after_return
             && current.udp == newest.udp
+            && current.named == newest.named
             && current.vacant == newest.vacant
             && current.tunnels == newest.tunnels
             && current.excluded == newest.excluded;

@@ -227,7 +227,8 @@ impl Agent {
         let cursor = Cursor::new(&changes);
         let outputs = (views_tx, changes, members);
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
-        let (planes, plane) = self.start_proxy(&self.start_plane_views(&views_rx));
+        let (planes, plane) =
+            self.start_proxy(&self.start_plane_views(&views_rx), stored.directory.path());
         let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);

@@ -21,6 +21,11 @@ use sidecar::{
 
 fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
+    // Before the parser of the command line, whose memory every stand-in would keep.
+    #[cfg(target_os = "linux")]
+    if let Some(exit) = sidecar::stand_in::run(words()) {
+        return exit;
+    }
     if let Some(error) = cli::misplaced_setting(words()) {
         print_error(&error);
         return ExitCode::from(cli::usage_exit(words()) as u8);

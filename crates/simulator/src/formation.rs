@@ -279,6 +279,7 @@ pub(super) fn instance(host: HostId, service: usize, created: Timestamp) -> Serv
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status: Status::Alive,
     }
 }

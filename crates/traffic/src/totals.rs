@@ -52,7 +52,8 @@ impl Totals {
 
 fn routed(routes: &Routes) -> impl Iterator<Item = &str> {
     let all = routes.by_port.values().chain(routes.udp.values());
-    all.map(|route| route.service.as_str())
+    let named = routes.named.keys().map(String::as_str);
+    all.map(|route| route.service.as_str()).chain(named)
 }
 
 #[cfg(test)]

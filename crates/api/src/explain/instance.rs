@@ -8,7 +8,7 @@ use super::{
     DOCTOR, World, has_failed, part,
     plane::{self, way},
     port::{rivals, title},
-    refusals, unknown,
+    project, refusals, unknown,
 };
 use crate::{
     durations::{age, millis, span},
@@ -33,6 +33,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
     if !has_failed(&steps) {
         let claims = instance.claims();
         steps.extend(claims.flat_map(|claim| route(instance, claim, world)));
+        steps.extend(project::routes(instance, world));
     } else {
         steps.extend(exclusions(instance, world));
     }
@@ -236,6 +237,7 @@ fn host(instance: &Instance, world: &World) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
 fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
+    steps.extend(project::ports(instance, world));
     // Other hosts report the exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
@@ -290,6 +292,7 @@ fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
+    let own = own.filter(|exclusion| exclusion.service_port != 0);
     let steps = own.flat_map(|exclusion| {
         let port = exclusion.service_port;
         let plain = Problem::warning("route", format!("{port} would not lead to it"))

@@ -7,6 +7,7 @@
 mod instance;
 mod plane;
 mod port;
+mod project;
 mod refusals;
 #[cfg(test)]
 mod tests;

@@ -98,12 +98,12 @@ async fn await_start(api: &Api, until: Instant) -> Outcome<Arc<View>> {
     }
 }
 
-/// Returns the existing instances of this host that have a ServicePort.
+/// Returns the existing instances of this host to which proxies lead.
 fn own_instances(view: &View) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
     let records = records.filter(|record| {
-        !record.is_tombstone() && record.port_list().iter().any(|port| port.service_port != 0)
+        !record.is_tombstone() && record.port_list().iter().any(catalog::Port::is_offered)
     });
     records.cloned().collect()
 }
@@ -138,10 +138,10 @@ fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &'a View) -> BTre
     ports.into_iter().map(|(name, ..)| name).collect()
 }
 
-/// Returns service, protocol and number of each ServicePort of an instance.
+/// Returns service, protocol and number of each ServicePort of an instance; the number is 0 for named ports.
 fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
-    let claims = claims.filter(|port| port.service_port != 0);
+    let claims = claims.filter(|port| port.is_offered());
     claims.map(|port| (&*record.name, &*port.kind, port.service_port))
 }
 
@@ -252,14 +252,13 @@ async fn await_connections(
     }
 }
 
-/// Returns the TCP ports of an instance to which a ServicePort leads.
+/// Returns the TCP ports of an instance to which proxies lead.
 fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
     // The proxy reaches an isolated container from inside the container's own network.
     let container = view.host.containers.get(&record.id);
     let is_isolated = container.is_some_and(|container| container.namespace.is_some());
     let ports = record.port_list().iter();
-    let ports =
-        ports.filter(|port| port.service_port != 0 && port.protocol() == Some(Protocol::Tcp));
+    let ports = ports.filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp));
     let ports = ports.filter_map(|port| {
         Some(InstancePort {
             id: record.id.clone(),

@@ -5,7 +5,7 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
-use super::routes_document::address_and_via;
+use super::routes_document::{address_and_via, mode};
 use crate::schema::{Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 
 /// Returns the document.
@@ -13,6 +13,13 @@ pub(super) fn document(plane: &PlaneStatus) -> Proxy {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
     let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.as_str()));
     let udp = udp.map(|(number, status)| port(*number, status, "udp"));
+    let stand_ins = plane.stand_ins.services.iter().map(|stand_in| {
+        let ports = stand_in.ports.iter();
+        let ports = ports.map(|((protocol, number), status)| {
+            port(*number, status, mode(*protocol, status.mode))
+        });
+        (stand_in.service.clone(), ports.collect())
+    });
     Proxy {
         connections_open: plane.connections_open,
         connections_max: plane.connections_max,
@@ -20,6 +27,7 @@ pub(super) fn document(plane: &PlaneStatus) -> Proxy {
         access_lines_dropped: plane.access_lines_dropped,
         ports: tcp.collect(),
         udp_ports: udp.collect(),
+        stand_ins: stand_ins.collect(),
         tunnels: plane.tunnels.as_ref().map(tunnels),
     }
 }

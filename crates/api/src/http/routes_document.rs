@@ -1,6 +1,7 @@
 //! `/api/v2/routes`: the routes with an endpoint, and the instances that are excluded, with the reason. Every
 //! data plane of this host serves exactly these routes. Routes without an endpoint are not listed.
 
+use catalog::{Protocol, ProxyMode};
 use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
 
 use crate::schema;
@@ -8,10 +9,23 @@ use crate::schema;
 /// Returns the document.
 pub fn document(routes: &Routes) -> schema::Routes {
     let (tcp, udp) = (routes.served(), routes.udp.iter());
+    let named = routes.named.values().flat_map(|service| &service.ports);
+    let named = named.filter(|(_, named)| !named.is_vacant());
     schema::Routes {
         routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.as_str()))),
         udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, "udp"))),
+        named_routes: Vec::from_iter(
+            named.map(|((protocol, port), named)| route(*port, named, mode(*protocol, named.mode))),
+        ),
         excluded: routes.excluded.iter().map(exclusion).collect(),
+    }
+}
+
+/// Returns the mode of a port in documents.
+pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> &'static str {
+    match protocol {
+        Protocol::Tcp => mode.as_str(),
+        Protocol::Udp => "udp",
     }
 }
 

@@ -49,6 +49,7 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
             .chain(down())
             .flat_map(|record| record.port_list());
         let counts = Counts::of(snapshot, instances.iter().copied());
+        let named_ports = ports.clone().filter(|port| port.is_named());
         let service_ports = ports.map(|port| port.service_port);
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
@@ -68,6 +69,7 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
             hosts: hosts.len(),
             dead_hosts: down().map(|record| record.hostname.clone()).collect(),
             service_ports: service_ports.filter(|port| *port > 0).collect(),
+            named_ports: named_ports.map(|port| port.port).collect(),
             mode: strongest
                 .map(|service| mode_of(service))
                 .unwrap_or_default(),

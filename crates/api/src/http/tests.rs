@@ -222,6 +222,7 @@ pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) ->
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
+        traits: catalog::Traits::default(),
         status,
     }
 }
@@ -274,6 +275,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         event_log,
         hosts,
         proxy: Plane {
+            stand_ins: None,
             plane: "builtin".to_owned(),
             bind_ip: Some([192, 168, 168, 168].into()),
         },

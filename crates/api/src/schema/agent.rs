@@ -61,6 +61,19 @@ pub struct Plane {
     pub plane: String,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,
+    /// Missing for an agent without a state directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stand_ins: Option<StandInDirectory>,
+}
+
+/// The directory that stand-ins mount to reach the proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct StandInDirectory {
+    /// Its path, as the agent sees it.
+    pub path: String,
+    /// ID of the agent's container; null if it runs in none.
+    pub container: Option<String>,
 }
 
 /// Status of each part of an agent.

@@ -111,6 +111,9 @@ pub struct ServiceSummary {
     /// Dead hosts that had instances of it.
     pub dead_hosts: BTreeSet<String>,
     pub service_ports: BTreeSet<u16>,
+    /// Ports at which the other services of its project reach it; missing if there are none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub named_ports: BTreeSet<u16>,
     /// Mode of the service; instances with another one are not routed.
     pub mode: String,
 }
@@ -153,6 +156,21 @@ pub struct Instance {
     #[schemars(range(min = 1))]
     pub weight: u8,
     pub ports: Vec<Port>,
+    /// Only for an instance of `sidecar compose`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectPart>,
+}
+
+/// Place of an instance in a Compose project on several hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProjectPart {
+    /// Name of the project.
+    pub name: String,
+    /// Services of its Compose file. Those that were added later may be missing.
+    pub services: Vec<String>,
+    /// Whether the instance stores data on its host.
+    pub data: bool,
 }
 
 /// A port of an instance.
@@ -163,7 +181,7 @@ pub struct Port {
     #[serde(rename = "type")]
     pub kind: String,
     pub port: u16,
-    /// 0 if the port is not served by the proxy.
+    /// 0 if it has none. A private port without one is a named port, to which stand-ins lead.
     pub service_port: u16,
     pub ip: String,
     /// Only for a private port, whose address is valid on its own host alone: `tunnel` if other hosts reach it through a
@@ -198,6 +216,15 @@ impl From<&Service> for Instance {
             mode: mode_of(service),
             weight: service.weight(),
             ports: ports.collect(),
+            project: service.project().map(|name| ProjectPart {
+                name: name.to_owned(),
+                services: service
+                    .traits
+                    .project_services()
+                    .map(str::to_owned)
+                    .collect(),
+                data: service.traits.has_data(),
+            }),
         }
     }
 }
@@ -243,10 +270,18 @@ impl Instance {
         self.ports.iter().filter(|port| port.service_port != 0)
     }
 
+    /// Returns the ports to which stand-ins lead.
+    pub fn named_ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports
+            .iter()
+            .filter(|port| port.service_port == 0 && port.private.is_some())
+    }
+
     /// Returns whether other hosts cannot reach one of its ports: it is private, and its host has no gossip key.
     pub fn lacks_tunnel(&self) -> bool {
-        self.claims()
-            .any(|claim| claim.private.as_deref() == Some("local"))
+        self.ports
+            .iter()
+            .any(|port| port.private.as_deref() == Some("local"))
     }
 
     /// Returns the claimed service ports.

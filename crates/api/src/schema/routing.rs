@@ -24,6 +24,9 @@ pub struct Routes {
     pub routes: Vec<Route>,
     #[serde(default)]
     pub udp_routes: Vec<Route>,
+    /// Routes of stand-ins, with the container's port as `service_port`; missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub named_routes: Vec<Route>,
     #[serde(default)]
     pub excluded: Vec<Exclusion>,
 }
@@ -64,6 +67,7 @@ pub struct Endpoint {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Exclusion {
+    /// 0 for the named ports of the instance.
     pub service_port: u16,
     /// `tcp` or `udp`.
     pub protocol: String,
@@ -94,6 +98,9 @@ pub struct Proxy {
     pub ports: Vec<ProxyPort>,
     /// A connection of a UDP port is a session of one client.
     pub udp_ports: Vec<ProxyPort>,
+    /// Ports of the connected stand-ins, by service; missing if there are none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stand_ins: BTreeMap<String, Vec<ProxyPort>>,
     /// Missing without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<Tunnels>,

@@ -2,7 +2,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::{Access, InvalidService, LocalityPolicy, Port, Service, Standing, Status, Timestamp};
+use crate::{
+    Access, InvalidService, LocalityPolicy, Port, Service, Standing, Status, Timestamp, Traits,
+};
 
 /// Reason for rejecting a record or state document.
 #[derive(Debug, thiserror::Error)]
@@ -139,6 +141,8 @@ fn time(map: &Map<String, Value>, field: &'static str) -> Result<Timestamp, Deco
 fn service(value: &Value) -> Result<Service, DecodeError> {
     let map = object("Service", value)?;
     let mut ports = port_list(map, "Ports", Access::Public)?;
+    let traits = ports.as_mut().and_then(Traits::take_from);
+    let traits = traits.unwrap_or_else(|| traits_of_key(map));
     if let Some(private) = port_list(map, "PrivatePorts", Access::Local)? {
         ports.get_or_insert_default().extend(private);
     }
@@ -154,6 +158,7 @@ fn service(value: &Value) -> Result<Service, DecodeError> {
         status: Status::from_wire(integer(map, "Status")?),
         weight: weight(map),
         locality: locality(map),
+        traits,
     };
     service.validate()?;
     Ok(service)
@@ -169,6 +174,11 @@ fn weight(map: &Map<String, Value>) -> Option<u8> {
 fn locality(map: &Map<String, Value>) -> Option<LocalityPolicy> {
     let text = lookup(map, "Locality")?.as_str()?;
     LocalityPolicy::parse(text).ok().flatten()
+}
+
+fn traits_of_key(map: &Map<String, Value>) -> Traits {
+    let words = lookup(map, "Traits").and_then(Value::as_str);
+    Traits(words.unwrap_or_default().into())
 }
 
 fn port_list(

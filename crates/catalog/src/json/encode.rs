@@ -89,6 +89,8 @@ impl Serialize for Record<'_> {
                 false => ports.push(port),
             }
         }
+        let traits = service.traits_entry().filter(|_| reader == Reader::Peer);
+        ports.extend(traits.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
         fields.serialize_entry("ID", &service.id)?;
         fields.serialize_entry("Name", &service.name)?;
@@ -104,6 +106,9 @@ impl Serialize for Record<'_> {
         }
         if let Some(locality) = service.locality {
             fields.serialize_entry("Locality", locality.as_str())?;
+        }
+        if traits.is_none() && !service.traits.0.is_empty() {
+            fields.serialize_entry("Traits", &service.traits.0)?;
         }
         if !private.is_empty() {
             fields.serialize_entry("PrivatePorts", &private)?;

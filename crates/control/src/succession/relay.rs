@@ -139,7 +139,8 @@ impl<P: Plane> Plane for Relay<P> {
 
     fn report(&self) -> Report {
         let mut report = self.proxy.report();
-        if self.share == Share::None {
+        let has_projects = self.view.iter().any(|view| !view.routes.named.is_empty());
+        if self.share == Share::None && !has_projects {
             report.served = None;
         } else if !self.is_started {
             report.served.get_or_insert_default().routes = self.routes_number();

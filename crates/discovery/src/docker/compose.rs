@@ -34,6 +34,15 @@ pub(super) fn project(container: &Container) -> Option<&str> {
     own.or(of_compose)
 }
 
+/// `PROJECT/SERVICE` of a container of Compose.
+pub(super) fn qualified_service(container: &Container) -> Option<String> {
+    Some(format!(
+        "{}/{}",
+        project(container)?,
+        container.label(SERVICE)?
+    ))
+}
+
 /// A warning for each service with containers of several projects, as when staging runs beside production from one file.
 /// `containers` has the service and the project of each.
 pub(super) fn shared_services<'a>(

@@ -10,6 +10,7 @@ use super::{
     endpoint::EngineEndpoint,
     labels,
     names::Naming,
+    project,
     types::{Container, short_id},
 };
 use net::resolver::Resolver;
@@ -48,7 +49,10 @@ pub async fn diagnose_containers(
     let diagnoses = containers.map(|container| ContainerDiagnosis {
         name: container.display_name().to_owned(),
         id: short_id(&container.id).to_owned(),
-        service: naming.name(container).to_owned(),
+        service: container
+            .label(project::STAND_IN)
+            .unwrap_or_else(|| naming.name(container))
+            .to_owned(),
         absence: absence(container),
     });
     Ok(diagnoses.collect())
@@ -65,6 +69,9 @@ pub(super) fn absence(container: &Container) -> Option<Problem> {
             "start the service with docker compose up; if its image is a commit of such a container, run it with \
              -l com.docker.compose.oneoff=False",
         )
+    } else if let Some(service) = container.label(project::STAND_IN) {
+        let problem = problem.because(format!("it is a stand-in for {service}"));
+        problem.fix("to start the service, name it in `sidecar compose` on one host, and run `docker compose up -d` there")
     } else if labels::is_hidden(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("start it without the label")

@@ -18,15 +18,18 @@ use std::net::IpAddr;
 use catalog::{LocalityPolicy, Protocol, ProxyMode, Service, Status, Timestamp};
 use net::http_client::without_credentials;
 
-pub(super) use self::ports::{has_unpublished_label, private_ports, unpublishable_ports};
+pub(super) use self::ports::{
+    may_have_private_ports, private_ports, unpublishable_ports, with_unlisted,
+};
 use super::{
     compose,
     names::Naming,
+    project,
     types::{Container, PublishedPort, SERVICE_PORT, short_id},
 };
 use crate::{
     CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark,
-    find_forbidden_char, listener_url, parse_discover,
+    find_forbidden_char, listener_url, parse_switch,
 };
 
 pub(super) const CHECK_KIND: &str = "HealthCheck";
@@ -45,7 +48,7 @@ const LISTENER: &str = "SidecarListener";
 pub(super) const NETWORK: &str = "SidecarNetwork";
 
 /// Labels with a meaning of their own, except for the label with the name and those of ports.
-const LABELS: [&str; 13] = [
+const LABELS: [&str; 16] = [
     CHECK_KIND,
     CHECK_ARGS,
     CHECK_INTERVAL,
@@ -59,6 +62,9 @@ const LABELS: [&str; 13] = [
     LISTENER,
     NETWORK,
     compose::OWN_PROJECT,
+    project::NAME,
+    project::SERVICES,
+    project::DATA,
 ];
 
 /// The kind of check that the engine runs.
@@ -161,7 +167,7 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
 
 /// Whether the container is no instance: its owner hides it, or it is a one-off container of Compose.
 pub(super) fn is_hidden(container: &Container) -> bool {
-    container.label(DISCOVER).and_then(parse_discover) == Some(false)
+    container.label(DISCOVER).and_then(parse_switch) == Some(false)
         || compose::is_one_off(container)
 }
 
@@ -214,10 +220,17 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         status: Status::Unknown,
         weight: weight(container, &mut warnings),
         locality: locality(container, &mut warnings),
+        traits: project::traits(container),
     };
+    if project::exposed_ports(container).len() > project::PORTS_MAX {
+        let limit = project::PORTS_MAX;
+        warnings.push(Remark::new(format!(
+            "stand-ins lead only to the lowest {limit} of its ports"
+        )));
+    }
     warnings.extend(name_remark(container, context.naming, name));
     let discover = container.label(DISCOVER);
-    if let Some(value) = discover.filter(|value| parse_discover(value).is_none()) {
+    if let Some(value) = discover.filter(|value| parse_switch(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
         warnings.push(ignored(DISCOVER, value, reason));
     }
@@ -246,6 +259,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         is_leaving: container.is_paused(),
         crash: None,
         project: compose::project(container).map(str::to_owned),
+        compose_service: compose::qualified_service(container),
         guidance: Guidance::default(),
     });
     // The most severe complaint comes first, in case the list is truncated.
@@ -256,7 +270,9 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
 
 /// The remark about a name label that is empty, or differs from the service's `name`.
 fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Remark> {
-    let label = naming.label()?;
+    let label = naming
+        .label()
+        .filter(|_| project::name(container).is_none())?;
     let value = container.label(label)?;
     if name.is_empty() {
         let text = format!("label {label} is empty, so the service has no name");
@@ -308,7 +324,11 @@ fn created(container: &Container) -> Timestamp {
 }
 
 fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
-    let value = container.label(PROXY_MODE).unwrap_or_default();
+    // In a project, clients expect what Docker's network would give them.
+    let default = project::name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
+    let value = container
+        .label(PROXY_MODE)
+        .unwrap_or_else(|| default.as_str());
     if let Some(mode) = ProxyMode::parse(value) {
         return mode.as_str().to_owned();
     }
@@ -349,8 +369,10 @@ fn check(container: &Container, warnings: &mut Vec<Remark>) -> CheckSpec {
             headers.push((name.to_owned(), value));
         }
     }
+    let labelled = check_label(container, CHECK_KIND, warnings).map(normalised_kind);
+    let follows_engine = project::name(container).is_some() && container.health().is_some();
     CheckSpec {
-        kind: check_label(container, CHECK_KIND, warnings).map(normalised_kind),
+        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_CHECK.to_owned())),
         args: check_label(container, CHECK_ARGS, warnings),
         headers: CheckHeaders(headers.into_iter().collect()),
         interval: check_label(container, CHECK_INTERVAL, warnings),

@@ -27,6 +27,7 @@ mod looks;
 mod names;
 mod old_mount;
 mod outage;
+pub mod project;
 mod published;
 mod run_line;
 mod shared_network;

@@ -4,7 +4,7 @@
 
 use regex::Regex;
 
-use super::types::Container;
+use super::{project, types::Container};
 use host::invisible;
 
 /// Rule for the names of services.
@@ -58,6 +58,9 @@ impl Naming {
 
     /// The name of a container's service.
     pub(super) fn name<'a>(&self, container: &'a Container) -> &'a str {
+        if let Some(name) = project::name(container) {
+            return name;
+        }
         match self {
             Self::Label(label) => container
                 .label(label)

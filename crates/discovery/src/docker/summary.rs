@@ -53,7 +53,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
         return Some("it is ignored".to_owned());
     };
     let mut ports = instance.service.port_list().iter();
-    if ports.any(|port| port.service_port != 0) {
+    if instance.service.traits.is_in_project() || ports.any(|port| port.service_port != 0) {
         return None;
     }
     if container.has_port_labels() {

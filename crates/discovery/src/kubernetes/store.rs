@@ -14,7 +14,7 @@ use super::{
     },
     watch::Event,
 };
-use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_discover};
+use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_switch};
 
 /// Maximum number of objects of a kind: twice as many as the largest clusters have.
 const OBJECTS_MAX: usize = 300_000;
@@ -186,7 +186,7 @@ impl KubernetesStore {
         let is_elsewhere = self.node.as_ref().is_some_and(|node| *node != pod.node);
         let name = pod.label(NAME_LABEL);
         let is_incomplete = key.is_empty() || name.is_empty() || pod.node.is_empty();
-        let is_hidden = parse_discover(pod.label(DISCOVER_LABEL)) == Some(false);
+        let is_hidden = parse_switch(pod.label(DISCOVER_LABEL)) == Some(false);
         if is_elsewhere || is_incomplete || is_hidden || pod.state == PodState::Ended {
             return (None, Vec::new());
         }
@@ -219,6 +219,7 @@ impl KubernetesStore {
             status: Status::Unknown,
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
         };
         if let Err(reason) = service.validate() {
             remarks.push(format!("it is ignored: {reason}"));

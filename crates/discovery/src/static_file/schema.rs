@@ -149,6 +149,7 @@ impl RawService {
             status: Status::Unknown,
             weight: self.weight.0,
             locality: self.locality.0,
+            traits: catalog::Traits::default(),
         }
     }
 

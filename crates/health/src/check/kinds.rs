@@ -1,5 +1,6 @@
 //! Checks built from the evaluated text of their arguments. Pure.
 
+use catalog::Protocol;
 use discovery::{Instance, Remark};
 use host::shell_words;
 use net::{
@@ -82,6 +83,19 @@ pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
         container,
         may_confirm: !instance.is_unlabelled,
     })
+}
+
+/// The default check in a project; `None` for an instance without a TCP port.
+pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
+    let ports = instance.service.port_list().iter();
+    let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
+    let mut addresses = ports.map(|port| Address {
+        host: port.ip.clone(),
+        port: port.port,
+    });
+    let first = addresses.next()?;
+    let others = addresses.filter(|other| *other != first).collect();
+    Some(Check::AnyTcp { first, others })
 }
 
 /// `host:port/service` with `grpc://` or `http://` before it, with `grpcs://` or `https://` for TLS,

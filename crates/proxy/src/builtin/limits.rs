@@ -22,6 +22,9 @@ pub struct Options {
     /// Clients of private routes besides this host and its containers.
     #[serde(default)]
     pub private_clients: Vec<NamedClient>,
+    /// Directory of the socket for stand-ins.
+    #[serde(default)]
+    pub stand_in_directory: Option<PathBuf>,
 }
 
 /// Limits and timeouts of the data plane.

@@ -14,7 +14,10 @@ use tokio::{
     sync::OwnedSemaphorePermit,
     task::JoinHandle,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
 
 use super::{
     Intake,
@@ -57,7 +60,7 @@ pub(super) struct Listener {
     pub(super) number: u16,
     clients: Clients,
     stop: CancellationToken,
-    /// `None` after the pause.
+    /// `None` during a pause.
     task: Option<JoinHandle<()>>,
 }
 
@@ -68,26 +71,58 @@ impl Listener {
         port: &Arc<ServedPort>,
         shared: &Arc<Shared>,
     ) -> Self {
-        let stop = CancellationToken::new();
-        let clients = Clients {
-            port: port.clone(),
-            shared: shared.clone(),
-            intake,
-        };
-        let task = match socket.clone() {
-            OpenSocket::Tcp(socket) => tokio::spawn(clients.clone().accept(socket, stop.clone())),
-            OpenSocket::Udp(socket) => {
-                tokio::spawn(socket.serve(port.clone(), shared.clone(), stop.clone()))
-            }
-        };
+        let mut listener = Self::paused(socket, intake, port, shared);
+        listener.resume();
+        listener
+    }
+
+    /// Returns a paused listener for the socket of a stand-in.
+    #[cfg(target_os = "linux")]
+    pub(super) fn of_stand_in(
+        socket: OpenSocket,
+        port: &Arc<ServedPort>,
+        shared: &Arc<Shared>,
+        tether: &Tether,
+    ) -> Self {
+        let mut listener = Self::paused(socket, Intake::Direct, port, shared);
+        listener.clients.tether = Some(tether.clone());
+        listener
+    }
+
+    fn paused(
+        socket: OpenSocket,
+        intake: Intake,
+        port: &Arc<ServedPort>,
+        shared: &Arc<Shared>,
+    ) -> Self {
         Self {
             number: socket.number(),
             socket,
             intake,
-            clients,
-            stop,
-            task: Some(task),
+            clients: Clients {
+                port: port.clone(),
+                shared: shared.clone(),
+                intake,
+                tether: None,
+            },
+            stop: CancellationToken::new(),
+            task: None,
         }
+    }
+
+    /// Serves new clients, and those that have waited.
+    pub(super) fn resume(&mut self) {
+        if self.task.is_some() {
+            return;
+        }
+        self.stop = CancellationToken::new();
+        let (clients, stop) = (self.clients.clone(), self.stop.clone());
+        self.task = Some(match self.socket.clone() {
+            OpenSocket::Tcp(socket) => tokio::spawn(clients.accept(socket, stop)),
+            OpenSocket::Udp(socket) => {
+                tokio::spawn(socket.serve(clients.port, clients.shared, stop))
+            }
+        });
     }
 
     /// Whether it has stopped by itself, so that the port needs another socket.
@@ -140,12 +175,38 @@ pub(super) fn into_std(listener: Arc<TcpListener>) -> Option<std::net::TcpListen
     Arc::into_inner(listener)?.into_std().ok()
 }
 
+/// Connections that can be ended together.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Tether {
+    cut: CancellationToken,
+    watchers: TaskTracker,
+}
+
+impl Tether {
+    /// A task of its own waits for the cut, so that the connection pays nothing for each request.
+    fn hold(&self, connection: JoinHandle<()>) {
+        let connection = AbortOnDropHandle::new(connection);
+        self.watchers
+            .spawn(self.cut.clone().run_until_cancelled_owned(connection));
+    }
+
+    /// Ends the connections that are still open after this time.
+    #[cfg(target_os = "linux")]
+    pub(super) async fn cut_after(&self, time: std::time::Duration) {
+        self.watchers.close();
+        let _ = tokio::time::timeout(time, self.watchers.wait()).await;
+        self.cut.cancel();
+        self.watchers.wait().await;
+    }
+}
+
 /// Acceptance of the connections of one TCP socket.
 #[derive(Debug, Clone)]
 struct Clients {
     port: Arc<ServedPort>,
     shared: Arc<Shared>,
     intake: Intake,
+    tether: Option<Tether>,
 }
 
 impl Clients {
@@ -192,7 +253,10 @@ impl Clients {
         if self.intake == Intake::Steered && client.0.local_addr().ok() != Some(self.port.address) {
             return reset(client.0);
         }
-        start_connection(client, &self.port, &self.shared, permit);
+        let connection = start_connection(client, &self.port, &self.shared, permit);
+        if let (Some(tether), Some(connection)) = (&self.tether, connection) {
+            tether.hold(connection);
+        }
     }
 }
 
@@ -211,14 +275,15 @@ fn start_connection(
     port: &Arc<ServedPort>,
     shared: &Arc<Shared>,
     permit: Option<OwnedSemaphorePermit>,
-) {
+) -> Option<JoinHandle<()>> {
     let is_private = port.gate.is_private();
     let origin = ClientAddress {
         address,
         arrival: None,
     };
     if is_private && !admit(origin, port, shared) {
-        return reset(client);
+        reset(client);
+        return None;
     }
     let caller = Caller {
         address,
@@ -231,7 +296,7 @@ fn start_connection(
     let port = port.clone();
     let shared = shared.clone();
     // One type of task per mode, each only as large as it has to be.
-    match port.mode() {
+    Some(match port.mode() {
         ProxyMode::Tcp => tasks.spawn(async move {
             serve_tcp(client, caller, &[], &port, &open.meter, &shared).await;
             drop(open);
@@ -240,7 +305,7 @@ fn start_connection(
             http::serve(client, caller, port, &open.meter, shared).await;
             drop(open);
         }),
-    };
+    })
 }
 
 async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Shared) {

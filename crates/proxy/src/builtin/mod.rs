@@ -19,7 +19,8 @@
 //! An endpoint on another host may be behind a [`tunnel`], and other hosts reach the instances of this one through
 //! [`tunnel_server`].
 //!
-//! Ports, modes and owners are decided by the crate [`routes`]. [`ports`] opens and closes the sockets.
+//! Ports, modes and owners are decided by the crate [`routes`]. [`ports`] opens and closes the sockets, except those
+//! of `stand_ins`.
 
 mod access_log;
 mod balance;
@@ -52,6 +53,8 @@ mod session_budget;
 mod shared;
 mod socket;
 mod source_ports;
+#[cfg(target_os = "linux")]
+mod stand_ins;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -70,5 +73,5 @@ pub use self::{
 };
 pub use crate::plane::status::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, Intake, ListenError, ListenState, PlaneStatus,
-    PortStatus, RequestStatus, TunnelStatus,
+    PortStatus, RequestStatus, StandInStatus, StandInsStatus, TunnelStatus,
 };

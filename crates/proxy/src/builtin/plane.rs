@@ -12,12 +12,17 @@ use routes::{PortKey, Routes, View};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+#[cfg(target_os = "linux")]
+use super::stand_ins::StandIns;
+#[cfg(not(target_os = "linux"))]
+use super::unsupported::StandIns;
 use super::{
     PlaneStatus,
     access_log::AccessLog,
     datagrams,
     limits::Options,
     meters::Meters,
+    port::ServedPort,
     ports::{Listeners, Ports},
     shared::Shared,
     tunnel_server::Acceptor,
@@ -60,6 +65,7 @@ pub struct BuiltinPlane {
     /// Routes in force.
     routes: Arc<Routes>,
     ports: Ports,
+    stand_ins: StandIns,
     retries: Backoff,
     handover: Option<ListenerHandover>,
     status_tx: watch::Sender<Arc<PlaneStatus>>,
@@ -74,8 +80,9 @@ impl Plane for BuiltinPlane {
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.follow(&tunnels.namespaces);
         self.shared.tunnels.follow(tunnels);
+        self.stand_ins.follow(&view.routes);
         let changed = self.ports.follow(&before, &view.routes).await;
-        self.shared.capacity.fit(self.ports.descriptors());
+        self.fit_capacity();
         self.publish_some(&changed);
         self.next_retry()
     }
@@ -83,10 +90,11 @@ impl Plane for BuiltinPlane {
     async fn check(&mut self) -> NextCheck {
         let now = Instant::now();
         self.ports.check(now).await;
-        for entry in self.ports.entries().values() {
-            entry.port.pool.sweep(now);
+        self.stand_ins.check();
+        for port in self.all_ports() {
+            port.pool.sweep(now);
         }
-        self.shared.capacity.fit(self.ports.descriptors());
+        self.fit_capacity();
         if self.shared.capacity.is_scarce() {
             self.shared
                 .sessions
@@ -146,6 +154,7 @@ impl BuiltinPlane {
                 shared.clone(),
                 inherited.unwrap_or_default(),
             ),
+            stand_ins: StandIns::new(options.stand_in_directory.clone(), shared.clone()),
             retries: Backoff::new(RETRY_MIN, RETRY_MAX),
             shared,
             routes: Arc::default(),
@@ -182,10 +191,22 @@ impl BuiltinPlane {
         )
     }
 
+    fn all_ports(&self) -> impl Iterator<Item = Arc<ServedPort>> {
+        let entries = self.ports.entries().values();
+        entries
+            .map(|entry| entry.port.clone())
+            .chain(self.stand_ins.ports())
+    }
+
+    fn fit_capacity(&self) {
+        let taken = self.ports.descriptors() + self.stand_ins.descriptors();
+        self.shared.capacity.fit(taken);
+    }
+
     /// Closes idle connections to endpoints.
     fn close_idle(&self) {
-        for entry in self.ports.entries().values() {
-            entry.port.pool.close_idle();
+        for port in self.all_ports() {
+            port.pool.close_idle();
         }
         self.shared.tunnels.close_idle();
     }
@@ -230,6 +251,7 @@ impl BuiltinPlane {
             process: Some(std::process::id()),
             ports,
             udp,
+            stand_ins: self.stand_ins.status(now),
             routes: self.routes.number,
             connections_open: self.shared.capacity.in_use(),
             connections_max: self.shared.capacity.max(),
@@ -254,6 +276,7 @@ impl BuiltinPlane {
         let _ = handover.successor_tx.send(listeners);
         let relieved = handover.relieved.cancelled();
         handover.stop.run_until_cancelled(relieved).await;
+        self.stand_ins.close().await;
         self.ports.release_redirects().await;
         self.ports.close_all().await;
         self.shared.tunnels.retire_targets();
@@ -280,6 +303,7 @@ impl BuiltinPlane {
     }
 
     async fn stop(mut self) {
+        self.stand_ins.close().await;
         self.ports.close_all().await;
         self.publish();
         let shared = &self.shared;

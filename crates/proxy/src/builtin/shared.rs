@@ -103,6 +103,8 @@ impl Shared {
     /// Client address to report to an endpoint of `port`. A program on this host connects from the bind address,
     /// which every host has, so the cluster address is reported instead.
     pub(super) fn client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
+        // The sockets of stand-ins serve both address families.
+        let client = client.to_canonical();
         if client == port.address.ip() || client.is_loopback() {
             lock(&self.host).unwrap_or(client)
         } else {

@@ -5,6 +5,8 @@ mod calls;
 mod datagrams;
 mod http;
 mod idle;
+#[cfg(target_os = "linux")]
+mod stand_ins;
 mod tunnels;
 
 use std::{

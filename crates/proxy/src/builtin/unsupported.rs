@@ -1,13 +1,45 @@
-//! Steering and redirection on systems other than Linux, whose agents ask for neither.
+//! Steering, redirection and stand-ins on systems other than Linux, whose agents ask for none of them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Instant,
 };
 
-use routes::PortKey;
+use routes::{PortKey, Routes};
 use tokio::net::TcpListener;
+
+use super::{StandInsStatus, port::ServedPort, shared::Shared};
+
+#[derive(Debug)]
+pub(super) struct StandIns;
+
+impl StandIns {
+    pub(super) fn new(_directory: Option<PathBuf>, _shared: Arc<Shared>) -> Self {
+        Self
+    }
+
+    pub(super) fn follow(&mut self, _routes: &Routes) {}
+
+    pub(super) fn check(&mut self) {}
+
+    pub(super) fn ports(&self) -> Vec<Arc<ServedPort>> {
+        Vec::new()
+    }
+
+    pub(super) fn descriptors(&self) -> usize {
+        0
+    }
+
+    pub(super) fn status(&self, _now: Instant) -> StandInsStatus {
+        StandInsStatus::default()
+    }
+
+    pub(super) async fn close(&mut self) {}
+}
 
 #[derive(Debug)]
 pub(super) enum Steering {}

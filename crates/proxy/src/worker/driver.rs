@@ -237,7 +237,7 @@ impl WorkerPlane {
                 }
                 let change = RoutesChange::between(sent.as_deref(), routes);
                 *sent = Some(routes.clone());
-                let written = write(to, &ToWorker::Routes(change)).await;
+                let written = write(to, &ToWorker::Routes(change.into())).await;
                 match written {
                     Ok(()) => None,
                     Err(error) => self.disconnect(&error),

@@ -34,7 +34,8 @@ use tokio::{
 };
 use tracing::debug;
 
-use super::socket::{self, receive_descriptors, send_descriptors};
+use super::socket;
+use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
 /// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one dead by then.
 const HOLD: Duration = Duration::from_secs(120);
@@ -322,7 +323,7 @@ async fn send(
     descriptor: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
     let sending = to.async_io(Interest::WRITABLE, || {
-        send_descriptors(to.as_fd(), message as u8, descriptor.as_slice())
+        send_descriptors(to.as_fd(), &[message as u8], descriptor.as_slice())
     });
     timeout(WORKER_TIMEOUT, sending)
         .await
@@ -331,7 +332,11 @@ async fn send(
 
 /// Cancel safe.
 async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
-    let receiving = from.async_io(Interest::READABLE, || receive_descriptors(from.as_fd()));
+    let receiving = from.async_io(Interest::READABLE, || {
+        let mut byte = [0];
+        let (_, descriptors) = receive_descriptors(from.as_fd(), &mut byte)?;
+        Ok((byte[0], descriptors))
+    });
     let (byte, mut descriptors) = receiving.await?;
     Ok((byte, descriptors.pop()))
 }

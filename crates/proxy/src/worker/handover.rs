@@ -20,12 +20,10 @@ use std::{
 
 use serde::Deserialize;
 
-use super::{
-    messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame},
-    socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors},
-};
+use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
 use crate::builtin::Listeners;
-use routes::{Endpoint, Routes};
+use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
+use routes::{Endpoint, Route, Routes};
 
 /// Time for a released worker to open its sockets. It closes the stream and does not report that.
 const UNREPORTED_START: Duration = Duration::from_secs(3);
@@ -64,7 +62,7 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
     let mut sockets = Vec::new();
     let count = 1 + state.ports.len() + state.udp_ports.len() + state.redirected_udp_ports.len();
     while sockets.len() < count {
-        let (_, batch) = receive_descriptors(stream.as_fd())?;
+        let (_, batch) = receive_descriptors(stream.as_fd(), &mut [0])?;
         if batch.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
@@ -125,17 +123,23 @@ pub(super) fn wait_for_relief(mut stream: &UnixStream) {
 
 /// Returns whether a request by the `inherited` routes could reach an instance that the `current` ones lack.
 pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
-    inherited.by_port.iter().any(|(port, old)| {
-        let is_routed = |old: &Endpoint| {
-            let mut instances = current
-                .by_port
-                .get(port)
-                .into_iter()
-                .flat_map(|route| route.instances());
-            instances.any(|new| (&new.id, new.address) == (&old.id, old.address))
-        };
-        !old.instances().all(is_routed)
-    })
+    let mut by_port = inherited.by_port.iter();
+    by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
+        || inherited.named.iter().any(|(name, service)| {
+            let new = |port| current.named.get(name)?.route(port);
+            service
+                .ports
+                .iter()
+                .any(|(port, old)| has_lost_instance(old, new(*port)))
+        })
+}
+
+fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
+    let is_routed = |old: &Endpoint| {
+        let mut instances = new.into_iter().flat_map(Route::instances);
+        instances.any(|new| (&new.id, new.address) == (&old.id, old.address))
+    };
+    !old.instances().all(is_routed)
 }
 
 /// Tells the previous worker that its routes are out of date.
@@ -166,7 +170,7 @@ fn send_sockets(
         )
         .collect();
     let mut batches = sockets.chunks(DESCRIPTORS_MAX);
-    batches.try_for_each(|batch| send_descriptors(stream.as_fd(), 0, batch))
+    batches.try_for_each(|batch| send_descriptors(stream.as_fd(), &[0], batch))
 }
 
 #[cfg(test)]

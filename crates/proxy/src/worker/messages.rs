@@ -21,7 +21,7 @@ use crate::{
     builtin::{PlaneStatus, PortStatus},
     calls::Readout,
 };
-use routes::{Listen, Placement, PortKey, PortMap, Route, Routes, Tunnels};
+use routes::{Listen, NamedServices, Placement, PortKey, PortMap, Route, Routes, Tunnels};
 
 /// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -30,7 +30,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToWorker {
     /// Change of the routes.
-    Routes(RoutesChange),
+    Routes(Box<RoutesChange>),
     /// Close all listeners, finish open requests and exit.
     Stop,
     /// Send the listening sockets to the sender of this message.
@@ -93,6 +93,7 @@ pub(super) struct HandoverState {
     /// Private routes, of TCP and of UDP. The maps above have them without tunnels, for a worker of an older version.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
+    pub(super) named: Arc<NamedServices>,
 }
 
 impl HandoverState {
@@ -112,6 +113,7 @@ impl HandoverState {
                 .map(|routes| select(routes, |route| route.is_private)),
             host: routes.host,
             tunnels: routes.tunnels.clone(),
+            named: routes.named.clone(),
             vacant: vacant(routes),
             ..Self::default()
         }
@@ -124,6 +126,7 @@ impl HandoverState {
             udp: self.udp_routes.into_iter().chain(udp).collect(),
             host: self.host,
             tunnels: self.tunnels,
+            named: self.named,
             vacant: Arc::new(self.vacant.into_iter().collect()),
             ..Routes::default()
         }
@@ -145,6 +148,9 @@ pub(super) struct RoutesChange {
     pub(super) tunnels: Option<Arc<Tunnels>>,
     /// `None` if they are unchanged.
     pub(super) vacant: Option<Vacant>,
+    /// Services of projects that are new or changed, and those that are gone.
+    pub(super) named: NamedServices,
+    pub(super) unnamed: Vec<String>,
 }
 
 /// Difference between two statuses; `set` and `remove` are those of TCP ports.
@@ -164,8 +170,20 @@ impl RoutesChange {
         let empty = Routes::default();
         let before = old.unwrap_or(&empty);
         let Change { set, remove } = Change::between(&before.by_port, &new.by_port);
+        let named = new
+            .named
+            .iter()
+            .filter(|(name, service)| before.named.get(*name) != Some(service));
+        let unnamed = before
+            .named
+            .keys()
+            .filter(|name| !new.named.contains_key(*name));
         Self {
             all: old.is_none(),
+            named: named
+                .map(|(name, service)| (name.clone(), service.clone()))
+                .collect(),
+            unnamed: unnamed.cloned().collect(),
             set,
             remove,
             udp: Change::between(&before.udp, &new.udp),
@@ -180,6 +198,13 @@ impl RoutesChange {
         if self.all {
             routes.by_port = PortMap::default();
             routes.udp = PortMap::default();
+            routes.named = Arc::default();
+        }
+        for name in &self.unnamed {
+            Arc::make_mut(&mut routes.named).remove(name);
+        }
+        for (name, service) in self.named {
+            Arc::make_mut(&mut routes.named).insert(name, service);
         }
         let (set, remove) = (self.set, self.remove);
         Change { set, remove }.apply(&mut routes.by_port);

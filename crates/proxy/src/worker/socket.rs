@@ -1,20 +1,16 @@
-//! Control socket of the worker: its name, connecting to it, the check of the peer's user, and the passing of descriptors.
+//! Control socket of the worker: its name, and connections of trusted users.
 
 use std::{
-    io::{self, IoSlice, IoSliceMut},
-    mem::MaybeUninit,
+    io,
     os::{
-        fd::{BorrowedFd, OwnedFd},
+        fd::OwnedFd,
         unix::net::{UnixListener, UnixStream},
     },
     time::{Duration, Instant},
 };
 
 use host::repeated_failure::RepeatedFailure;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use net::linux::unix_socket::is_trusted;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tracing::warn;
 
@@ -22,9 +18,6 @@ use tracing::warn;
 const BACKLOG: i32 = 8;
 /// Pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
-pub(super) const DESCRIPTORS_MAX: usize = 128;
-
 /// Error of the control socket.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SocketError {
@@ -123,61 +116,10 @@ pub(super) async fn accept_trusted(
     }
 }
 
-/// Sends one byte with at most [`DESCRIPTORS_MAX`] descriptors.
-pub(super) fn send_descriptors(
-    to: BorrowedFd<'_>,
-    byte: u8,
-    descriptors: &[BorrowedFd<'_>],
-) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        return Err(io::Error::other("a batch of sockets is too large"));
-    }
-    match sendmsg(
-        to,
-        &[IoSlice::new(&[byte])],
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )? {
-        0 => Err(io::ErrorKind::WriteZero.into()),
-        _ => Ok(()),
-    }
-}
-
-/// Receives one byte, and the descriptors that were sent with it.
-pub(super) fn receive_descriptors(from: BorrowedFd<'_>) -> io::Result<(u8, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut byte = [0];
-    let received = recvmsg(
-        from,
-        &mut [IoSliceMut::new(&mut byte)],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
-    let mut descriptors = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(batch) = message {
-            descriptors.extend(batch);
-        }
-    }
-    match received.bytes {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok((byte[0], descriptors)),
-    }
-}
-
 /// Returns the user ID of the peer.
 fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     let credentials = rustix::net::sockopt::socket_peercred(stream)?;
     Ok(credentials.uid.as_raw())
-}
-
-/// Returns whether the peer's user is trusted: this user, or root. Any process can connect to an abstract socket, so
-/// each side checks the other.
-fn is_trusted(user: u32) -> bool {
-    user == 0 || user == rustix::process::geteuid().as_raw()
 }
 
 #[cfg(test)]

@@ -51,6 +51,7 @@ fn any_service() -> impl Strategy<Value = Service> {
                 proxy_mode: mode.into(),
                 weight: None,
                 locality: None,
+                traits: catalog::Traits::default(),
                 status,
             },
         )

@@ -1,6 +1,11 @@
 //! Start-up of the configured data plane.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use api::schema;
 use control::{
@@ -28,6 +33,9 @@ use proxy::worker;
 /// Interval of the checks whether the host still has the bind address.
 const BIND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
+const STAND_INS: &str = "stand-ins";
+
 /// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
 /// if that is another one.
 pub(crate) fn bind_ip(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
@@ -50,6 +58,7 @@ impl Agent {
     pub(super) fn start_proxy(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
+        state_directory: Option<&Path>,
     ) -> (Planes, schema::Plane) {
         let planes = Planes {
             vacated: CancellationToken::new(),
@@ -69,9 +78,15 @@ impl Agent {
             Some(bind) => self.spawn(proxy::closed_ports::run(planes.clone(), bind)),
             None => info!("no data plane: SIDECAR_PROXY is none"),
         }
+        let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));
+        if let Some(directory) = &stand_ins {
+            // The proxy may start later, and reports a failure. The engine would create the directory for root.
+            let _ = std::fs::create_dir(directory);
+        }
         if self.has_builtin() {
             self.start_builtin(
                 bind_ip.unwrap_or(self.config.bind_ip),
+                stand_ins.clone(),
                 &planes,
                 predecessor_rx,
             );
@@ -79,7 +94,18 @@ impl Agent {
         self.start_xds(&others, bind_ip.filter(|_| kind == Kind::Envoy));
         self.start_succession(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().to_owned();
-        (planes, schema::Plane { plane, bind_ip })
+        let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
+            path: directory.display().to_string(),
+            container: host::container::own_id(),
+        });
+        (
+            planes,
+            schema::Plane {
+                plane,
+                bind_ip,
+                stand_ins,
+            },
+        )
     }
 
     /// Starts the data planes of this kind other than the built-in proxy, and returns the address that all serve.
@@ -111,10 +137,11 @@ impl Agent {
     fn start_builtin(
         &self,
         bind: IpAddr,
+        stand_in_directory: Option<PathBuf>,
         planes: &Planes,
         predecessor_rx: watch::Receiver<Predecessor>,
     ) {
-        let builtin = self.builtin(bind);
+        let builtin = self.builtin(bind, stand_in_directory);
         match self.config.proxy.share() {
             Share::All => self.tasks.spawn(planes.drive(builtin)),
             share => {
@@ -154,7 +181,7 @@ impl Agent {
     }
 
     /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
-    fn builtin(&self, bind: IpAddr) -> impl Plane + use<> {
+    fn builtin(&self, bind: IpAddr, stand_in_directory: Option<PathBuf>) -> impl Plane + use<> {
         let options = builtin::Options {
             limits: builtin::Limits {
                 response_timeout: self.config.proxy_response_timeout,
@@ -164,6 +191,7 @@ impl Agent {
             gossip_port: self.config.gossip_bind.port(),
             gossip_ip: Some(self.config.gossip_bind.ip()).filter(|ip| !ip.is_unspecified()),
             private_clients: self.config.private_clients.clone(),
+            stand_in_directory,
         };
         #[cfg(target_os = "linux")]
         let plane = {

@@ -7,6 +7,8 @@ mod address;
 mod api;
 mod callers;
 mod completions;
+#[cfg(target_os = "linux")]
+mod compose;
 mod config;
 mod coverage;
 mod doctor;
@@ -59,6 +61,9 @@ pub enum ClientCommand {
     Top(top::Options),
     /// Show every change of an instance as it happens.
     Watch(watch::Options),
+    /// Spread a Compose project: run these services on this host.
+    #[cfg(target_os = "linux")]
+    Compose(compose::Options),
     /// Take an instance or a whole host out of rotation.
     Drain(drain::DrainOptions),
     /// Put a drained instance or host back into rotation.
@@ -110,6 +115,8 @@ pub async fn run(
         ClientCommand::Services(options) => services::run(options, output).await,
         ClientCommand::Top(options) => top::run(options, output).await,
         ClientCommand::Watch(options) => watch::run(options, output).await,
+        #[cfg(target_os = "linux")]
+        ClientCommand::Compose(options) => compose::run(options, output).await,
         ClientCommand::Drain(options) => drain::drain(options, output).await,
         ClientCommand::Undrain(options) => drain::undrain(options, output).await,
         ClientCommand::Wait(options) => wait::run(options, output).await,

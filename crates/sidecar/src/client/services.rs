@@ -163,7 +163,10 @@ fn summary(
     let listed = services.services.iter();
     for service in listed.filter(|service| is_shown(service.instances)) {
         let counts = service.instances.cells();
-        let ports = service.service_ports.iter().map(u16::to_string);
+        let ports = service
+            .service_ports
+            .union(&service.named_ports)
+            .map(u16::to_string);
         let others = [
             service.hosts.to_string(),
             ports.collect::<Vec<_>>().join(","),

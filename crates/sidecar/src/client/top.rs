@@ -87,7 +87,8 @@ async fn sample(agent: &Agent, window: &str) -> Result<Sample, Failure> {
 
 /// Containers without labels are services too, but have no ports and so no clients.
 fn is_down(service: &ServiceSummary) -> bool {
-    service.instances.state() == ServiceState::Down && !service.service_ports.is_empty()
+    let has_ports = !(service.service_ports.is_empty() && service.named_ports.is_empty());
+    service.instances.state() == ServiceState::Down && has_ports
 }
 
 async fn sample_at(agent: &Agent, window: &str, at: Instant) -> Result<Sample, Failure> {

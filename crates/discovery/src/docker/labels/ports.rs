@@ -7,6 +7,7 @@
 //!
 //! A port that has a ServicePort and is not published is private: it has the container's own address and number.
 //! One that is published only at a loopback address is announced twice: as it is, and as a private port for tunnels.
+//! In a project, each port is also announced as a named one.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +23,10 @@ use super::{
 use crate::{
     Remark,
     binding::{Binding, HostAddress, without_brackets},
-    docker::types::{Container, PublishedPort},
+    docker::{
+        project,
+        types::{Container, PublishedPort},
+    },
 };
 
 /// Maximum number of a container's own addresses that its check may use.
@@ -59,9 +63,16 @@ pub(super) fn ports(
     ports.sorted()
 }
 
+/// The ports that this host reaches at the container's own address.
+pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+    let mut ports = unpublished_ports(container);
+    ports.extend(project::named_ports(container));
+    ports
+}
+
 /// The ports of a container that have a ServicePort and are not published, unless their labels are mistakes. A port that
 /// is not exposed is one of TCP.
-pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let mut private = BTreeSet::new();
     for (label, value) in container.labels() {
         let port = label.strip_prefix(SERVICE_PORT).and_then(container_port);
@@ -83,12 +94,28 @@ pub(in crate::docker) fn private_ports(container: &Container) -> BTreeSet<(u16, 
     private
 }
 
-/// Whether a `ServicePort_` label names a port that is not published.
-pub(in crate::docker) fn has_unpublished_label(container: &Container) -> bool {
+/// Adds those of the `inspected` ports to a container that may be private ones. Docker lists no port for a container in an
+/// internal network, or in the network of another one.
+pub(in crate::docker) fn with_unlisted(
+    container: &Container,
+    inspected: &[PublishedPort],
+) -> Container {
+    let is_labelled = |port: &PublishedPort| {
+        container.port_label(port.private()).is_some() && port.public().is_none()
+    };
+    container.exposing(
+        inspected
+            .iter()
+            .filter(|port| project::has_named_ports(container) || is_labelled(port)),
+    )
+}
+
+/// Whether a `ServicePort_` label names a port that is not published, or the container has named ports.
+pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
     let mut ports =
         labels.filter_map(|(label, _)| container_port(label.strip_prefix(SERVICE_PORT)?));
-    ports.any(|port| is_unpublished(container, port))
+    ports.any(|port| is_unpublished(container, port)) || project::has_named_ports(container)
 }
 
 /// The labelled ports that are published only for the other address family, and for which no `-p` option is sure to help.
@@ -130,13 +157,18 @@ impl Ports {
             true => Access::Tunnel,
             false => Access::Local,
         };
-        let mut private = private_ports(container);
-        private.retain(|(port, _)| !context.unreachable.contains(port));
-        for (port, protocol) in private {
+        let labelled = unpublished_ports(container).into_iter();
+        let labelled =
+            labelled.map(|(port, protocol)| (port, protocol, service_port(container, port)));
+        let named = project::named_ports(container).map(|(port, protocol)| (port, protocol, 0));
+        for (port, protocol, service_port) in labelled.chain(named) {
+            if context.unreachable.contains(&port) {
+                continue;
+            }
             self.announced.push(Port {
                 kind: protocol.as_str().to_owned(),
                 port,
-                service_port: service_port(container, port),
+                service_port,
                 ip: ip.to_string(),
                 access,
                 standing: catalog::Standing::Holding,

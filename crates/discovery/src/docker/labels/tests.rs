@@ -56,6 +56,7 @@ fn maps_all_record_fields() {
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
+            traits: catalog::Traits::default(),
             status: Status::Unknown,
         }
     );

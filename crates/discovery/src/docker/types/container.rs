@@ -38,6 +38,9 @@ pub(crate) struct Container {
     network_settings: Option<NetworkSettings>,
     /// `null` from Podman.
     host_config: Option<HostConfig>,
+    /// Its form differs between engines, and must not make the container unreadable.
+    #[serde(default)]
+    mounts: Value,
 }
 
 /// Reads labels without the invisible characters around their names and values.
@@ -168,6 +171,12 @@ impl Container {
     /// The value of the `ServicePort_` label for a port in the container.
     pub(crate) fn port_label(&self, port: u16) -> Option<&str> {
         self.label(&format!("{SERVICE_PORT}{port}"))
+    }
+
+    /// Whether it may write to a volume, named or not. Directories of the host do not count.
+    pub(crate) fn has_writable_volume(&self) -> bool {
+        let mut mounts = self.mounts.as_array().into_iter().flatten();
+        mounts.any(|mount| mount["Type"] == "volume" && mount["RW"] == true)
     }
 
     /// Ports in the engine's order.
@@ -329,18 +338,23 @@ impl Container {
         container
     }
 
-    /// The same container with those of the `exposed` ports that its labels name and its listing lacks. Docker lists none
-    /// for a container in the network of another one.
-    pub(crate) fn exposing(&self, exposed: &[PublishedPort]) -> Self {
-        let is_missing = |port: &&PublishedPort| {
-            let mut listed = self.ports().iter();
-            let is_listed =
-                listed.any(|other| other.private == port.private && other.kind == port.kind);
-            self.port_label(port.private()).is_some() && port.public().is_none() && !is_listed
-        };
-        let ports = self.ports().iter().chain(exposed.iter().filter(is_missing));
+    /// The same container, which also exposes those of these ports that its listing lacks.
+    pub(crate) fn exposing<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
+        let mut ports = self.ports().to_vec();
+        for port in exposed {
+            if !ports
+                .iter()
+                .any(|listed| listed.private == port.private && listed.kind == port.kind)
+            {
+                ports.push(PublishedPort {
+                    ip: None,
+                    public: None,
+                    ..port.clone()
+                });
+            }
+        }
         Self {
-            ports: Some(ports.cloned().collect()),
+            ports: Some(ports),
             ..self.clone()
         }
     }

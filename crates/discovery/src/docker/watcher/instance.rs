@@ -63,7 +63,7 @@ impl DockerWatcher {
         let private = self.find_private(container, is_stopping || is_paused).await;
         let exposing = private
             .as_ref()
-            .map(|private| container.exposing(&private.inspected.ports));
+            .map(|private| labels::with_unlisted(container, &private.inspected.ports));
         let container = exposing.as_ref().unwrap_or(container);
         let context = labels::MappingContext {
             private_ip: private.as_ref().map(|private| private.ip),

@@ -228,7 +228,7 @@ impl DockerWatcher {
         is_leaving: bool,
     ) -> Option<PrivatePorts> {
         let id = short_id(&container.id);
-        if labels::is_hidden(container) || !labels::has_unpublished_label(container) {
+        if labels::is_hidden(container) || !labels::may_have_private_ports(container) {
             self.tracked.entry(id).private = None;
             return None;
         }
@@ -307,7 +307,7 @@ impl DockerWatcher {
             // It has just ended, or the engine does not answer.
             return previous.clone();
         }
-        let ports = labels::private_ports(&container.exposing(&inspected.ports));
+        let ports = labels::private_ports(&labels::with_unlisted(container, &inspected.ports));
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {

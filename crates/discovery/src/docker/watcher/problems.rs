@@ -11,7 +11,7 @@ use super::{
         compose,
         correction::Correction,
         labels::{self, variables},
-        run_line,
+        project, run_line,
         types::{Container, Listing, short_id},
     },
     DockerWatcher,
@@ -73,7 +73,8 @@ impl DockerWatcher {
     /// inspected, and only once.
     pub(super) async fn misplaced_variables(&mut self, container: &Container) -> Option<Remark> {
         let is_named = self.config.naming.name(container) != container.image();
-        if (is_named && container.has_port_labels()) || labels::is_hidden(container) {
+        let has_ports = container.has_port_labels() || project::name(container).is_some();
+        if (is_named && has_ports) || labels::is_hidden(container) {
             return None;
         }
         let known = &mut self.tracked.entry(&container.id).variables;
@@ -157,13 +158,24 @@ impl DockerWatcher {
         self.exits.set(problems);
     }
 
-    /// Publishes the problems of services whose running containers belong to several projects.
+    /// Publishes the problems of services whose running containers belong to several projects, and the services that
+    /// may be second copies of those of a project on several hosts.
     pub(super) fn publish_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances
             .filter(|instance| instance.crash.is_none() && labels::is_named(instance))
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
         self.projects.set(compose::shared_services(containers));
+        let instances = self.announced.values();
+        let unshared = instances
+            .filter(|instance| instance.crash.is_none() && !instance.service.traits.is_in_project())
+            .filter_map(|instance| instance.compose_service.clone())
+            .collect();
+        self.config.host_tx.send_if_modified(|host| {
+            let is_changed = host.unshared_services != unshared;
+            host.unshared_services = unshared;
+            is_changed
+        });
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use catalog::{Protocol, ProxyMode};
 use problem::{Code, Problem};
-use routes::{Destination, PortMap, Tunneled};
+use routes::{Destination, PortKey, PortMap, Tunneled};
 use serde::{Deserialize, Serialize};
 
 use crate::traffic::{EndpointTraffic, Traffic};
@@ -31,6 +31,8 @@ pub struct PlaneStatus {
     /// UDP ports by ServicePort. A connection is a session here.
     #[serde(skip)]
     pub udp: PortMap<PortStatus>,
+    /// Ports of stand-ins.
+    pub stand_ins: StandInsStatus,
     /// Number of the routes in force.
     pub routes: u64,
     /// Connections open now, those of removed routes included.
@@ -49,6 +51,26 @@ pub struct PlaneStatus {
     /// Tunnels; `None` without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<TunnelStatus>,
+}
+
+/// Status of the stand-ins of this host.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StandInsStatus {
+    /// Services with a connected stand-in.
+    pub services: Vec<StandInStatus>,
+    /// Reason why stand-ins cannot connect, if the cluster has a project.
+    pub failure: Option<String>,
+}
+
+/// Status of the stand-ins of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StandInStatus {
+    /// Name of the service, such as `shop/db`.
+    pub service: String,
+    /// Ports whose sockets the proxy has.
+    pub ports: Vec<(PortKey, PortStatus)>,
 }
 
 /// Status of the tunnels of one proxy. A stream is a connection of another host's client to an instance of this host, or
@@ -101,9 +123,15 @@ impl PlaneStatus {
             .fix("start both agents with the current line of this command")
             .run("sidecar join-token")
         });
+        let stand_ins = self.stand_ins.failure.iter().map(|reason| {
+            Problem::warning("compose", "the proxy cannot open its socket for stand-ins")
+                .because(reason)
+                .fix("SIDECAR_STATE_DIR must belong to the agent's user, have room, and be at most 80 bytes long")
+        });
         ports
             .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.about(number)))
             .chain(failures)
+            .chain(stand_ins)
             .collect()
     }
 

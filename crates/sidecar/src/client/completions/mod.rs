@@ -242,7 +242,7 @@ mod tests {
     async fn commands_flags_and_fixed_values_come_from_the_definition() {
         for (line, expected) in [
             ("und", Some("undrain")),
-            ("comp", Some("completions")),
+            ("compl", Some("completions")),
             ("sample", Some("")),
             ("-n members und", Some("undrain")),
             ("-n ", Some("")),

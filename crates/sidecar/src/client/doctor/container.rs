@@ -31,18 +31,10 @@ fn is_own_network_of_container() -> bool {
 }
 
 /// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such hostnames, except
-/// with `--network host`, which keeps the name of the host. The ID is in the path of the file that is mounted at
-/// `/etc/hostname`.
+/// with `--network host`, which keeps the name of the host.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
-    let is_id = |part: &str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     hostname.len() == 12
-        && mounts.lines().any(|line| {
-            let mut fields = line.split(' ').skip(3);
-            let (root, target) = (fields.next().unwrap_or_default(), fields.next());
-            let mut parts = root.split('/');
-            target == Some("/etc/hostname")
-                && parts.any(|part| is_id(part) && part.starts_with(hostname))
-        })
+        && host::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
 }
 
 #[cfg(test)]

@@ -1,0 +1,94 @@
+//! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
+
+use host::text::{counted, some_of};
+use problem::{Finding, Mark, Problem};
+
+use super::{DOCTOR, LISTED_MAX, World, plane::way};
+use crate::schema::{Endpoint, Instance, Port};
+
+/// Reports the ports at which the other services of its project reach an instance, and split data.
+pub(super) fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
+    let Some(project) = &instance.project else {
+        return Vec::new();
+    };
+    let what = match instance.named_ports().next() {
+        None => {
+            "it exposes no port; if other services call it, add `expose:` to it in the Compose file"
+                .to_owned()
+        }
+        Some(_) => {
+            let addresses = instance.named_ports().map(|port| address(instance, port));
+            format!(
+                "project {} calls it at {}; other ports need `expose:`",
+                project.name,
+                some_of(addresses, LISTED_MAX)
+            )
+        }
+    };
+    let mut steps = vec![Finding::ok("ports", what)];
+    steps.extend(world.problems(("compose", &instance.name), "data", Mark::Warning));
+    steps
+}
+
+/// Reports whether this host routes the named ports to an instance.
+pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
+    let ports = instance.named_ports().take(LISTED_MAX);
+    let mut steps = Vec::from_iter(ports.flat_map(|port| route(instance, port, world)));
+    if steps.is_empty() {
+        return steps;
+    }
+    steps.extend(world.problems(("compose", ""), "stand-in", Mark::Failed));
+    steps.push(match world.proxy.stand_ins.get(&instance.name) {
+        Some(ports) => Finding::ok(
+            "stand-in",
+            format!(
+                "the proxy serves {} of its stand-in",
+                counted(ports.len(), "port")
+            ),
+        ),
+        None => {
+            let absent =
+                Problem::warning("stand-in", "none on this host is connected to the proxy")
+                    .fix("if containers here call the service, run in the project's directory")
+                    .run("sidecar compose && docker compose up -d");
+            Finding::from(absent).passed()
+        }
+    });
+    steps
+}
+
+fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
+    let address = address(instance, port);
+    let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
+    let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
+    let route = world.routes.named_routes.iter().find(|route| {
+        route.service == instance.name
+            && route.service_port == port.port
+            && (route.mode == "udp") == (port.kind == "udp")
+    });
+    if let Some(route) = route {
+        if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
+            let endpoints = counted(route.endpoints.len(), "endpoint");
+            let what = format!(
+                "{address} leads to {}, 1 of {endpoints}, mode {}",
+                way(endpoint),
+                route.mode
+            );
+            return vec![Finding::ok("route", what)];
+        }
+        if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
+            let what = format!("{address} leads to nearer instances; this one is in reserve");
+            return vec![Finding::ok("route", what)];
+        }
+    }
+    let unrouted = Problem::failed("route", format!("{address} does not lead to it"));
+    let unrouted = unrouted.because(world.starting().unwrap_or_default());
+    world.fault("route", &instance.id, unrouted.run(DOCTOR))
+}
+
+/// `db:5432`, or `dns:53/udp`.
+fn address(instance: &Instance, port: &Port) -> String {
+    let service = instance.name.rsplit('/').next().unwrap_or_default();
+    let suffix = if port.kind == "udp" { "/udp" } else { "" };
+    format!("{service}:{}{suffix}", port.port)
+}

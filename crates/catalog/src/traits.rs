@@ -1,0 +1,137 @@
+//! Properties of an instance that every version passes on.
+//!
+//! Older agents and Go Sidecars drop unknown keys from the records that they relay, and digests would not show the loss. So
+//! gossip carries these properties as the last entry of `Ports`, with a type that every version keeps and none routes:
+//! `traits project=db,web data`. Words that this version does not know stay in it.
+//!
+//! Go Sidecar crashes if the ports of one instance are the beginning of those of another. The entry could cause that in a record
+//! with `PrivatePorts`. No other host routes such ports, so that record has the key `Traits`, as all have in the API.
+
+use crate::{Access, Port, Standing};
+
+/// Beginning of the type of the entry.
+const KIND: &str = "traits ";
+const PROJECT: &str = "project";
+const DATA: &str = "data";
+
+/// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Traits(pub(crate) Box<str>);
+
+impl Traits {
+    /// Whether the instance is part of a project: its service is named `PROJECT/SERVICE`, and stand-ins lead to it.
+    pub fn is_in_project(&self) -> bool {
+        self.value(PROJECT).is_some()
+    }
+
+    /// Services in the Compose file of its project, by which a host tells another project of the same name.
+    pub fn project_services(&self) -> impl Iterator<Item = &str> {
+        let names = self.value(PROJECT).unwrap_or_default().split(',');
+        names.filter(|name| !name.is_empty())
+    }
+
+    /// Makes the instance part of a project. `services` has commas between the names.
+    pub fn set_project(&mut self, services: &str) {
+        self.add(PROJECT, services);
+    }
+
+    /// Whether it stores data that an instance on another host would not have.
+    pub fn has_data(&self) -> bool {
+        self.value(DATA).is_some()
+    }
+
+    /// See [`Self::has_data`].
+    pub fn set_data(&mut self) {
+        self.add(DATA, "");
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        let words = self.0.split(' ');
+        let mut pairs = words.map(|word| word.split_once('=').unwrap_or((word, "")));
+        Some(pairs.find(|(key, _)| *key == name)?.1)
+    }
+
+    fn add(&mut self, name: &str, value: &str) {
+        let word = match value {
+            "" => name.to_owned(),
+            value => format!("{name}={}", value.replace(' ', "")),
+        };
+        self.0 = format!("{} {word}", self.0).trim_start().into();
+    }
+
+    /// Returns their entry in the `Ports` of gossip, unless there are none.
+    pub(crate) fn gossiped(&self) -> Option<Port> {
+        (!self.0.is_empty()).then(|| Port {
+            kind: format!("{KIND}{}", self.0),
+            port: 0,
+            service_port: 0,
+            ip: String::new(),
+            access: Access::Public,
+            standing: Standing::Holding,
+        })
+    }
+
+    /// Removes their entry from the `Ports` of gossip: the inverse of [`Self::gossiped`].
+    pub(crate) fn take_from(ports: &mut Vec<Port>) -> Option<Self> {
+        let traits = Self(ports.last()?.kind.strip_prefix(KIND)?.into());
+        // Any other entry stays, so that the record is passed on unchanged.
+        let entry = traits.gossiped()?;
+        ports.pop_if(|last| *last == entry)?;
+        Some(traits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        Service, Status, content_hash,
+        json::{decode_service, encode_service},
+        service::tests::service,
+    };
+
+    fn database() -> Service {
+        let mut record = service("a", "1", 1, Status::Alive);
+        record.traits.set_project("db, web");
+        record.traits.set_data();
+        record
+    }
+
+    #[test]
+    fn older_agent_relays_them_and_has_the_same_hash() {
+        let record = database();
+        let mut older = service("a", "1", 1, Status::Alive);
+        let entry = record.traits.gossiped().unwrap();
+        assert_eq!(entry.kind, "traits project=db,web data");
+        older.ports.as_mut().unwrap().push(entry);
+        assert_eq!(content_hash(&older), content_hash(&record));
+        assert_eq!(encode_service(&older), encode_service(&record));
+        let relayed = decode_service(encode_service(&older).as_bytes());
+        assert_eq!(relayed.unwrap(), record);
+    }
+
+    #[test]
+    fn clients_of_the_api_see_no_further_port() {
+        let document = serde_json::to_value(database()).unwrap();
+        assert_eq!(document["Ports"].as_array().unwrap().len(), 1);
+        let read = decode_service(document.to_string().as_bytes());
+        assert_eq!(read.unwrap(), database());
+    }
+
+    #[test]
+    fn host_without_a_key_gives_go_sidecar_no_port() {
+        let mut record = database();
+        record.ports.as_mut().unwrap()[0].access = crate::Access::Local;
+        let text = encode_service(&record);
+        assert!(text.contains(r#""Ports":[]"#), "{text}");
+        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+    }
+
+    #[test]
+    fn words_of_later_versions_are_kept() {
+        let text = encode_service(&database()).replace(" data", " colour=red data");
+        let record = decode_service(text.as_bytes()).unwrap();
+        assert!(record.traits.has_data());
+        assert!(record.traits.project_services().eq(["db", "web"]));
+        assert_eq!(encode_service(&record), text);
+    }
+}

@@ -1,0 +1,61 @@
+//! Containers that `sidecar compose` has labelled as part of a project on several hosts. Pure.
+
+use std::collections::BTreeSet;
+
+use catalog::{Protocol, Traits};
+
+use super::types::Container;
+use crate::parse_switch;
+
+/// Label with the name of the service, such as `shop/db`.
+pub const NAME: &str = "SidecarCompose";
+/// Label with the services of the project, with commas between them.
+pub const SERVICES: &str = "SidecarComposeServices";
+/// Label that says whether the container stores data. Without it, a container with a writable volume does.
+pub const DATA: &str = "SidecarData";
+/// Label of a stand-in, with the name of its service.
+pub const STAND_IN: &str = "SidecarStandIn";
+/// Maximum number of named ports of a container. Each takes a socket in every stand-in.
+pub const PORTS_MAX: usize = 128;
+
+/// The name of its service; `None` for any other container.
+pub(super) fn name(container: &Container) -> Option<&str> {
+    container.label(NAME).filter(|name| name.contains('/'))
+}
+
+/// Whether the ports of the container are named ones. Without a network of its own, it has no name in Docker's DNS either.
+pub(super) fn has_named_ports(container: &Container) -> bool {
+    name(container).is_some()
+        && container
+            .networks()
+            .all(|(network, _)| !["host", "none"].contains(&network))
+}
+
+/// All ports that the container exposes or publishes, the lowest first.
+pub(super) fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
+    let ports = container
+        .ports()
+        .iter()
+        .filter(|_| has_named_ports(container));
+    ports
+        .filter_map(|port| Some((port.private(), Protocol::parse(port.kind())?)))
+        .collect()
+}
+
+/// Those of them to which stand-ins lead.
+pub(super) fn named_ports(container: &Container) -> impl Iterator<Item = (u16, Protocol)> {
+    exposed_ports(container).into_iter().take(PORTS_MAX)
+}
+
+pub(super) fn traits(container: &Container) -> Traits {
+    let mut traits = Traits::default();
+    if name(container).is_none() {
+        return traits;
+    }
+    traits.set_project(container.label(SERVICES).unwrap_or_default());
+    let labelled = container.label(DATA).and_then(parse_switch);
+    if labelled.unwrap_or_else(|| container.has_writable_volume()) {
+        traits.set_data();
+    }
+    traits
+}

@@ -1,0 +1,197 @@
+//! Messages between a stand-in and the proxy of its host: packets of words on a Unix socket.
+//!
+//! The stand-in says hello. The proxy then asks for one port at a time, and reports the state of the service. Either side
+//! ends with the end of its direction.
+//!
+//! A stand-in outlives upgrades of the agent, so every later proxy has to accept version 1, of which
+//! `tests/vectors/stand_in` has a recording. Both sides skip messages that they do not know.
+
+use std::{
+    fmt, io,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    path::Path,
+};
+
+use catalog::Protocol;
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
+use tokio::{
+    io::Interest,
+    net::{UnixListener, UnixStream},
+};
+
+use super::unix_socket::{receive_descriptors, send_descriptors};
+
+/// Version of the messages.
+pub const VERSION: u32 = 1;
+/// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the sockets.
+pub const SOCKET_NAME: &str = "proxy.sock";
+/// Maximum number of ports of a stand-in, including those of earlier instances.
+pub const PORTS_MAX: usize = 256;
+/// Maximum length of a message: a hello with the longest name and all ports.
+const MESSAGE_BYTES_MAX: usize = 4096;
+/// All stand-ins of a host connect at once when a proxy starts.
+const BACKLOG: i32 = 1024;
+
+/// One packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Message {
+    /// First message of the stand-in, with the ports that it has opened already.
+    Hello {
+        version: u32,
+        service: String,
+        ports: Vec<(Protocol, u16)>,
+    },
+    /// Request of the proxy for the socket of a port.
+    Open((Protocol, u16)),
+    /// Reply to [`Self::Open`], with the socket as its descriptor.
+    Socket,
+    /// Reply to [`Self::Open`] or [`Self::Hello`], with the reason.
+    Refused(String),
+    /// The service has a healthy instance, and the proxy serves all its ports.
+    Routed,
+    /// The service has had none for some time, and its clients no longer wait.
+    Down,
+}
+
+/// Parses a port such as `5432/tcp`.
+pub fn parse_port(text: &str) -> Option<(Protocol, u16)> {
+    let (number, protocol) = text.split_once('/')?;
+    let number = number.parse().ok().filter(|number| *number != 0)?;
+    Some((Protocol::parse(protocol)?, number))
+}
+
+/// The inverse of [`parse_port`].
+pub fn port_text((protocol, number): (Protocol, u16)) -> String {
+    format!("{number}/{}", protocol.as_str())
+}
+
+impl Message {
+    fn parse(text: &str) -> Option<Self> {
+        let (kind, rest) = text.split_once(' ').unwrap_or((text, ""));
+        let mut words = rest.split(' ');
+        Some(match kind {
+            "stand-in" => Self::Hello {
+                version: words.next()?.parse().ok()?,
+                service: words.next()?.to_owned(),
+                ports: words.filter_map(parse_port).take(PORTS_MAX).collect(),
+            },
+            "open" => Self::Open(parse_port(words.next()?)?),
+            "socket" => Self::Socket,
+            "refused" => Self::Refused(rest.to_owned()),
+            "routed" => Self::Routed,
+            "down" => Self::Down,
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Hello {
+                version,
+                service,
+                ports,
+            } => {
+                write!(f, "stand-in {version} {service}")?;
+                ports
+                    .iter()
+                    .try_for_each(|port| write!(f, " {}", port_text(*port)))
+            }
+            Self::Open(port) => write!(f, "open {}", port_text(*port)),
+            Self::Socket => f.write_str("socket"),
+            Self::Refused(reason) => write!(f, "refused {reason}"),
+            Self::Routed => f.write_str("routed"),
+            Self::Down => f.write_str("down"),
+        }
+    }
+}
+
+/// Opens the proxy's socket. It replaces that of an earlier proxy in one step.
+pub fn listen(directory: &Path) -> io::Result<UnixListener> {
+    std::fs::create_dir_all(directory)?;
+    let fresh = directory.join("new.sock");
+    // It exists only if a proxy was killed at this point.
+    let _ = std::fs::remove_file(&fresh);
+    let socket = packet_socket()?;
+    socket.bind(&SockAddr::unix(&fresh)?)?;
+    socket.listen(BACKLOG)?;
+    // Root without capabilities has no right to the socket of another user. The proxy checks the user of each peer.
+    rustix::fs::chmod(&fresh, rustix::fs::Mode::from_raw_mode(0o666))?;
+    rustix::fs::chmod(directory, rustix::fs::Mode::from_raw_mode(0o755))?;
+    std::fs::rename(fresh, directory.join(SOCKET_NAME))?;
+    UnixListener::from_std(OwnedFd::from(socket).into())
+}
+
+fn packet_socket() -> io::Result<Socket> {
+    Socket::new(Domain::UNIX, Type::SEQPACKET.nonblocking(), None)
+}
+
+/// Connection between a stand-in and a proxy. All methods are cancel safe.
+#[derive(Debug)]
+pub struct StandInChannel(pub UnixStream);
+
+impl StandInChannel {
+    /// Connects to the proxy whose socket is in this directory.
+    pub fn connect(directory: &Path) -> io::Result<Self> {
+        let socket = packet_socket()?;
+        socket.connect(&SockAddr::unix(directory.join(SOCKET_NAME))?)?;
+        UnixStream::from_std(OwnedFd::from(socket).into()).map(Self)
+    }
+
+    pub async fn send(&self, message: &Message, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        let text = message.to_string();
+        let send = || send_descriptors(self.0.as_fd(), text.as_bytes(), socket.as_slice());
+        self.0.async_io(Interest::WRITABLE, send).await
+    }
+
+    /// Returns the next known message with its descriptor. Fails when the peer has ended.
+    pub async fn receive(&self) -> io::Result<(Message, Option<OwnedFd>)> {
+        loop {
+            let received = self.0.async_io(Interest::READABLE, || self.try_receive());
+            if let Some(received) = received.await? {
+                return Ok(received);
+            }
+        }
+    }
+
+    fn try_receive(&self) -> io::Result<Option<(Message, Option<OwnedFd>)>> {
+        let mut buffer = [0; MESSAGE_BYTES_MAX];
+        let (length, mut descriptors) = receive_descriptors(self.0.as_fd(), &mut buffer)?;
+        let message = Message::parse(&String::from_utf8_lossy(&buffer[..length]));
+        Ok(message.map(|message| (message, descriptors.pop())))
+    }
+
+    /// Tells the peer that this side ends, and waits until the peer has ended too.
+    pub async fn finish(&self) {
+        // Fails only if the peer has gone.
+        let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);
+        while self.receive().await.is_ok() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recorded_messages_of_version_1_are_read_and_written() {
+        let recording = include_str!("../../tests/vectors/stand_in/1.txt");
+        let lines = recording.lines().filter(|line| !line.starts_with('#'));
+        let mut kinds = std::collections::HashSet::new();
+        for text in lines.map(|line| &line[2..]) {
+            let message = Message::parse(text).unwrap();
+            assert_eq!(message.to_string(), text);
+            kinds.insert(std::mem::discriminant(&message));
+        }
+        assert_eq!(kinds.len(), 6);
+    }
+
+    #[test]
+    fn additions_of_later_versions_are_skipped() {
+        assert_eq!(Message::parse("close 80/tcp"), None);
+        assert_eq!(Message::parse("routed 3"), Some(Message::Routed));
+        let hello = Message::parse("stand-in 1 shop/db 9/sctp 0/tcp 53/udp").unwrap();
+        assert_eq!(hello.to_string(), "stand-in 1 shop/db 53/udp");
+    }
+}

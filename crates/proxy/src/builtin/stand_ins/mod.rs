@@ -1,0 +1,156 @@
+//! Ports of stand-ins. A stand-in is a container with the name of a service of a project. It opens the service's ports in
+//! its own network and lends the sockets to this proxy, which serves them like service ports.
+//!
+//! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the stand-ins connect to the new one,
+//! and clients wait in the sockets meanwhile.
+//!
+//! These ports need no admission, since only the containers in the networks of a stand-in and this host reach them.
+
+mod services;
+mod session;
+
+use std::{path::PathBuf, sync::Arc, time::Instant};
+
+use net::linux::stand_in::{self, SOCKET_NAME, StandInChannel};
+use routes::Routes;
+use tokio::net::UnixListener;
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
+
+use self::services::StandInServices;
+use super::{StandInsStatus, port::ServedPort, shared::Shared};
+
+/// Maximum number of connected stand-ins. Further ones are closed, and try again.
+const STAND_INS_MAX: usize = 4096;
+
+/// The socket for stand-ins, and their ports.
+#[derive(Debug)]
+pub(super) struct StandIns {
+    /// Directory of the socket; `None` for an agent without a state directory.
+    directory: Option<PathBuf>,
+    entrance: Entrance,
+    sessions: Sessions,
+}
+
+#[derive(Debug)]
+enum Entrance {
+    /// The proxy has had no routes yet, and would take every service for absent.
+    Awaited,
+    Open(#[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>),
+    Failed(String),
+}
+
+#[derive(Debug, Clone)]
+struct Sessions {
+    services: Arc<StandInServices>,
+    shared: Arc<Shared>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl StandIns {
+    pub(super) fn new(directory: Option<PathBuf>, shared: Arc<Shared>) -> Self {
+        Self {
+            directory,
+            entrance: Entrance::Awaited,
+            sessions: Sessions {
+                services: Arc::default(),
+                shared,
+                tasks: TaskTracker::new(),
+                stop: CancellationToken::new(),
+            },
+        }
+    }
+
+    /// Applies the routes. No later connection or request uses the previous ones.
+    pub(super) fn follow(&mut self, routes: &Routes) {
+        self.sessions.services.follow(&routes.named);
+        // Inherited routes have no number.
+        let are_known = routes.number > 0 || !routes.named.is_empty();
+        if are_known && matches!(self.entrance, Entrance::Awaited) {
+            self.open();
+        }
+    }
+
+    /// Opens the socket again after a failure, or after another program has removed it.
+    pub(super) fn check(&mut self) {
+        let is_due = match self.entrance {
+            Entrance::Awaited => false,
+            Entrance::Open(_) => self
+                .directory
+                .iter()
+                .any(|directory| !directory.join(SOCKET_NAME).exists()),
+            Entrance::Failed(_) => true,
+        };
+        if is_due && self.sessions.services.has_routes() {
+            self.open();
+        }
+    }
+
+    fn open(&mut self) {
+        let Some(directory) = &self.directory else {
+            return;
+        };
+        self.entrance = match stand_in::listen(directory) {
+            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(tokio::spawn(
+                self.sessions.clone().accept(listener),
+            ))),
+            Err(error) => Entrance::Failed(format!("{}: {error}", directory.display())),
+        };
+    }
+
+    pub(super) fn ports(&self) -> Vec<Arc<ServedPort>> {
+        self.sessions.services.ports()
+    }
+
+    /// Number of file descriptors that the stand-ins take.
+    pub(super) fn descriptors(&self) -> usize {
+        self.sessions.services.descriptors()
+    }
+
+    pub(super) fn status(&self, now: Instant) -> StandInsStatus {
+        let services = &self.sessions.services;
+        StandInsStatus {
+            services: services.status(now),
+            failure: match &self.entrance {
+                Entrance::Failed(reason) if services.has_routes() => Some(reason.clone()),
+                _ => None,
+            },
+        }
+    }
+
+    /// Leaves new clients to the next proxy. Open connections go on.
+    pub(super) async fn close(&mut self) {
+        self.entrance = Entrance::Awaited;
+        self.sessions.stop.cancel();
+        self.sessions.tasks.close();
+        self.sessions.tasks.wait().await;
+    }
+}
+
+impl Sessions {
+    async fn accept(self, listener: UnixListener) {
+        loop {
+            match listener.accept().await {
+                Ok(_) if self.tasks.len() >= STAND_INS_MAX => {}
+                Ok((stream, _)) => {
+                    let Self {
+                        services,
+                        shared,
+                        stop,
+                        tasks,
+                    } = self.clone();
+                    tasks.spawn(session::serve(
+                        StandInChannel(stream),
+                        services,
+                        shared,
+                        stop,
+                    ));
+                }
+                Err(_) => self.shared.wait_for_descriptor().await,
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The services that have a stand-in on this host, with the state of their ports. Stand-ins of one service share that state.
+
+use std::{
+    collections::BTreeMap,
+    net::Ipv4Addr,
+    sync::{Arc, Mutex},
+    time::Instant,
+};
+
+use catalog::ProxyMode;
+use routes::{NamedServices, PortKey, Route};
+use tokio::sync::watch;
+
+use crate::{
+    builtin::{ListenState, PortStatus, StandInStatus, port::ServedPort},
+    lock,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct StandInServices {
+    /// Changes only while `by_name` is locked, so that no new port gets an old route.
+    routes_tx: watch::Sender<Arc<NamedServices>>,
+    by_name: Mutex<BTreeMap<String, StandInService>>,
+}
+
+#[derive(Debug, Default)]
+struct StandInService {
+    stand_ins: usize,
+    ports: Vec<(PortKey, Arc<ServedPort>)>,
+}
+
+/// Counts a stand-in of a service until it is dropped.
+#[derive(Debug)]
+pub(super) struct Registration {
+    services: Arc<StandInServices>,
+    pub(super) name: String,
+    pub(super) routes_rx: watch::Receiver<Arc<NamedServices>>,
+}
+
+impl StandInServices {
+    pub(super) fn follow(&self, routes: &Arc<NamedServices>) {
+        let by_name = lock(&self.by_name);
+        let before = self.routes_tx.borrow().clone();
+        if before == *routes {
+            return;
+        }
+        for (name, service) in by_name.iter() {
+            if before.get(name) != routes.get(name) {
+                for (key, port) in &service.ports {
+                    apply(routes, name, *key, port);
+                }
+            }
+        }
+        self.routes_tx.send_replace(routes.clone());
+    }
+
+    /// Whether the cluster has a project.
+    pub(super) fn has_routes(&self) -> bool {
+        !self.routes_tx.borrow().is_empty()
+    }
+
+    pub(super) fn register(self: Arc<Self>, name: String) -> Registration {
+        lock(&self.by_name)
+            .entry(name.clone())
+            .or_default()
+            .stand_ins += 1;
+        Registration {
+            routes_rx: self.routes_tx.subscribe(),
+            services: self,
+            name,
+        }
+    }
+
+    pub(super) fn ports(&self) -> Vec<Arc<ServedPort>> {
+        let by_name = lock(&self.by_name);
+        let ports = by_name.values().flat_map(|service| &service.ports);
+        ports.map(|(_, port)| port.clone()).collect()
+    }
+
+    pub(super) fn descriptors(&self) -> usize {
+        let by_name = lock(&self.by_name);
+        by_name
+            .values()
+            .map(|service| service.stand_ins * (1 + service.ports.len()))
+            .sum()
+    }
+
+    pub(super) fn status(&self, now: Instant) -> Vec<StandInStatus> {
+        let port_status = |(key, port): &(PortKey, Arc<ServedPort>)| {
+            (
+                *key,
+                PortStatus {
+                    listen: ListenState::Listening,
+                    ..port.status(now)
+                },
+            )
+        };
+        let by_name = lock(&self.by_name);
+        let services = by_name.iter().map(|(name, service)| StandInStatus {
+            service: name.clone(),
+            ports: service.ports.iter().map(port_status).collect(),
+        });
+        services.collect()
+    }
+}
+
+impl Registration {
+    /// Returns a port of the service, which follows its route from now on.
+    pub(super) fn port(&self, key: PortKey) -> Arc<ServedPort> {
+        let mut by_name = lock(&self.services.by_name);
+        let ports = &mut by_name.entry(self.name.clone()).or_default().ports;
+        if let Some((_, port)) = ports.iter().find(|(other, _)| *other == key) {
+            return port.clone();
+        }
+        // The socket is in another network. At the unspecified address, the port would take connections of this host for loops.
+        let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
+        apply(&self.routes_rx.borrow(), &self.name, key, &port);
+        ports.push((key, port.clone()));
+        port
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut by_name = lock(&self.services.by_name);
+        let Some(service) = by_name.get_mut(&self.name) else {
+            return;
+        };
+        service.stand_ins -= 1;
+        if service.stand_ins == 0 {
+            for (_, port) in &service.ports {
+                port.retire();
+            }
+            by_name.remove(&self.name);
+        }
+    }
+}
+
+/// Gives a port its route, or one without endpoints.
+fn apply(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
+    match routes.get(name).and_then(|service| service.route(key)) {
+        Some(route) => port.follow(route),
+        None => port.follow(&Route {
+            service: name.to_owned(),
+            mode: ProxyMode::Tcp,
+            ..Route::default()
+        }),
+    }
+}

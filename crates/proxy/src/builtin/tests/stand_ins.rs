@@ -1,0 +1,119 @@
+//! The proxy's side of a stand-in. The test sends the messages of version 1.
+
+use std::os::fd::AsFd as _;
+
+use net::linux::stand_in::{Message, SOCKET_NAME, StandInChannel};
+use routes::{Availability, NamedService};
+use tempfile::TempDir;
+
+use super::*;
+
+const PORT: (Protocol, u16) = (Protocol::Tcp, 5432);
+
+async fn proxy(directory: &TempDir, endpoints: &[SocketAddr]) -> Rig {
+    let options = Options {
+        stand_in_directory: Some(directory.path().to_owned()),
+        limits: quick(),
+        ..Options::default()
+    };
+    let mut rig = Rig::at(free_address(), &options, None);
+    route_database(&mut rig, endpoints).await;
+    rig
+}
+
+async fn route_database(rig: &mut Rig, endpoints: &[SocketAddr]) {
+    let service = NamedService {
+        availability: if endpoints.is_empty() {
+            Availability::Down
+        } else {
+            Availability::Routed
+        },
+        ports: vec![(PORT, route("shop/db", ProxyMode::Tcp, endpoints))],
+        ..NamedService::default()
+    };
+    rig.change(|routes| routes.named = Arc::new([("shop/db".to_owned(), service.into())].into()))
+        .await;
+}
+
+async fn hello(directory: &TempDir, version: u32) -> StandInChannel {
+    let channel = StandInChannel::connect(directory.path()).unwrap();
+    let hello = Message::Hello {
+        version,
+        service: "shop/db".to_owned(),
+        ports: Vec::new(),
+    };
+    channel.send(&hello, None).await.unwrap();
+    channel
+}
+
+async fn next(channel: &StandInChannel) -> Message {
+    succeed("a message", channel.receive()).await.0
+}
+
+async fn lend(rig: &mut Rig, directory: &TempDir, socket: &TcpListener) -> StandInChannel {
+    let channel = hello(directory, 1).await;
+    assert_eq!(next(&channel).await, Message::Open(PORT));
+    channel
+        .send(&Message::Socket, Some(socket.as_fd()))
+        .await
+        .unwrap();
+    rig.until("the port", |status| {
+        status
+            .stand_ins
+            .services
+            .iter()
+            .any(|service| !service.ports.is_empty())
+    })
+    .await;
+    channel
+}
+
+#[tokio::test]
+async fn client_waits_through_a_change_of_proxies_and_is_closed_with_the_stand_in() {
+    let directory = TempDir::new().unwrap();
+    let ((socket, address), (instance, endpoint)) = (listen().await, listen().await);
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let mut first = proxy(&directory, &[]).await;
+    let channel = lend(&mut first, &directory, &socket).await;
+    first.stop().await;
+    assert!(channel.receive().await.is_err());
+
+    let mut second = proxy(&directory, &[]).await;
+    let channel = lend(&mut second, &directory, &socket).await;
+    route_database(&mut second, &[endpoint]).await;
+    assert_eq!(next(&channel).await, Message::Routed);
+    let (mut server, _) = succeed("the client", instance.accept()).await;
+    pass(&mut client, &mut server, "select").await;
+
+    soon("the proxy's end", channel.finish()).await;
+    assert!(read_to_end(&mut client).await.0.is_empty());
+    assert!(read_to_end(&mut server).await.0.is_empty());
+}
+
+#[tokio::test]
+async fn clients_of_a_service_that_stays_down_get_a_reset() {
+    let directory = TempDir::new().unwrap();
+    let (socket, address) = listen().await;
+    let mut rig = proxy(&directory, &[]).await;
+    let channel = lend(&mut rig, &directory, &socket).await;
+    let mut client = TcpStream::connect(address).await.unwrap();
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(30)).await;
+    tokio::time::resume();
+    assert_eq!(next(&channel).await, Message::Down);
+    assert_eq!(read_to_end(&mut client).await, RESET);
+}
+
+#[tokio::test]
+async fn removed_socket_returns_and_names_an_unknown_version() {
+    let directory = TempDir::new().unwrap();
+    let _rig = proxy(&directory, &[]).await;
+    let path = directory.path().join(SOCKET_NAME);
+    std::fs::remove_file(&path).unwrap();
+    eventually("the socket", || path.exists()).await;
+    let refusal = next(&hello(&directory, 2).await).await;
+    assert_contains(
+        &refusal.to_string(),
+        "refused its messages have version 2, expected 1",
+    );
+}

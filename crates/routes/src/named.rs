@@ -1,0 +1,95 @@
+//! Routes of the services of projects, which clients reach by name through a stand-in.
+//!
+//! Their ports belong to one service each, so they have no owner and no placement. Only the built-in proxy serves them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use catalog::{LocalHost, Service, Status};
+use host::text::some_of;
+use problem::{Problem, shell_word};
+use serde::{Deserialize, Serialize};
+
+use super::{PortKey, Route};
+
+/// Maximum number of hosts that a problem names.
+const HOSTS_MAX: usize = 4;
+
+/// Services with an existing instance, by names such as `shop/db`.
+pub type NamedServices = BTreeMap<String, Arc<NamedService>>;
+
+/// Routes to one service of a project.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NamedService {
+    /// A service without ports has it too, since others may depend on it.
+    pub availability: Availability,
+    /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in every mode.
+    pub ports: Vec<(PortKey, Route)>,
+    /// Hosts on which it stores data. Proxies have no use for them.
+    #[serde(skip)]
+    pub data_hosts: BTreeSet<String>,
+}
+
+/// State of a service, which is that of its best instance.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Availability {
+    /// This host reaches no healthy instance.
+    #[default]
+    Down,
+    /// The check of an instance has no result yet.
+    Starting,
+    /// This host reaches a healthy instance.
+    Routed,
+}
+
+impl Availability {
+    pub(super) fn of(instance: &Service) -> Self {
+        match instance.status {
+            Status::Alive => Self::Routed,
+            Status::Unknown => Self::Starting,
+            Status::Unhealthy | Status::Draining | Status::Tombstone => Self::Down,
+        }
+    }
+}
+
+impl NamedService {
+    /// Returns the route of a port.
+    pub fn route(&self, port: PortKey) -> Option<&Route> {
+        let (_, route) = self.ports.iter().find(|(key, _)| *key == port)?;
+        Some(route)
+    }
+}
+
+/// Returns a problem for each service whose clients write to different volumes. `hostname` is that of `host`.
+pub(super) fn split_data(
+    services: &NamedServices,
+    host: &LocalHost,
+    hostname: &str,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, service) in services {
+        let hosts = &service.data_hosts;
+        if hosts.len() > 1 {
+            let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
+                .because(format!("{} share its requests, and each has its own volume", some_of(hosts, HOSTS_MAX)))
+                .fix("stop it on all hosts but one; if the volumes may differ, give it the label SidecarData=false")
+                .run(format!("sidecar services {}", shell_word(name)));
+            problems.push(problem.about(name));
+        }
+        if host.unshared_services.contains(name) && hosts.iter().any(|other| other != hostname) {
+            let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
+                .because(format!(
+                    "Compose has started it without the file of `sidecar compose`, so its callers do not see the data on {}",
+                    some_of(hosts, HOSTS_MAX)
+                ))
+                .fix("give an unrelated project another name; otherwise, in the project's directory")
+                .run("sidecar compose");
+            problems.push(problem.about(name));
+        }
+    }
+    problems
+}

@@ -1,0 +1,227 @@
+//! The ports that the instances of one service offer, and the decisions that depend on this service alone.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+
+use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Standing};
+
+use super::{
+    Availability, Destination, Endpoint, Exclusion, ExclusionReason, NamedService, PortKey, Route,
+    Target,
+    address::target,
+    ownership::{self, Rank},
+};
+
+/// Existing instances of one service, healthy or not, and the decisions that depend on them alone.
+#[derive(Debug, Default)]
+pub(super) struct ServiceInstances {
+    pub(super) offers: Vec<Offer>,
+    /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
+    pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
+    pub(super) excluded: Vec<Exclusion>,
+}
+
+/// The offered ports of one existing instance.
+#[derive(Debug)]
+pub(super) struct Offer {
+    pub(super) service: Arc<Service>,
+    pub(super) mode: Option<ProxyMode>,
+    pub(super) addresses: Vec<(PortKey, OfferedPort)>,
+    /// Named ports, by their own numbers.
+    named: Vec<(PortKey, OfferedPort)>,
+    /// ServicePorts that none of the instance's ports can serve.
+    pub(super) rejected: Vec<Exclusion>,
+}
+
+/// One existing instance that offers one ServicePort at one address.
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) service: Arc<Service>,
+    pub(super) offered: OfferedPort,
+}
+
+/// A port of an instance, as this host reaches it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OfferedPort {
+    pub(super) destination: Destination,
+    /// See [`Route::is_private`].
+    pub(super) is_private: bool,
+    pub(super) standing: Standing,
+}
+
+impl ServiceInstances {
+    /// Returns the named routes, if an instance is part of a project. `arrange` applies the preferences of this host to each.
+    pub(super) fn named(
+        &self,
+        name: &str,
+        mut arrange: impl FnMut(PortKey, &mut Route, &[Claim]),
+    ) -> Option<NamedService> {
+        let offers = self.offers.iter();
+        let mut offers = offers
+            .filter(|offer| offer.service.traits.is_in_project())
+            .peekable();
+        offers.peek()?;
+        let mut named = NamedService::default();
+        let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
+        for offer in offers {
+            let service = &offer.service;
+            let has_ports = service.port_list().iter().any(Port::is_named);
+            if !has_ports || !offer.named.is_empty() {
+                named.availability = named.availability.max(Availability::of(service));
+            }
+            if service.traits.has_data() {
+                named.data_hosts.insert(service.hostname.clone());
+            }
+            for &(port, offered) in &offer.named {
+                let service = service.clone();
+                ports
+                    .entry(port)
+                    .or_default()
+                    .push(Claim { service, offered });
+            }
+        }
+        for (port, claims) in ports {
+            let mut route = route(name, port.0, &claims);
+            // This mode carries every protocol, so a deploy that changes the mode leaves out no instance.
+            if claims
+                .iter()
+                .any(|claim| claim.service.mode() != Some(route.mode))
+            {
+                route.mode = ProxyMode::Tcp;
+            }
+            arrange(port, &mut route, &claims);
+            named.ports.push((port, route));
+        }
+        Some(named)
+    }
+
+    /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no mode.
+    pub(super) fn select_mode(&mut self) {
+        let tcp_claims = self.offers.iter().flat_map(|offer| {
+            let addresses = offer.addresses.iter();
+            let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
+            tcp.map(|(_, offered)| (offered.standing, &*offer.service))
+        });
+        let mode = ownership::mode(tcp_claims);
+        self.excluded = self
+            .offers
+            .iter()
+            .flat_map(|offer| offer.rejected.clone())
+            .collect();
+        self.claims = BTreeMap::new();
+        for offer in &self.offers {
+            for &(port, offered) in &offer.addresses {
+                if port.0 == Protocol::Udp || offer.mode == mode {
+                    let service = offer.service.clone();
+                    let claims = self.claims.entry(port).or_default();
+                    claims.push(Claim { service, offered });
+                } else if let Some(mode) = offer.mode {
+                    let reason = ExclusionReason::ModeDiffers(mode);
+                    self.excluded.push(exclusion(&offer.service, port, reason));
+                }
+            }
+        }
+    }
+}
+
+impl Offer {
+    /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
+    /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
+    /// a port.
+    pub(super) fn of(
+        service: &Arc<Service>,
+        destination: impl Fn(&Port, Target) -> Result<Destination, ExclusionReason>,
+    ) -> Self {
+        let mut addresses = Vec::new();
+        let mut named = Vec::new();
+        let mut rejected = Vec::new();
+        for port in service.port_list() {
+            let Some(protocol) = port.protocol().filter(|_| port.is_offered()) else {
+                continue;
+            };
+            let key = (protocol, port.service_port);
+            match target(service, port, protocol).and_then(|target| destination(port, target)) {
+                Ok(destination) => {
+                    let is_private = port.is_private() || destination.tunnel.is_some();
+                    let offered = OfferedPort {
+                        destination,
+                        is_private,
+                        standing: port.standing,
+                    };
+                    match port.is_named() {
+                        true => named.push(((protocol, port.port), offered)),
+                        false => addresses.push((key, offered)),
+                    }
+                }
+                Err(reason) => rejected.push(exclusion(service, key, reason)),
+            }
+        }
+        rejected.retain(|exclusion| {
+            let port = (exclusion.protocol, exclusion.service_port);
+            service.is_alive() && !addresses.iter().any(|(served, _)| *served == port)
+        });
+        Self {
+            service: service.clone(),
+            mode: service.mode(),
+            addresses,
+            named,
+            rejected,
+        }
+    }
+}
+
+/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
+pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
+    let addresses = Offer::of(service, |_, target| Ok(target.address.into()))
+        .addresses
+        .into_iter();
+    let addresses = addresses
+        .filter(|((protocol, _), offered)| *protocol == Protocol::Tcp && !offered.is_private);
+    addresses
+        .map(|((_, port), offered)| (port, offered.destination.address))
+        .collect()
+}
+
+pub(super) fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
+    let alive = claims.iter().filter(|claim| claim.service.is_alive());
+    let endpoints = alive.map(|claim| Endpoint {
+        hostname: claim.service.hostname.clone(),
+        id: claim.service.id.clone(),
+        address: claim.offered.destination.address,
+        tunnel: claim.offered.destination.tunnel,
+        residence: claim.offered.destination.residence,
+        weight: claim.service.weight(),
+    });
+    let mut endpoints: Vec<_> = endpoints.collect();
+    endpoints.sort();
+    endpoints.dedup();
+    let mode = match protocol {
+        Protocol::Tcp => claims.first().and_then(|claim| claim.service.mode()),
+        Protocol::Udp => Some(ProxyMode::Tcp),
+    };
+    Route {
+        service: service.to_owned(),
+        mode: mode.unwrap_or_default(),
+        endpoints,
+        ..Route::default()
+    }
+}
+
+/// Instances may differ in their locality policy; that of the oldest one applies.
+pub(super) fn locality(claims: &[Claim]) -> Option<LocalityPolicy> {
+    let oldest = claims
+        .iter()
+        .min_by_key(|claim| Rank::of(Standing::Holding, &claim.service));
+    oldest?.service.locality
+}
+
+pub(super) fn exclusion(service: &Service, port: PortKey, reason: ExclusionReason) -> Exclusion {
+    let (protocol, service_port) = port;
+    Exclusion {
+        service_port,
+        protocol,
+        service: service.name.clone(),
+        hostname: service.hostname.clone(),
+        id: service.id.clone(),
+        reason,
+    }
+}

@@ -1,0 +1,117 @@
+//! Preferences of this host among the endpoints of its routes: for hosts that it reaches, and for [near](super::locality) ones.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use catalog::{LocalHost, LocalityPolicy, Snapshot};
+
+use super::{
+    Endpoint, PortKey, Route,
+    locality::{Preference, Surroundings},
+};
+
+/// Identity of a route.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RouteKey {
+    ServicePort(PortKey),
+    Named(String, PortKey),
+}
+
+/// State of the routes with a preference for near instances.
+#[derive(Debug, Default)]
+pub(super) struct Preferences {
+    by_route: BTreeMap<RouteKey, Preference>,
+    /// Present while there are such routes.
+    surroundings: Option<Surroundings>,
+}
+
+impl Preferences {
+    /// Divides the traffic of a route, and moves the endpoints that get none to the reserve. While near instances return,
+    /// the result is the route with its final weights.
+    pub(super) fn arrange(
+        &mut self,
+        key: RouteKey,
+        policy: Option<LocalityPolicy>,
+        route: &mut Route,
+        host: &LocalHost,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> Option<Route> {
+        let unreachable = take_unreachable(route, host);
+        let mut after_return = None;
+        match policy {
+            Some(policy) => after_return = self.prefer_near(key, policy, route, snapshot, now),
+            None => self.forget(&key),
+        }
+        for route in after_return.iter_mut().chain([route]) {
+            route.reserve.extend_from_slice(&unreachable);
+        }
+        after_return
+    }
+
+    fn prefer_near(
+        &mut self,
+        key: RouteKey,
+        policy: LocalityPolicy,
+        route: &mut Route,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> Option<Route> {
+        let around = &*self
+            .surroundings
+            .get_or_insert_with(|| Surroundings::of(snapshot));
+        let known = self.by_route.get_mut(&key);
+        let Some(preference) = known.filter(|preference| preference.policy == policy) else {
+            self.by_route
+                .insert(key, Preference::new(policy, route, around));
+            return None;
+        };
+        let mut after_return = route.clone();
+        preference.update(route, around, now);
+        preference.next_step(now)?;
+        // A new preference knows of no return, so it gives the route its final weights.
+        Preference::new(policy, &mut after_return, around);
+        Some(after_return)
+    }
+
+    pub(super) fn forget(&mut self, key: &RouteKey) {
+        self.by_route.remove(key);
+    }
+
+    /// Routes whose preference depends on changed members, or on the time.
+    pub(super) fn due(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
+        if self.by_route.is_empty() {
+            self.surroundings = None;
+            return Vec::new();
+        }
+        let topology = self.surroundings.as_ref().map(|around| around.topology);
+        let is_changed = topology != Some(snapshot.topology);
+        if is_changed {
+            self.surroundings = Some(Surroundings::of(snapshot));
+        }
+        let routes = self.by_route.iter();
+        let routes =
+            routes.filter(|(_, preference)| is_changed || preference.next_step(now).is_some());
+        routes.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Time of the next step of any return.
+    pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
+        let preferences = self.by_route.values();
+        preferences
+            .filter_map(|preference| preference.next_step(now))
+            .min()
+    }
+}
+
+/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no others.
+fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
+    let hosts = &host.unreachable;
+    let mut endpoints = route.endpoints.iter();
+    if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {
+        return Vec::new();
+    }
+    route
+        .endpoints
+        .extract_if(.., |endpoint| hosts.contains(&endpoint.hostname))
+        .collect()
+}

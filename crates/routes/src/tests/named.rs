@@ -1,0 +1,111 @@
+//! Routes of the services of projects.
+
+use catalog::{LocalityPolicy, TunnelHost, TunnelKey};
+
+use super::*;
+
+const PORT: PortKey = (Protocol::Tcp, 5432);
+
+fn member(host: &str, name: &str) -> Service {
+    let mut service = with_access(
+        Access::Tunnel,
+        instance(host, name, name, 1, &[(0, PORT.1)]),
+    );
+    service.traits.set_project("db");
+    service
+}
+
+/// Routes of the host `here`, which has a tunnel to `there`.
+fn routes_here(services: &[Service]) -> Routes {
+    let mut state = state("here", services);
+    state.set_tunnel_host(
+        "there",
+        Some(TunnelHost {
+            address: ([10, 0, 0, 2], 7946).into(),
+            is_private: false,
+        }),
+    );
+    let host = LocalHost {
+        tunnel_keys: vec![TunnelKey([1; 32])],
+        ..LocalHost::default()
+    };
+    derive(&mut Router::default(), &state, &host)
+}
+
+fn hosts<'a>(routes: &'a Routes, name: &str) -> Vec<&'a str> {
+    let endpoints = routes.named[name].route(PORT).unwrap().endpoints.iter();
+    endpoints.map(|endpoint| &*endpoint.hostname).collect()
+}
+
+#[test]
+fn projects_share_a_number_and_take_no_service_port() {
+    let routes = routes_here(&[member("here", "shop/db"), member("there", "staging/db")]);
+    assert_eq!(
+        [hosts(&routes, "shop/db"), hosts(&routes, "staging/db")],
+        [["here"], ["there"]]
+    );
+    assert!(routes.by_port.is_empty() && routes.vacant.is_empty() && routes.excluded.is_empty());
+    assert_eq!(routes.tunnels.targets.len(), 1);
+}
+
+#[test]
+fn instances_with_different_modes_are_all_served_in_mode_tcp() {
+    let routes = routes_here(&[
+        in_mode("http", member("here", "shop/db")),
+        member("there", "shop/db"),
+    ]);
+    assert_eq!(hosts(&routes, "shop/db"), ["here", "there"]);
+    assert_eq!(
+        routes.named["shop/db"].route(PORT).unwrap().mode,
+        ProxyMode::Tcp
+    );
+}
+
+#[test]
+fn locality_applies() {
+    let near = ["here", "there"].map(|host| Service {
+        locality: Some(LocalityPolicy::Host),
+        ..member(host, "shop/db")
+    });
+    assert_eq!(hosts(&routes_here(&near), "shop/db"), ["here"]);
+}
+
+#[test]
+fn availability_needs_a_healthy_instance_that_this_host_reaches() {
+    let database = || member("there", "shop/db");
+    for (record, expected) in [
+        (database(), Some(Availability::Routed)),
+        (
+            Service {
+                ports: Some(Vec::new()),
+                ..database()
+            },
+            Some(Availability::Routed),
+        ),
+        (
+            with_status(Status::Unknown, database()),
+            Some(Availability::Starting),
+        ),
+        (
+            with_status(Status::Draining, database()),
+            Some(Availability::Down),
+        ),
+        (
+            member("without-tunnel", "shop/db"),
+            Some(Availability::Down),
+        ),
+        (with_status(Status::Tombstone, database()), None),
+        // A container without labels whose image has the name.
+        (instance("there", "1", "shop/db", 1, &[]), None),
+    ] {
+        let routes = routes_here(std::slice::from_ref(&record));
+        assert_eq!(
+            routes
+                .named
+                .get("shop/db")
+                .map(|service| service.availability),
+            expected,
+            "{record:?}"
+        );
+    }
+}

@@ -1,0 +1,52 @@
+//! The head of an override file, by which the command knows the file as its own and repeats its decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// Beginning of the line with the choice. A later format needs to read this one.
+const MARK: &str = "# sidecar-compose-1: ";
+
+/// Decisions of one call. The next call keeps as many as it can, since Compose recreates each container whose settings change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Choice {
+    pub(super) project: String,
+    /// Services that the user has named.
+    pub(super) services: BTreeSet<String>,
+    /// Services by which other hosts recognise the project.
+    pub(super) announced: BTreeSet<String>,
+    /// Services with a stand-in beside them: those that run here or did so, and had a caller here.
+    pub(super) doubled: BTreeSet<String>,
+    /// Services that a stand-in replaces.
+    pub(super) stand_ins: BTreeMap<String, StandInChoice>,
+    /// Objections that the user has overruled.
+    pub(super) insisted: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct StandInChoice {
+    pub(super) has_check: bool,
+    /// Whether it starts without the profiles of its service.
+    pub(super) is_active: bool,
+    /// Ports that the image of its service exposes, if a reverse proxy may look for them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) image_ports: BTreeSet<String>,
+}
+
+impl Choice {
+    /// Returns `None` for a file that this command has not made.
+    pub(super) fn of_file(text: &str) -> Option<Self> {
+        let choice = text.lines().find_map(|line| line.strip_prefix(MARK))?;
+        serde_json::from_str(choice).ok()
+    }
+
+    pub(super) fn head(&self) -> String {
+        format!(
+            "# Written by `sidecar compose` for this host. Do not edit or commit it.\n\
+             # Run the command again after each change of the project.\n{MARK}{}\n",
+            api::schema::encode(self)
+        )
+    }
+}

@@ -1,0 +1,252 @@
+//! The files of a project, as Compose finds them, and the place of the override file among them.
+
+use std::{
+    env, fs,
+    io::{self, Write as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
+    path::{Path, PathBuf},
+};
+
+use host::user_file;
+
+use super::choice::Choice;
+use crate::client::Failure;
+
+/// Files that Compose reads by default: the first that exists of each list.
+const MAIN_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    OWN_NAME,
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+const OWN_NAME: &str = "compose.override.yaml";
+/// Beginning of the name of an override file that Compose does not read by default.
+const OTHER_NAME: &str = "compose.sidecar";
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug)]
+pub(super) struct Files {
+    /// Files of the project without those of this command. There is at least one.
+    pub(super) of_user: Vec<PathBuf>,
+    pub(super) selection: Selection,
+    directory: PathBuf,
+    /// The file with the project's variables, if it exists.
+    variables: Option<PathBuf>,
+}
+
+/// Way in which the user tells Compose the files.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Selection {
+    DefaultNames,
+    Flags,
+    /// `COMPOSE_FILE`, with all its files.
+    Variable(Vec<PathBuf>),
+}
+
+/// The file that the command writes.
+#[derive(Debug)]
+pub(super) struct OverrideFile {
+    pub(super) path: PathBuf,
+    /// `None` if it does not exist.
+    pub(super) previous: Option<Choice>,
+}
+
+/// New content under a temporary name, which is removed when this is dropped.
+#[derive(Debug)]
+pub(super) struct Draft<'a> {
+    pub(super) path: PathBuf,
+    target: &'a Path,
+}
+
+impl Files {
+    pub(super) fn find(flagged: &[PathBuf], env_files: &[PathBuf]) -> Result<Self, Failure> {
+        let (mut of_user, selection) = match compose_file_variable(env_files) {
+            _ if !flagged.is_empty() => (flagged.to_vec(), Selection::Flags),
+            Some(listed) => (listed.clone(), Selection::Variable(listed)),
+            None => (
+                by_default_names().unwrap_or_default(),
+                Selection::DefaultNames,
+            ),
+        };
+        of_user.retain(|path| !is_own(path));
+        let Some(directory) = of_user.first().and_then(|first| first.parent()) else {
+            return Err(Failure::usage(
+                "no compose.yaml in this directory or above it; name the file with --file",
+            ));
+        };
+        let variables = env_files
+            .last()
+            .cloned()
+            .unwrap_or_else(|| directory.join(".env"));
+        Ok(Self {
+            directory: directory.to_owned(),
+            variables: variables.exists().then_some(variables),
+            of_user,
+            selection,
+        })
+    }
+
+    /// Returns the override file of a project: the existing one, or else the first free name.
+    pub(super) fn override_of(&self, project: &str) -> Result<OverrideFile, Failure> {
+        let names = [
+            OWN_NAME.to_owned(),
+            format!("{OTHER_NAME}.yaml"),
+            format!("{OTHER_NAME}-{project}.yaml"),
+        ];
+        let paths = names.map(|name| self.directory.join(name));
+        for path in &paths {
+            if let Some(choice) = choice_in(path).filter(|choice| choice.project == project) {
+                return Ok(OverrideFile {
+                    path: path.clone(),
+                    previous: Some(choice),
+                });
+            }
+        }
+        // Compose reads one override file by default, so ours would hide that of the user.
+        let usable = if self.has_only_main_file() {
+            &paths[..]
+        } else {
+            &paths[1..]
+        };
+        match usable.iter().find(|path| path.symlink_metadata().is_err()) {
+            Some(path) => Ok(OverrideFile {
+                path: path.clone(),
+                previous: None,
+            }),
+            None => Err(Failure::no(format!(
+                "{} was not written for project {project}; rename it",
+                paths[2].display()
+            ))),
+        }
+    }
+
+    /// Whether Compose reads this file and those of the user without a flag.
+    pub(super) fn include(&self, target: &OverrideFile) -> bool {
+        match &self.selection {
+            Selection::DefaultNames => self.has_only_main_file() && target.path.ends_with(OWN_NAME),
+            Selection::Flags => false,
+            Selection::Variable(listed) => listed
+                .iter()
+                .any(|path| path.file_name() == target.path.file_name()),
+        }
+    }
+
+    fn has_only_main_file(&self) -> bool {
+        self.selection == Selection::DefaultNames && self.of_user.len() == 1
+    }
+}
+
+impl OverrideFile {
+    /// Labels in the text may have the values of variables. So it gets the owner and mode of their file.
+    pub(super) fn draft(&self, text: &str, files: &Files) -> Result<Draft<'_>, Failure> {
+        let name = format!(".{OTHER_NAME}-{}.yaml", std::process::id());
+        let draft = Draft {
+            path: self.path.with_file_name(name),
+            target: &self.path,
+        };
+        let write = || {
+            let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.of_user[0]))?;
+            let mut file = fs::File::options()
+                .write(true)
+                .create_new(true)
+                .mode(model.mode() & 0o666)
+                .open(&draft.path)?;
+            // Only root can do this, and only root needs it.
+            let _ = fchown(&file, Some(model.uid()), Some(model.gid()));
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        };
+        write().map_err(|error| cannot("write", &self.path, &error))?;
+        Ok(draft)
+    }
+
+    pub(super) fn remove(&self) -> Result<(), Failure> {
+        fs::remove_file(&self.path).map_err(|error| cannot("remove", &self.path, &error))
+    }
+}
+
+impl Draft<'_> {
+    pub(super) fn put_in_place(self) -> Result<(), Failure> {
+        fs::rename(&self.path, self.target).map_err(|error| cannot("write", self.target, &error))
+    }
+}
+
+impl Drop for Draft<'_> {
+    fn drop(&mut self) {
+        // Fails if it was put in place.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+fn cannot(verb: &str, path: &Path, error: &io::Error) -> Failure {
+    Failure::no(format!("cannot {verb} {}: {error}", path.display()))
+}
+
+fn choice_in(path: &Path) -> Option<Choice> {
+    Choice::of_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
+}
+
+/// Whether this command has written a file, or is expected to: `COMPOSE_FILE` may name it before it exists.
+fn is_own(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    choice_in(path).is_some() || (name.starts_with(OTHER_NAME) && !path.exists())
+}
+
+/// Searches the working directory, and then those above it.
+fn by_default_names() -> Option<Vec<PathBuf>> {
+    let current = env::current_dir().ok()?;
+    let mut directories = [Path::new("")]
+        .into_iter()
+        .chain(current.ancestors().skip(1));
+    directories.find_map(|directory| {
+        let first = |names: [&str; 4]| {
+            let mut paths = names.into_iter().map(|name| directory.join(name));
+            paths.find(|path| path.exists() && !is_own(path))
+        };
+        let main = first(MAIN_NAMES)?;
+        Some([main].into_iter().chain(first(OVERRIDE_NAMES)).collect())
+    })
+}
+
+fn compose_file_variable(env_files: &[PathBuf]) -> Option<Vec<PathBuf>> {
+    let default = [PathBuf::from(".env")];
+    let env_files = if env_files.is_empty() {
+        &default
+    } else {
+        env_files
+    };
+    let variable = |name: &str| {
+        let in_file = |path: &PathBuf| value_in(&user_file::read(path, FILE_BYTES_MAX).ok()?, name);
+        let value = env::var(name)
+            .ok()
+            .or_else(|| env_files.iter().rev().find_map(in_file));
+        value.filter(|value| !value.is_empty())
+    };
+    let separator = variable("COMPOSE_PATH_SEPARATOR");
+    let listed = variable("COMPOSE_FILE")?;
+    Some(
+        listed
+            .split(separator.as_deref().unwrap_or(":"))
+            .map(PathBuf::from)
+            .collect(),
+    )
+}
+
+/// Returns the last value of a variable in the text of an `.env` file.
+fn value_in(text: &str, name: &str) -> Option<String> {
+    text.lines().rev().find_map(|line| {
+        let line = line.trim_start().trim_start_matches("export ");
+        let value = line
+            .strip_prefix(name)?
+            .trim_start()
+            .strip_prefix(['=', ':'])?;
+        let value = value.split(" #").next()?.trim();
+        Some(value.trim_matches(['"', '\'']).to_owned())
+    })
+}

@@ -1,0 +1,73 @@
+//! The image of stand-ins, made of this very program.
+
+use std::{collections::BTreeSet, fs, io};
+
+use super::programs::{failure, run};
+use crate::client::Failure;
+
+/// The tag is the version of the stand-in's messages and command line, so an upgrade recreates no container.
+pub(super) const NAME: &str = "sidecar-stand-in:1";
+/// Path of the program in it.
+pub(super) const PROGRAM: &str = "/sidecar";
+const TAR_BLOCK_BYTES: usize = 512;
+
+/// Makes the image, unless the engine has it.
+pub(super) async fn provide() -> Result<(), Failure> {
+    if run(&["docker", "image", "inspect", NAME], &[])
+        .await
+        .is_ok()
+    {
+        return Ok(());
+    }
+    let fail = |cause: String| failure(&format!("cannot make the image {NAME}"), &cause);
+    let archive = archive().map_err(|error| fail(error.to_string()))?;
+    let import = [
+        "docker",
+        "import",
+        "--change=ENV LD_LIBRARY_PATH=/lib",
+        "-",
+        NAME,
+    ];
+    run(&import, &archive).await.map(drop).map_err(fail)
+}
+
+fn archive() -> io::Result<Vec<u8>> {
+    let mut archive = Vec::new();
+    append(&mut archive, &PROGRAM[1..], &fs::read("/proc/self/exe")?);
+    // The program of `cargo install` is not static.
+    let mappings = fs::read_to_string("/proc/self/maps")?;
+    let paths = mappings
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(5));
+    for path in BTreeSet::from_iter(paths) {
+        let Some((_, name)) = path
+            .rsplit_once('/')
+            .filter(|(_, name)| name.contains(".so."))
+        else {
+            continue;
+        };
+        let library = fs::read(path)?;
+        append(&mut archive, &format!("lib/{name}"), &library);
+        if name.starts_with("ld-") {
+            append(&mut archive, &format!("lib64/{name}"), &library);
+        }
+    }
+    archive.extend([0; 2 * TAR_BLOCK_BYTES]);
+    Ok(archive)
+}
+
+/// Appends an executable file of root, in the original format of tar.
+fn append(archive: &mut Vec<u8>, path: &str, content: &[u8]) {
+    // Name, mode, user, group, length and time; then the sum of the header's bytes, in which that field counts as blanks.
+    let fields = format!(
+        "{path:\0<100.100}{:07o}\0{zero:07}\0{zero:07}\0{:011o}\0{zero:011}\0",
+        0o755,
+        content.len(),
+        zero = 0
+    );
+    let sum: u32 = fields.bytes().chain([b' '; 8]).map(u32::from).sum();
+    for part in [format!("{fields}{sum:06o}\0 ").as_bytes(), content] {
+        archive.extend_from_slice(part);
+        archive.resize(archive.len().next_multiple_of(TAR_BLOCK_BYTES), 0);
+    }
+}

@@ -1,0 +1,186 @@
+//! `sidecar compose`: writes an override file with which Compose runs some services of a project on this host, and
+//! stand-ins for the others.
+//!
+//! This file gathers the facts, through `files` and `programs`. The decisions are pure: `plan` gives each service its role,
+//! `guards` refuses what would lose or split data, and `override_file` and `report` write the result.
+
+mod choice;
+mod files;
+mod guards;
+mod image;
+mod override_file;
+mod plan;
+mod programs;
+mod project;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use api::{
+    schema::{Instances, Overview, StandInDirectory},
+    selection::similar,
+};
+use clap::Args;
+use problem::Problem;
+
+use self::{
+    choice::Choice,
+    files::{Files, OverrideFile},
+    plan::{ClusterFacts, Plan},
+    programs::Compose,
+    project::Project,
+};
+use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, output::tell};
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Services to run on this host; default: those of the last call.
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Run only stand-ins, as for a reverse proxy of another project.
+    #[arg(long, conflicts_with = "services")]
+    none: bool,
+    /// Remove the override file, so that Compose runs all services here.
+    #[arg(long, conflicts_with_all = ["services", "none"])]
+    off: bool,
+    /// Go on although data may be split or left behind.
+    #[arg(long)]
+    force: bool,
+    /// Compose file, as for docker compose.
+    #[arg(short, long, value_name = "FILE")]
+    file: Vec<PathBuf>,
+    /// Name of the project, as for docker compose.
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// File with variables, as for docker compose.
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let files = Files::find(&options.file, &options.env_file)?;
+    let compose = Compose::find(options.project_name.as_deref(), &options.env_file).await?;
+    let project = compose.read(&files.of_user).await?;
+    let target = files.override_of(&project.name)?;
+    if options.off {
+        return turn_off(&target, &files, &compose, output);
+    }
+    let services = chosen(options, &project, target.previous.as_ref())?;
+    let (cluster, directory) = ask_agent(&options.connection).await?;
+    let (containers, directory) = tokio::try_join!(
+        programs::containers(&project.name),
+        programs::host_path(&directory)
+    )?;
+
+    let mut plan = Plan::new(&project, services, target.previous.as_ref(), &cluster);
+    let objections = guards::objections(&plan, &containers);
+    let is_new = |objection: &&Problem| !plan.previous.insisted.contains(&objection.what);
+    let new = Vec::from_iter(objections.iter().filter(is_new));
+    for &objection in &new {
+        let objection = if options.force {
+            objection.clone().demoted()
+        } else {
+            objection.clone()
+        };
+        let mut errors = Output::stderr();
+        errors.lines(&[finding::line(&objection.into(), &errors)])?;
+    }
+    if !new.is_empty() && !options.force {
+        return Err(Failure::no("nothing was changed; to insist, add --force"));
+    }
+    plan.choice.insisted = objections
+        .into_iter()
+        .map(|objection| objection.what)
+        .collect();
+
+    let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
+    let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
+    tokio::try_join!(compose.validate(&with_draft), image::provide())?;
+    draft.put_in_place()?;
+
+    output.table(&report::table(&plan))?;
+    output.lines(&report::notes(&plan))?;
+    output.lines(&report::next_steps(
+        &plan,
+        &containers,
+        &target,
+        &files,
+        &compose,
+    ))?;
+    Ok(Exit::Ok)
+}
+
+/// Returns the services that the user wants on this host.
+fn chosen(
+    options: &Options,
+    project: &Project,
+    previous: Option<&Choice>,
+) -> Result<BTreeSet<String>, Failure> {
+    let names = Vec::from_iter(project.services.keys().map(String::as_str));
+    let expected = format!("project {} has {}", project.name, names.join(", "));
+    if options.services.is_empty() && !options.none {
+        let previous = previous.ok_or_else(|| {
+            Failure::usage(format!("name the services to run on this host; {expected}"))
+        })?;
+        let (kept, gone): (BTreeSet<_>, BTreeSet<_>) = previous
+            .services
+            .iter()
+            .cloned()
+            .partition(|name| project.services.contains_key(name));
+        for name in gone {
+            tell(&format!("the project no longer has the service {name}"));
+        }
+        return Ok(kept);
+    }
+    let prefix = format!("{}/", project.name);
+    let known = |word: &String| {
+        let name = word.strip_prefix(&prefix).unwrap_or(word);
+        if names.contains(&name) {
+            return Ok(name.to_owned());
+        }
+        Err(Failure::usage(match similar(name, &names).first() {
+            Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
+            None => format!("unknown service {word:?}; {expected}"),
+        }))
+    };
+    options.services.iter().map(known).collect()
+}
+
+async fn ask_agent(connection: &Connection) -> Result<(ClusterFacts, StandInDirectory), Failure> {
+    let agent = Agent::of(connection)?;
+    let overview: Overview = agent.read("/api/v2/overview").await?;
+    let Some(directory) = overview.proxy.stand_ins else {
+        let problem = Problem::failed("agent", "the agent cannot serve stand-ins")
+            .because("it has no state directory, or is older than this command")
+            .fix("restart it with this version and a writable SIDECAR_STATE_DIR");
+        return Err(Failure::of(Exit::No, problem));
+    };
+    let all: Instances = agent.read("/api/v2/instances").await?;
+    let cluster = ClusterFacts {
+        hostname: overview.hostname,
+        status: overview.status,
+        instances: all.instances,
+    };
+    Ok((cluster, directory))
+}
+
+/// Needs no agent, which may be uninstalled already.
+fn turn_off(
+    target: &OverrideFile,
+    files: &Files,
+    compose: &Compose,
+    output: &mut Output,
+) -> Result<Exit, Failure> {
+    if target.previous.is_none() {
+        output.lines(["This project has no file of sidecar compose."])?;
+        return Ok(Exit::Ok);
+    }
+    target.remove()?;
+    output.lines(&report::after_removal(target, files, compose))?;
+    Ok(Exit::Ok)
+}

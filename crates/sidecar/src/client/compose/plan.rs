@@ -1,0 +1,185 @@
+//! The role of each service of a project on this host. Pure.
+//!
+//! Callers always go through a stand-in, so that they reach the instances of all hosts. For a service that runs elsewhere,
+//! the stand-in takes its place. A service that runs here is *doubled*: it gets a stand-in beside it. That one stays when the
+//! service moves away, so its callers notice nothing.
+
+use std::collections::BTreeSet;
+
+use api::schema::{AgentStatus, Instance};
+
+use super::{
+    choice::{Choice, StandInChoice},
+    project::Project,
+};
+
+/// Maximum length of all names in [`Choice::announced`]. Every record of the project carries them.
+const ANNOUNCED_BYTES_MAX: usize = 256;
+
+/// The cluster, as this host's agent knows it.
+#[derive(Debug, Default)]
+pub(super) struct ClusterFacts {
+    pub(super) hostname: String,
+    pub(super) status: AgentStatus,
+    pub(super) instances: Vec<Instance>,
+}
+
+#[derive(Debug)]
+pub(super) struct Plan<'a> {
+    pub(super) project: &'a Project,
+    pub(super) cluster: &'a ClusterFacts,
+    /// Services that run here: the chosen ones, and the jobs that they wait for.
+    pub(super) local: BTreeSet<&'a str>,
+    pub(super) choice: Choice,
+    /// Empty at the first call.
+    pub(super) previous: Choice,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(
+        project: &'a Project,
+        services: BTreeSet<String>,
+        previous: Option<&Choice>,
+        cluster: &'a ClusterFacts,
+    ) -> Self {
+        let previous = previous.cloned().unwrap_or_default();
+        let names = || project.services.keys().map(String::as_str);
+        let chosen = names().filter(|name| services.contains(*name));
+        let mut plan = Self {
+            project,
+            cluster,
+            local: with_dependencies(project, chosen.collect(), |name| project.is_job(name)),
+            choice: Choice {
+                project: project.name.clone(),
+                services,
+                announced: announced(project, &previous),
+                ..Choice::default()
+            },
+            previous,
+        };
+        for name in names() {
+            let is_local = plan.local.contains(name);
+            if plan.previous.doubled.contains(name) || (is_local && plan.has_caller(name)) {
+                plan.choice.doubled.insert(name.to_owned());
+            }
+            if !is_local && let Some(stand_in) = plan.stand_in(name) {
+                plan.choice.stand_ins.insert(name.to_owned(), stand_in);
+            }
+        }
+        plan
+    }
+
+    /// Whether a service of this host can call this one.
+    pub(super) fn has_caller(&self, name: &str) -> bool {
+        let mut callees = self
+            .local
+            .iter()
+            .flat_map(|caller| self.project.callees(caller));
+        callees.any(|callee| callee == name)
+    }
+
+    /// Name of the stand-in beside a doubled service.
+    pub(super) fn double_of(&self, name: &str) -> String {
+        let mut double = format!("{name}-stand-in");
+        while self.project.services.contains_key(&double) {
+            double.push_str("-2");
+        }
+        double
+    }
+
+    /// Instances of a service on other hosts, including dead hosts and removed instances.
+    pub(super) fn records(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+        let (name, cluster) = (self.project.qualified(name), self.cluster);
+        let all = cluster.instances.iter();
+        all.filter(move |instance| {
+            instance.name == name
+                && instance.project.is_some()
+                && instance.hostname != cluster.hostname
+        })
+    }
+
+    /// The same without removed instances.
+    pub(super) fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+        self.records(name).filter(|instance| !instance.is_removed())
+    }
+
+    /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
+    fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
+        let (project, service) = (self.project, &self.project.services[name]);
+        let local = || self.local.iter().map(|local| &project.services[*local]);
+        let is_awaited = local().any(|local| local.depends_on.contains_key(name));
+        let is_for_strangers = self.local.is_empty()
+            || service.has_proxy_settings()
+            || service
+                .networks
+                .keys()
+                .any(|network| !project.is_own_network(network));
+        if project.is_job(name) || !(is_awaited || is_for_strangers || self.has_caller(name)) {
+            return None;
+        }
+        let is_running = self.elsewhere(name).next().is_some();
+        let mut stand_in = self
+            .previous
+            .stand_ins
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| {
+                // `up --wait` would wait for a service that can start only after this host.
+                let starts_later =
+                    !with_dependencies(project, vec![name], |_| true).is_disjoint(&self.local);
+                StandInChoice {
+                    has_check: is_running || !starts_later,
+                    ..StandInChoice::default()
+                }
+            });
+        stand_in.has_check |= is_awaited;
+        stand_in.is_active |= service.profiles.is_empty()
+            || is_running
+            || local().any(|local| local.requirements().any(|required| required == name));
+        if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
+            let ports = self.elsewhere(name).flat_map(Instance::named_ports);
+            stand_in.image_ports = ports
+                .map(|port| format!("{}/{}", port.port, port.kind))
+                .collect();
+        }
+        Some(stand_in)
+    }
+}
+
+/// Returns these services, and all that they depend on through services that are followed.
+fn with_dependencies<'a>(
+    project: &'a Project,
+    mut open: Vec<&'a str>,
+    is_followed: impl Fn(&str) -> bool,
+) -> BTreeSet<&'a str> {
+    let mut all = BTreeSet::new();
+    while let Some(name) = open.pop() {
+        if let Some(service) = project.services.get(name)
+            && all.insert(name)
+        {
+            let dependencies = service.depends_on.keys().map(String::as_str);
+            open.extend(dependencies.filter(|dependency| is_followed(dependency)));
+        }
+    }
+    all
+}
+
+/// The names stay while all of them exist, so that a new service changes no label.
+fn announced(project: &Project, previous: &Choice) -> BTreeSet<String> {
+    let earlier = &previous.announced;
+    if !earlier.is_empty()
+        && earlier
+            .iter()
+            .all(|name| project.services.contains_key(name))
+    {
+        return earlier.clone();
+    }
+    let (mut names, mut bytes) = (BTreeSet::new(), 0);
+    for name in project.services.keys() {
+        bytes += name.len() + 1;
+        if bytes <= ANNOUNCED_BYTES_MAX {
+            names.insert(name.clone());
+        }
+    }
+    names
+}

@@ -1,0 +1,256 @@
+//! Calls of Compose and of `docker`. They find the engine as the user's own commands do.
+
+use std::{
+    ffi::OsStr,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use api::schema::StandInDirectory;
+use discovery::docker::project::STAND_IN;
+use problem::{Problem, shell_word};
+use serde_json::Value;
+use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
+
+use super::project::Project;
+use crate::client::{Exit, Failure};
+
+/// First version of Compose that knows `!override`.
+const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Compose, with the user's flags.
+#[derive(Debug)]
+pub(super) struct Compose {
+    words: Vec<String>,
+}
+
+/// A container of the project on this host, running or not.
+#[derive(Debug, Default)]
+pub(super) struct LocalContainer {
+    pub(super) service: String,
+    pub(super) is_stand_in: bool,
+    pub(super) is_running: bool,
+    /// Paths of its writable volumes, including those that only its image declares.
+    pub(super) volumes: Vec<String>,
+}
+
+impl Compose {
+    pub(super) async fn find(
+        project: Option<&str>,
+        env_files: &[PathBuf],
+    ) -> Result<Self, Failure> {
+        let mut cause = "neither `docker compose` nor `docker-compose` runs".to_owned();
+        for program in [&["docker", "compose"][..], &["docker-compose"]] {
+            let Ok(version) = run(&[program, &["version", "--short"]].concat(), &[]).await else {
+                continue;
+            };
+            let numbers = version
+                .split(|char: char| !char.is_ascii_digit())
+                .filter_map(|part| part.parse::<u32>().ok());
+            // Some distributions report `dev`.
+            if numbers.clone().next().is_some() && numbers.lt(COMPOSE_MIN) {
+                cause = format!("`{}` has version {}", program.join(" "), version.trim());
+                continue;
+            }
+            let mut words = Vec::from_iter(program.iter().map(ToString::to_string));
+            words.extend(
+                project
+                    .iter()
+                    .flat_map(|name| ["-p".to_owned(), (*name).to_owned()]),
+            );
+            words.extend(flags("--env-file", env_files));
+            return Ok(Self { words });
+        }
+        let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
+        let problem = Problem::failed(
+            "compose",
+            format!("this command needs Compose {version} or later"),
+        );
+        Err(Failure::of(
+            Exit::No,
+            problem
+                .because(cause)
+                .fix("install Docker's package docker-compose-plugin"),
+        ))
+    }
+
+    /// Reads the project, with the services of all profiles.
+    pub(super) async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+        let project = self.config(files).await;
+        project.map_err(|cause| failure("Compose cannot read the project", &cause))
+    }
+
+    /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
+    pub(super) async fn validate(&self, files: &[PathBuf]) -> Result<(), Failure> {
+        let fail = |cause: &str| {
+            failure(
+                "Compose rejects the override file, so nothing was changed",
+                cause,
+            )
+        };
+        let project = self.config(files).await.map_err(|cause| fail(&cause))?;
+        let mut stand_ins = project
+            .services
+            .values()
+            .filter(|service| service.label(STAND_IN).is_some());
+        match stand_ins.all(|stand_in| {
+            stand_in.volumes.len() == 1 && stand_in.environment == stand_in.virtual_variables()
+        }) {
+            true => Ok(()),
+            false => Err(fail(
+                "it merges the stand-ins with their services; install a newer version",
+            )),
+        }
+    }
+
+    async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
+        let mut words = self.with(files);
+        words.extend(["--profile=*", "config", "--format=json"].map(str::to_owned));
+        Project::parse(&run(&words, &[]).await?)
+    }
+
+    /// Returns the beginning of a command for the user.
+    pub(super) fn command_line(&self, files: &[PathBuf]) -> String {
+        Vec::from_iter(self.with(files).iter().map(|word| shell_word(word))).join(" ")
+    }
+
+    fn with(&self, files: &[PathBuf]) -> Vec<String> {
+        self.words
+            .iter()
+            .cloned()
+            .chain(flags("-f", files))
+            .collect()
+    }
+}
+
+fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
+    paths
+        .iter()
+        .flat_map(move |path| [flag.to_owned(), path.display().to_string()])
+}
+
+pub(super) async fn containers(project: &str) -> Result<Vec<LocalContainer>, Failure> {
+    let of_project = format!("--filter=label=com.docker.compose.project={project}");
+    let inspected = inspect(&[
+        &of_project,
+        "--filter=label=com.docker.compose.oneoff=False",
+    ])
+    .await?;
+    let containers = inspected.iter().map(|container| {
+        let labels = &container["Config"]["Labels"];
+        let volumes =
+            mounts(container).filter(|mount| mount["Type"] == "volume" && mount["RW"] == true);
+        LocalContainer {
+            service: text(&labels["com.docker.compose.service"]).to_owned(),
+            is_stand_in: labels[STAND_IN].is_string(),
+            is_running: container["State"]["Running"] == true,
+            volumes: volumes
+                .map(|mount| text(&mount["Destination"]).to_owned())
+                .collect(),
+        }
+    });
+    Ok(containers.collect())
+}
+
+/// Returns the path at which the engine finds the agent's directory for stand-ins.
+pub(super) async fn host_path(directory: &StandInDirectory) -> Result<String, Failure> {
+    let agent = match &directory.container {
+        Some(id) => inspect(&[&format!("--filter=id={id}")]).await?.pop(),
+        None => None,
+    };
+    // An engine that does not know the agent's container runs in it too.
+    let Some(agent) = agent else {
+        return Ok(directory.path.clone());
+    };
+    let covering = mounts(&agent).filter_map(|mount| {
+        let rest = Path::new(&directory.path)
+            .strip_prefix(text(&mount["Destination"]))
+            .ok()?;
+        Some((Path::new(text(&mount["Source"])), rest))
+    });
+    match covering.min_by_key(|(_, rest)| rest.as_os_str().len()) {
+        Some((source, rest)) if source.is_absolute() => Ok(source.join(rest).display().to_string()),
+        _ => {
+            let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
+                .because(format!("{} is in no volume", directory.path))
+                .fix("start it with a volume for its state directory: -v sidecar-state:/var/lib/sidecar");
+            Err(Failure::of(Exit::No, problem))
+        }
+    }
+}
+
+/// Describes the containers that pass these filters of `docker ps`.
+async fn inspect(filters: &[&str]) -> Result<Vec<Value>, Failure> {
+    let describe = async {
+        let ids = run(
+            &[&["docker", "ps", "--all", "--quiet"], filters].concat(),
+            &[],
+        )
+        .await?;
+        if ids.trim().is_empty() {
+            return Ok(Vec::new());
+        }
+        let words = Vec::from_iter(
+            ["docker", "container", "inspect"]
+                .into_iter()
+                .chain(ids.lines()),
+        );
+        serde_json::from_str(&run(&words, &[]).await?).map_err(|error| error.to_string())
+    };
+    describe
+        .await
+        .map_err(|cause| failure("cannot list the containers of this host", &cause))
+}
+
+fn mounts(container: &Value) -> impl Iterator<Item = &Value> {
+    container["Mounts"].as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Runs a program with this input. Returns its output, or the reason for its failure.
+pub(super) async fn run(words: &[impl AsRef<OsStr>], input: &[u8]) -> Result<String, String> {
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let ended = async {
+        let mut child = command.spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A program that has stopped reading gives the better reason.
+            let _ = stdin.write_all(input).await;
+        }
+        child.wait_with_output().await
+    };
+    let program = words[0].as_ref().display();
+    match timeout(TIMEOUT, ended).await {
+        Ok(Ok(output)) if output.status.success() => {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        }
+        Ok(Ok(output)) => {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let errors = Vec::from_iter(
+                errors
+                    .lines()
+                    .filter(|line| !line.contains("level=warning")),
+            );
+            Err(format!(
+                "{} ({program}, {})",
+                errors.join(" "),
+                output.status
+            ))
+        }
+        Ok(Err(error)) => Err(format!("cannot run {program}: {error}")),
+        Err(_) => Err(format!("{program} has not ended within {TIMEOUT:?}")),
+    }
+}
+
+pub(super) fn failure(what: &str, cause: &str) -> Failure {
+    Failure::of(Exit::No, Problem::failed("compose", what).because(cause))
+}

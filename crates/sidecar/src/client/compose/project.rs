@@ -1,0 +1,402 @@
+//! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::Read as _,
+    path::Path,
+};
+
+use catalog::Protocol;
+use discovery::{
+    docker::project::{DATA, PORTS_MAX},
+    parse_switch,
+};
+use routes::PortKey;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+/// Directories that every host has for itself, and in which no application keeps its data.
+const SYSTEM_DIRECTORIES: [&str; 9] = [
+    "/dev",
+    "/etc",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/lib/docker/containers",
+    "/var/log",
+    "/var/run",
+];
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Project {
+    pub(super) name: String,
+    pub(super) services: BTreeMap<String, ComposeService>,
+    networks: Value,
+    volumes: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ComposeService {
+    pub(super) image: Value,
+    pub(super) build: Value,
+    pub(super) command: Value,
+    pub(super) healthcheck: Value,
+    pub(super) container_name: Option<String>,
+    pub(super) hostname: Option<String>,
+    pub(super) labels: Map<String, Value>,
+    pub(super) environment: Map<String, Value>,
+    pub(super) networks: Map<String, Value>,
+    pub(super) depends_on: Map<String, Value>,
+    pub(super) profiles: Vec<String>,
+    pub(super) links: Vec<String>,
+    pub(super) network_mode: String,
+    pid: String,
+    ipc: String,
+    volumes_from: Vec<String>,
+    pub(super) volumes: Vec<Mount>,
+    expose: Vec<String>,
+    ports: Vec<Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Mount {
+    #[serde(rename = "type")]
+    kind: String,
+    /// Name of a volume, or a path of the host; empty for an anonymous volume.
+    source: String,
+    target: String,
+    read_only: bool,
+    /// Whether a program may store data in it.
+    #[serde(skip)]
+    pub(super) holds_data: bool,
+}
+
+impl Project {
+    /// Also looks at the files of this host that services mount.
+    pub(super) fn parse(document: &str) -> Result<Self, String> {
+        // The error of the parser may quote a secret.
+        let mut project: Self = serde_json::from_str(document)
+            .map_err(|error| format!("unexpected output in line {}", error.line()))?;
+        for mount in project
+            .services
+            .values_mut()
+            .flat_map(|service| &mut service.volumes)
+        {
+            mount.holds_data = match &*mount.kind {
+                _ if mount.read_only => false,
+                "volume" => true,
+                "bind" => may_hold_data(Path::new(&mount.source)),
+                _ => false,
+            };
+        }
+        Ok(project)
+    }
+
+    /// Name of a service in the cluster.
+    pub(super) fn qualified(&self, name: &str) -> String {
+        format!(
+            "{}/{name}",
+            self.services[name].own_project().unwrap_or(&self.name)
+        )
+    }
+
+    /// Whether another service waits for the end of this one.
+    pub(super) fn is_job(&self, name: &str) -> bool {
+        let mut dependencies = self
+            .services
+            .values()
+            .filter_map(|other| other.depends_on.get(name));
+        dependencies.any(|dependency| dependency["condition"] == "service_completed_successfully")
+    }
+
+    /// The services that one can call by name. They do not depend on the hosts on which services run.
+    pub(super) fn callees<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a str> {
+        let networks = &self.services[caller].networks;
+        let callees = self.services.iter().filter(move |(name, service)| {
+            let is_near = service
+                .networks
+                .keys()
+                .any(|network| networks.contains_key(network));
+            *name != caller && is_near && !service.is_hidden() && !self.is_job(name)
+        });
+        callees.map(|(name, _)| name.as_str())
+    }
+
+    /// All names that Docker's DNS has for a service.
+    pub(super) fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
+        let service = &self.services[name];
+        let mut names = BTreeSet::from_iter(service.networks.values().flat_map(aliases));
+        names.insert(name);
+        names.extend(service.container_name.as_deref());
+        names.extend(service.hostname.as_deref());
+        names
+    }
+
+    /// Ports of a service that the file shows, declared or not.
+    pub(super) fn ports(&self, name: &str) -> BTreeSet<PortKey> {
+        let mut ports = self.services[name].declared_ports();
+        ports.extend(self.implied_ports(name));
+        ports.into_iter().take(PORTS_MAX).collect()
+    }
+
+    /// Ports that a service does not declare, but that the settings of a reverse proxy name, or an address in another service.
+    pub(super) fn implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
+        let service = &self.services[name];
+        let mut numbers = Vec::new();
+        for (key, value) in service.labels.iter().chain(&service.environment) {
+            let (key, value) = (key.to_ascii_lowercase(), value.as_str().unwrap_or_default());
+            if key == "virtual_port"
+                || (key.ends_with(".loadbalancer.server.port") && !key.contains(".udp."))
+            {
+                numbers.extend(value.parse::<u16>());
+            }
+            numbers.extend(numbers_after("upstreams ", value));
+        }
+        let prefixes = Vec::from_iter(
+            self.host_names(name)
+                .into_iter()
+                .map(|host| format!("{host}:")),
+        );
+        for (_, other) in self.services.iter().filter(|(other, _)| *other != name) {
+            let words = other.command.as_array().into_iter().flatten();
+            for text in other
+                .environment
+                .values()
+                .chain(words)
+                .filter_map(Value::as_str)
+            {
+                numbers.extend(
+                    prefixes
+                        .iter()
+                        .flat_map(|prefix| numbers_after(prefix, text)),
+                );
+            }
+        }
+        let declared = service.declared_ports();
+        numbers.retain(|number| *number != 0 && declared.iter().all(|(_, other)| other != number));
+        numbers
+            .into_iter()
+            .map(|number| (Protocol::Tcp, number))
+            .collect()
+    }
+
+    /// Whether a service looks like a worker: another command in the image of a sibling, and nothing that leads to it. It
+    /// would fail a check of the ports that the image exposes.
+    pub(super) fn is_worker(&self, name: &str) -> bool {
+        let service = &self.services[name];
+        let is_same = |one: &Value, other: &Value| !one.is_null() && one == other;
+        let mut others = self
+            .services
+            .iter()
+            .filter(|(other, _)| *other != name && !self.is_job(other));
+        let is_needed = self
+            .services
+            .values()
+            .any(|other| other.depends_on.contains_key(name));
+        let has_sibling = others.any(|(_, other)| {
+            is_same(&service.image, &other.image) || is_same(&service.build, &other.build)
+        });
+        let has_check =
+            service.healthcheck["test"].is_array() || service.label("HealthCheck").is_some();
+        has_sibling
+            && !service.command.is_null()
+            && !is_needed
+            && !has_check
+            && self.ports(name).is_empty()
+    }
+
+    /// Whether a network exists for this project and this host alone.
+    pub(super) fn is_own_network(&self, name: &str) -> bool {
+        let network = &self.networks[name];
+        network["external"] != true
+            && network["driver"]
+                .as_str()
+                .is_none_or(|driver| driver == "bridge")
+    }
+
+    /// Whether two mounts lead to the same files on one host, and to different ones on two.
+    pub(super) fn are_split(&self, one: &Mount, other: &Mount) -> bool {
+        if one.kind != other.kind || one.source.is_empty() || !(one.holds_data || other.holds_data)
+        {
+            return false;
+        }
+        let volume = &self.volumes[&one.source];
+        let is_remote = volume["driver"]
+            .as_str()
+            .is_some_and(|driver| driver != "local")
+            || matches!(
+                volume["driver_opts"]["type"].as_str(),
+                Some("nfs" | "nfs4" | "cifs" | "ceph" | "glusterfs")
+            );
+        let contains = |outer: &Mount, inner: &Mount| {
+            outer.source.len() > 1
+                && inner.holds_data
+                && Path::new(&inner.source).starts_with(&outer.source)
+        };
+        !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
+    }
+}
+
+impl ComposeService {
+    pub(super) fn label(&self, name: &str) -> Option<&str> {
+        self.labels.get(name)?.as_str()
+    }
+
+    /// The name that replaces that of the project.
+    pub(super) fn own_project(&self) -> Option<&str> {
+        self.label("SidecarProject").filter(|name| !name.is_empty())
+    }
+
+    pub(super) fn is_hidden(&self) -> bool {
+        self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
+    }
+
+    /// The owner's statement on whether it stores data.
+    pub(super) fn data_label(&self) -> Option<bool> {
+        self.label(DATA).and_then(parse_switch)
+    }
+
+    /// The first mount in which it may store data.
+    pub(super) fn data_mount(&self) -> Option<&Mount> {
+        self.volumes.iter().find(|mount| mount.holds_data)
+    }
+
+    /// The variables of nginx-proxy.
+    pub(super) fn virtual_variables(&self) -> Map<String, Value> {
+        let mut variables = self.environment.clone();
+        variables.retain(|name, _| name.starts_with("VIRTUAL_"));
+        variables
+    }
+
+    /// Whether a reverse proxy may find it by its settings.
+    pub(super) fn has_proxy_settings(&self) -> bool {
+        let mut labels = self.labels.keys();
+        labels.any(|label| label.starts_with("traefik.") || label.starts_with("caddy"))
+            || !self.virtual_variables().is_empty()
+    }
+
+    /// The services without which it does not start.
+    pub(super) fn requirements(&self) -> impl Iterator<Item = &str> {
+        let required = self
+            .depends_on
+            .iter()
+            .filter(|(_, dependency)| dependency["required"] != false);
+        required.map(|(name, _)| name.as_str())
+    }
+
+    /// The services whose namespaces or volumes it joins, each with the key that says so.
+    pub(super) fn joined(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let modes = [
+            ("network_mode", &self.network_mode),
+            ("pid", &self.pid),
+            ("ipc", &self.ipc),
+        ];
+        let modes = modes
+            .into_iter()
+            .filter_map(|(key, mode)| Some((key, mode.split_once(':')?.1)));
+        let volumes = self
+            .volumes_from
+            .iter()
+            .filter_map(|from| from.trim_start_matches("container:").split(':').next());
+        modes.chain(volumes.map(|name| ("volumes_from", name)))
+    }
+
+    fn declared_ports(&self) -> BTreeSet<PortKey> {
+        let published = self.ports.iter().map(|port| {
+            format!(
+                "{}/{}",
+                port["target"],
+                port["protocol"].as_str().unwrap_or("tcp")
+            )
+        });
+        let ranges = self.expose.iter().cloned().chain(published);
+        ranges
+            .filter_map(|range| port_range(&range))
+            .flatten()
+            .collect()
+    }
+}
+
+impl Mount {
+    /// Names it in a message.
+    pub(super) fn title(&self) -> String {
+        match (&*self.kind, &*self.source) {
+            ("bind", path) => path.to_owned(),
+            (_, "") => format!("the volume at {}", self.target),
+            (_, name) => format!("the volume {name}"),
+        }
+    }
+}
+
+/// The aliases in a service's settings for one network.
+pub(super) fn aliases(attachment: &Value) -> impl Iterator<Item = &str> {
+    attachment["aliases"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+}
+
+/// Parses `80`, `53/udp` or `8000-8010`.
+fn port_range(text: &str) -> Option<Vec<PortKey>> {
+    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+    let protocol = Protocol::parse(protocol)?;
+    let numbers = first.parse().ok()?..=last.parse().ok()?;
+    Some(
+        numbers
+            .filter(|number| *number != 0)
+            .map(|number| (protocol, number))
+            .collect(),
+    )
+}
+
+/// Finds words that are a prefix and a number, such as `db:5432`. In `db:1234@…`, the number is a password.
+fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
+    text.match_indices(prefix).filter_map(move |(at, _)| {
+        let is_inside_word =
+            text[..at].ends_with(|char: char| char.is_alphanumeric() || "-_.".contains(char));
+        let mut rest =
+            text[at + prefix.len()..].split(['/', ' ', ',', ';', '?', ')', '}', '"', '\'']);
+        rest.next()?.parse().ok().filter(|_| !is_inside_word)
+    })
+}
+
+/// Few users mark settings and sockets as read-only, so the path decides.
+fn may_hold_data(path: &Path) -> bool {
+    if path.parent().is_none()
+        || SYSTEM_DIRECTORIES
+            .iter()
+            .any(|system| path.starts_with(system))
+    {
+        return false;
+    }
+    match path.metadata() {
+        Ok(metadata) if metadata.is_file() => {
+            // A text is a setting or a script. A database is empty at first, and binary later.
+            let start = start_of(path);
+            start.is_empty() || start.contains(&0)
+        }
+        Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
+        // The engine will create a directory.
+        Err(_) => true,
+    }
+}
+
+fn has_only_scripts(directory: &Path) -> bool {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    let mut paths = entries.map(|entry| entry.path()).peekable();
+    paths.peek().is_some() && paths.all(|path| path.is_file() && start_of(&path).starts_with(b"#!"))
+}
+
+/// The first bytes of a file; none if it cannot be read.
+fn start_of(path: &Path) -> Vec<u8> {
+    let mut start = Vec::new();
+    let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
+    start
+}

@@ -1,0 +1,172 @@
+//! The output of the command. Pure.
+
+use std::collections::BTreeSet;
+
+use host::text::some_of;
+
+use super::{
+    files::{Files, OverrideFile, Selection},
+    guards::has_data,
+    plan::Plan,
+    programs::{Compose, LocalContainer},
+};
+use crate::client::{table::Table, text::printable_message};
+
+/// Maximum number of hosts or services in a list.
+const NAMED_MAX: usize = 8;
+
+/// Shows where each service runs.
+pub(super) fn table(plan: &Plan<'_>) -> Table {
+    let mut table = Table::new(["SERVICE", "HERE", "OTHER HOSTS"]);
+    for name in plan.project.services.keys() {
+        let role = match (
+            plan.local.contains(name.as_str()),
+            plan.choice.stand_ins.get(name),
+        ) {
+            (true, _) if plan.project.is_job(name) => "job",
+            (true, _) => "runs",
+            (false, Some(stand_in)) if stand_in.is_active => "stand-in",
+            (false, _) => "",
+        };
+        let hosts = plan
+            .elsewhere(name)
+            .map(|instance| match &*instance.status {
+                _ if instance.down => format!("{} (dead)", instance.hostname),
+                "Alive" => instance.hostname.clone(),
+                status => format!("{} ({})", instance.hostname, status.to_lowercase()),
+            });
+        let hosts = some_of(BTreeSet::from_iter(hosts), NAMED_MAX);
+        table.row([&*plan.project.qualified(name), role, &hosts]);
+    }
+    table
+}
+
+/// Names the effects that a user would not expect.
+pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
+    let mut notes = vec![String::new()];
+    for name in &plan.local {
+        notes.extend(notes_on_local(plan, name));
+    }
+    let mut awaited = Vec::new();
+    for (name, stand_in) in &plan.choice.stand_ins {
+        let service = &plan.project.services[name];
+        let is_missing = plan.elsewhere(name).next().is_none();
+        if service.is_hidden() {
+            notes.push(format!(
+                "{name} has the label SidecarDiscover=false, so no other host reaches it."
+            ));
+        } else if !stand_in.is_active {
+            notes.push(format!("{name} is in a profile. Once another host runs it, repeat this command to reach it."));
+        } else if is_missing && stand_in.has_check {
+            awaited.push(name);
+        }
+        if service.has_proxy_settings()
+            && stand_in.image_ports.is_empty()
+            && plan.project.ports(name).is_empty()
+        {
+            notes.push(format!("A reverse proxy here will not find the port of {name}. Repeat this command once another host runs it."));
+        }
+    }
+    if !awaited.is_empty() {
+        let awaited = some_of(awaited, NAMED_MAX);
+        notes.push(format!("No host runs {awaited} yet. Until one does, `up --wait` and `condition: service_healthy` wait."));
+    }
+    notes.iter().map(|note| printable_message(note)).collect()
+}
+
+fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
+    let service = &plan.project.services[name];
+    let mut notes = Vec::new();
+    if plan.project.is_job(name) {
+        notes.push(format!("{name} is a job that others wait for: it runs on each host that needs it, perhaps at the same time."));
+    }
+    if let Some(label) = service.label("ServiceName") {
+        notes.push(format!(
+            "{name} is known as {}, not by its label ServiceName={label}.",
+            plan.project.qualified(name)
+        ));
+    }
+    if service.network_mode == "host" {
+        notes.push(format!(
+            "{name} uses the network of the host, so it reaches no service of another host by name."
+        ));
+    }
+    let former = plan
+        .records(name)
+        .find(|record| record.is_removed() && has_data(record));
+    if let Some(former) = former.filter(|_| !plan.previous.services.contains(name)) {
+        notes.push(format!(
+            "{name} has run on {}. Its data stay there: copy them before you start it here.",
+            former.hostname
+        ));
+    }
+    notes
+}
+
+/// Says how to apply the file.
+pub(super) fn next_steps(
+    plan: &Plan<'_>,
+    containers: &[LocalContainer],
+    target: &OverrideFile,
+    files: &Files,
+    compose: &Compose,
+) -> Vec<String> {
+    let path = target.path.display();
+    let mut lines = Vec::new();
+    let mut flagged = Vec::new();
+    if files.include(target) {
+        lines.push(format!("Wrote {path}. Apply it:"));
+    } else {
+        flagged.extend(files.of_user.iter().chain([&target.path]).cloned());
+        let listed = Vec::from_iter(flagged.iter().map(|path| path.display().to_string()));
+        lines.extend([
+            format!("Wrote {path}, which Compose does NOT read by itself. Without it, all services start here. Put this into .env:"),
+            format!("  COMPOSE_FILE={}", listed.join(":")),
+            "or name the files in each command:".to_owned(),
+        ]);
+    }
+    let command = compose.command_line(&flagged);
+    // Compose stops all outdated containers before it starts a new one, and callers would not find the name in between.
+    let is_replaced = |name: &&String| {
+        let runs = |service: &str| {
+            containers.iter().any(|container| {
+                container.service == service && container.is_stand_in && container.is_running
+            })
+        };
+        plan.has_caller(name) && runs(name) && !runs(&plan.double_of(name))
+    };
+    let first = Vec::from_iter(
+        plan.choice
+            .doubled
+            .iter()
+            .filter(is_replaced)
+            .map(|name| plan.double_of(name)),
+    );
+    if !first.is_empty() {
+        lines.push(format!("  {command} up -d {}", first.join(" ")));
+    }
+    lines.push(format!("  {command} up -d"));
+    lines
+}
+
+pub(super) fn after_removal(
+    target: &OverrideFile,
+    files: &Files,
+    compose: &Compose,
+) -> Vec<String> {
+    let mut lines = vec![format!("Removed {}.", target.path.display())];
+    if matches!(files.selection, Selection::Variable(_)) && files.include(target) {
+        lines.push("Remove it from COMPOSE_FILE too.".to_owned());
+    }
+    let flagged = if files.selection == Selection::Flags {
+        &files.of_user[..]
+    } else {
+        &[]
+    };
+    lines.push("This starts ALL services here, without the data of other hosts:".to_owned());
+    lines.push(format!(
+        "  {} up -d --remove-orphans",
+        compose.command_line(flagged)
+    ));
+    lines
+}

@@ -1,0 +1,242 @@
+//! The decisions of the command. The black-box tests run it with Compose.
+
+use api::schema::{Instance, ProjectPart};
+use serde_json::{Value, json};
+
+use super::{programs::LocalContainer, *};
+
+/// Services are in the default network unless they name others.
+fn project(mut services: Value) -> Project {
+    for service in services.as_object_mut().unwrap().values_mut() {
+        if service["networks"].is_null() {
+            service["networks"] = json!({ "default": null });
+        }
+    }
+    let volumes = json!({ "shared": { "driver_opts": { "type": "nfs" } } });
+    Project::parse(&json!({ "name": "shop", "services": services, "volumes": volumes }).to_string())
+        .unwrap()
+}
+
+fn cluster(instances: &[Instance]) -> ClusterFacts {
+    let mut cluster = ClusterFacts {
+        hostname: "here".into(),
+        instances: instances.to_vec(),
+        ..ClusterFacts::default()
+    };
+    cluster.status.ready = true;
+    cluster
+}
+
+fn database(status: &str, services: &[&str]) -> Instance {
+    let services = services.iter().map(ToString::to_string).collect();
+    Instance {
+        name: "shop/db".into(),
+        hostname: "there".into(),
+        status: status.into(),
+        project: Some(ProjectPart {
+            name: "shop".into(),
+            services,
+            data: true,
+        }),
+        ..Instance::default()
+    }
+}
+
+fn names(list: &str) -> BTreeSet<String> {
+    list.split_whitespace().map(str::to_owned).collect()
+}
+
+fn objections(
+    project: &Project,
+    chosen: &str,
+    cluster: &ClusterFacts,
+    containers: &[LocalContainer],
+) -> String {
+    let all = guards::objections(
+        &Plan::new(project, names(chosen), None, cluster),
+        containers,
+    );
+    String::from_iter(all.into_iter().map(|objection| objection.what))
+}
+
+fn file(project: &Project, chosen: &str, previous: &str) -> String {
+    let (previous, cluster) = (Choice::of_file(previous), cluster(&[]));
+    override_file::render(
+        &Plan::new(project, names(chosen), previous.as_ref(), &cluster),
+        "/state",
+    )
+}
+
+/// The lines of a service by which Compose decides whether to recreate it.
+fn settings(file: &str, service: &str) -> String {
+    let lines = file
+        .lines()
+        .skip_while(|line| !line.starts_with(&format!("  {service:?}:")))
+        .skip(1);
+    lines
+        .take_while(|line| line.starts_with("    "))
+        .filter(|line| !line.contains("depends_on"))
+        .collect()
+}
+
+#[test]
+fn move_changes_neither_the_caller_nor_the_stand_ins_that_it_uses() {
+    let project = project(
+        json!({ "web": {}, "api": { "container_name": "backend" }, "admin": { "depends_on": { "api": {} } } }),
+    );
+    let together = file(&project, "web api", "");
+    let apart = file(&project, "web", &together);
+    for service in ["web", "api-stand-in", "admin"] {
+        assert_ne!(settings(&apart, service), "");
+        assert_eq!(settings(&apart, service), settings(&together, service));
+    }
+    let web = settings(&apart, "web");
+    assert!(
+        web.contains(".stand-in:api") && web.contains(".stand-in:backend") && !web.contains(":web"),
+        "{web}"
+    );
+    assert_eq!(file(&project, "web", &apart), apart);
+}
+
+#[test]
+fn only_needed_jobs_and_reachable_services_get_containers() {
+    let after = |job: &str| json!({ job: { "condition": "service_completed_successfully" } });
+    let project = project(json!({
+        "web": { "depends_on": after("migrate") }, "migrate": { "depends_on": after("keys") }, "keys": {},
+        "db": { "depends_on": after("seed") }, "seed": {}, "vault": { "networks": { "apart": null } },
+    }));
+    let cluster = cluster(&[]);
+    let plan = Plan::new(&project, names("web"), None, &cluster);
+    assert_eq!(plan.local, ["keys", "migrate", "web"].into());
+    assert!(plan.choice.stand_ins.keys().eq(["db"]));
+}
+
+#[test]
+fn ports_come_from_declarations_and_addresses_but_not_from_passwords() {
+    let project = project(json!({
+        "db": { "expose": ["7-8", "53/udp"], "ports": [{ "target": 9 }], "labels": { "traefik.http.services.x.loadbalancer.server.port": "10" } },
+        "web": { "environment": { "URL": "pg://db:1234@db:5432/x", "OTHER": "mydb:1 db:1.2 db:53", "UNSET": null }, "command": ["--to=db:11"] },
+    }));
+    let ports = Vec::from_iter(
+        project
+            .ports("db")
+            .into_iter()
+            .map(net::linux::stand_in::port_text),
+    );
+    assert_eq!(
+        ports.join(" "),
+        "7/tcp 8/tcp 9/tcp 10/tcp 11/tcp 5432/tcp 53/udp"
+    );
+}
+
+#[test]
+fn services_that_share_files_or_namespaces_stay_together() {
+    let mounts = |kind: &str, source: &str, read_only: bool| json!({ "volumes": [{ "type": kind, "source": source, "read_only": read_only }] });
+    let text = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    for (one, other, is_refused) in [
+        (
+            mounts("volume", "files", true),
+            mounts("volume", "files", false),
+            true,
+        ),
+        (
+            mounts("bind", "/srv/none", true),
+            mounts("bind", "/srv/none/uploads", false),
+            true,
+        ),
+        (json!({ "network_mode": "service:b" }), json!({}), true),
+        (
+            json!({ "container_name": "main" }),
+            json!({ "pid": "container:main" }),
+            true,
+        ),
+        (json!({}), json!({ "volumes_from": ["a:ro"] }), true),
+        (
+            mounts("volume", "files", true),
+            mounts("volume", "files", true),
+            false,
+        ),
+        (
+            mounts("volume", "", false),
+            mounts("volume", "", false),
+            false,
+        ),
+        (
+            mounts("volume", "shared", false),
+            mounts("volume", "shared", false),
+            false,
+        ),
+        (
+            mounts("bind", "/", true),
+            mounts("bind", "/srv/none", false),
+            false,
+        ),
+        (
+            mounts("bind", text, false),
+            mounts("bind", text, false),
+            false,
+        ),
+        (
+            mounts("bind", "/var/run/docker.sock", false),
+            mounts("bind", "/var/run/docker.sock", false),
+            false,
+        ),
+    ] {
+        let project = project(json!({ "a": one, "b": other }));
+        for chosen in ["a", "b"] {
+            assert_eq!(
+                objections(&project, chosen, &cluster(&[]), &[]).contains("not a host"),
+                is_refused,
+                "{one} {other}"
+            );
+        }
+        assert_eq!(objections(&project, "a b", &cluster(&[]), &[]), "");
+    }
+}
+
+#[test]
+fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
+    let plain = project(json!({ "db": {} }));
+    let cache = project(json!({ "db": { "labels": { "SidecarData": "false" } } }));
+    for other in [
+        database("Alive", &[]),
+        Instance {
+            down: true,
+            ..database("Tombstone", &[])
+        },
+    ] {
+        let cluster = cluster(&[other]);
+        assert_eq!(
+            objections(&plain, "db", &cluster, &[]),
+            "shop/db already runs on there"
+        );
+        assert_eq!(objections(&cache, "db", &cluster, &[]), "");
+    }
+    let stopped = [LocalContainer {
+        service: "db".into(),
+        volumes: vec!["/data".into()],
+        ..LocalContainer::default()
+    }];
+    assert_eq!(
+        objections(&plain, "", &cluster(&[]), &stopped),
+        "db has data on this host"
+    );
+    assert_eq!(objections(&cache, "", &cluster(&[]), &stopped), "");
+}
+
+#[test]
+fn stranger_and_missing_key_are_refused_but_a_grown_project_is_not() {
+    let project = project(json!({ "db": {}, "web": {}, "new": {} }));
+    let stranger = cluster(&[database("Alive", &["db", "blog"])]);
+    assert_eq!(
+        objections(&project, "web", &stranger, &[]),
+        "another project named shop runs on there"
+    );
+    let mut earlier = cluster(&[database("Alive", &["db", "web"])]);
+    assert_eq!(objections(&project, "web", &earlier, &[]), "");
+    earlier.status.encrypted = Some(false);
+    assert_eq!(
+        objections(&project, "web", &earlier, &[]),
+        "the agent has no gossip key"
+    );
+}

@@ -1,0 +1,173 @@
+//! The program of a stand-in: `sidecar stand-in SERVICE PORT…`. It opens the ports of a service in its container, lends the
+//! sockets to the proxy of the host, and sleeps. No byte of a client passes it.
+//!
+//! `sidecar compose` writes this command line into files that outlast upgrades, so it is as stable as the messages.
+
+mod health;
+mod sockets;
+
+use std::{
+    ffi::OsString,
+    io::{self, Write as _},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    process::ExitCode,
+    time::Duration,
+};
+
+use host::backoff::Backoff;
+use net::linux::stand_in::{Message, StandInChannel, VERSION, parse_port};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use self::sockets::Sockets;
+
+/// First arguments of the program and of its health check.
+pub(crate) const COMMAND: &str = "stand-in";
+pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
+/// Mount of the directory with the proxy's socket, relative to the working directory.
+pub(crate) const PROXY_DIRECTORY: &str = "proxy";
+/// Pauses between attempts to connect to the proxy.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(500);
+/// Time for the proxy to close the connections of clients, before the network of the container ends.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs a stand-in or its health check; `None` for any other command line.
+pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+    let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
+    let outcome = match words.as_slice() {
+        [command] if command == CHECK_COMMAND => health::check(),
+        [command, service, ports @ ..] if command == COMMAND => {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            runtime.and_then(|runtime| runtime.block_on(serve(service, ports)))
+        }
+        _ => return None,
+    };
+    Some(match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            print(&format!("sidecar: {error}"));
+            ExitCode::FAILURE
+        }
+    })
+}
+
+async fn serve(service: &str, ports: &[String]) -> io::Result<()> {
+    let Some(ports) = ports.iter().map(|port| parse_port(port)).collect() else {
+        return Err(io::Error::other(format!(
+            "this is a stand-in, which runs no commands; use a host that runs {service}"
+        )));
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (is_routed_tx, is_routed_rx) = watch::channel(false);
+    let mut stand_in = StandIn {
+        service,
+        sockets: Sockets::open(ports)?,
+        channel: None,
+        is_routed_tx,
+        last_line: String::new(),
+    };
+    tokio::select! {
+        error = stand_in.follow_proxies() => return Err(error),
+        outcome = health::answer(is_routed_rx) => outcome?,
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    if let Some(channel) = &stand_in.channel {
+        let _ = timeout(STOP_TIMEOUT, channel.finish()).await;
+    }
+    Ok(())
+}
+
+struct StandIn<'a> {
+    service: &'a str,
+    sockets: Sockets,
+    /// Connection to the latest proxy.
+    channel: Option<StandInChannel>,
+    /// The last report of any proxy. It stands while there is none, since clients only wait then.
+    is_routed_tx: watch::Sender<bool>,
+    last_line: String,
+}
+
+impl StandIn<'_> {
+    /// Serves one proxy after the other, for as long as another can come.
+    async fn follow_proxies(&mut self) -> io::Error {
+        let mut pauses = Backoff::new(RETRY_MIN, RETRY_MAX);
+        self.log("waiting for a healthy instance");
+        loop {
+            if let Err(error) = self.follow_proxy(&mut pauses).await {
+                self.log(&format!("waiting for the proxy of this host: {error}"));
+            }
+            if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
+                // The engine starts the container again, and mounts the new directory.
+                return io::Error::other("the agent's state directory was removed");
+            }
+            sleep(pauses.next_pause()).await;
+        }
+    }
+
+    /// Serves one proxy until it hangs up.
+    async fn follow_proxy(&mut self, pauses: &mut Backoff) -> io::Result<()> {
+        let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
+        let hello = Message::Hello {
+            version: VERSION,
+            service: self.service.to_owned(),
+            ports: self.sockets.ports(),
+        };
+        channel.send(&hello, None).await?;
+        self.channel = Some(channel);
+        while let Some(channel) = &self.channel
+            && let Ok((message, _)) = channel.receive().await
+        {
+            match message {
+                Message::Open(port) => match self.sockets.get(port) {
+                    Ok(socket) => channel.send(&Message::Socket, Some(socket)).await?,
+                    Err(error) => {
+                        channel
+                            .send(&Message::Refused(error.to_string()), None)
+                            .await?;
+                    }
+                },
+                Message::Routed => {
+                    pauses.reset();
+                    self.is_routed_tx.send_replace(true);
+                    self.log("routed");
+                }
+                Message::Down => {
+                    self.is_routed_tx.send_replace(false);
+                    self.log(&format!(
+                        "no healthy instance; try: sidecar explain {}",
+                        self.service
+                    ));
+                }
+                Message::Refused(reason) => {
+                    return Err(io::Error::other(format!(
+                        "it refuses this stand-in: {reason}"
+                    )));
+                }
+                Message::Hello { .. } | Message::Socket => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs a state, unless it is the previous one.
+    fn log(&mut self, state: &str) {
+        if self.last_line != state {
+            print(&format!("stand-in for {}: {state}", self.service));
+            state.clone_into(&mut self.last_line);
+        }
+    }
+}
+
+/// If this fails, there is no other place to report it.
+fn print(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}

@@ -1,0 +1,83 @@
+//! Listening sockets of a stand-in.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::fd::{AsFd as _, BorrowedFd},
+};
+
+use catalog::Protocol;
+use net::linux::stand_in::{PORTS_MAX, parse_port, port_text};
+use routes::PortKey;
+use socket2::{Domain, Socket, Type};
+
+/// File in the container with all ports. After a reboot they are open before the proxy runs, so that their clients wait.
+const PORTS_FILE: &str = "ports";
+/// Maximum number of clients that wait at a port.
+const BACKLOG: i32 = 4096;
+
+pub(super) struct Sockets(Vec<(PortKey, Socket)>);
+
+impl Sockets {
+    /// Opens these ports, and those that the container had when it last ran.
+    pub(super) fn open(ports: Vec<PortKey>) -> io::Result<Self> {
+        let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
+        let mut sockets = Self(Vec::new());
+        for port in ports {
+            sockets.get(port)?;
+        }
+        for port in earlier.lines().filter_map(parse_port) {
+            // The proxy reports a failure if the service still has the port.
+            let _ = sockets.get(port);
+        }
+        Ok(sockets)
+    }
+
+    pub(super) fn ports(&self) -> Vec<PortKey> {
+        self.0.iter().map(|(port, _)| *port).collect()
+    }
+
+    /// Returns the socket of a port, and opens it if necessary.
+    pub(super) fn get(&mut self, port: PortKey) -> io::Result<BorrowedFd<'_>> {
+        let index = self
+            .0
+            .iter()
+            .position(|(open, _)| *open == port)
+            .unwrap_or(self.0.len());
+        if index == PORTS_MAX {
+            return Err(io::Error::other(format!(
+                "it has {PORTS_MAX} ports already"
+            )));
+        }
+        if index == self.0.len() {
+            // A kernel may lack IPv6.
+            let socket = bind(port, Ipv6Addr::UNSPECIFIED.into())
+                .or_else(|_| bind(port, Ipv4Addr::UNSPECIFIED.into()));
+            let socket = socket.map_err(|error| {
+                io::Error::other(format!("cannot open {}: {error}", port_text(port)))
+            })?;
+            self.0.push((port, socket));
+            let lines = Vec::from_iter(self.ports().into_iter().map(port_text));
+            // On a full disk, the proxy names the port again after a restart.
+            let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
+        }
+        Ok(self.0[index].1.as_fd())
+    }
+}
+
+fn bind((protocol, number): PortKey, ip: IpAddr) -> io::Result<Socket> {
+    let address = SocketAddr::new(ip, number);
+    let kind = match protocol {
+        Protocol::Tcp => Type::STREAM,
+        Protocol::Udp => Type::DGRAM,
+    };
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    if ip.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.bind(&address.into())?;
+    if protocol == Protocol::Tcp {
+        socket.listen(BACKLOG)?;
+    }
+    Ok(socket)
+}
