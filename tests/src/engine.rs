@@ -82,13 +82,7 @@ impl Engine {
     /// # Panics
     /// As [`Engine::start`], and when that engine cannot be fetched.
     pub fn start_newest(lab: &Lab, host: &Host, page: &str) -> Self {
-        let programs = std::env::temp_dir().join("sidecar-tests/docker");
-        let script = crate::project().join("tests/newest-docker");
-        tools::run(&[
-            "env",
-            &script.display().to_string(),
-            &programs.display().to_string(),
-        ]);
+        let programs = newest_programs();
         let path = format!("PATH={}:{}", programs.display(), tools::search_path());
         let mut engine = Self::launch_program(lab, host, &["env", &path, "dockerd"], &[]);
         engine.client = programs.join("docker");
@@ -494,4 +488,16 @@ fn storage_driver(dir: &Path) -> &'static str {
     } else {
         "overlay2"
     }
+}
+
+/// Fetches the programs of `tests/newest-docker`, and returns their directory.
+pub(crate) fn newest_programs() -> PathBuf {
+    let programs = std::env::temp_dir().join("sidecar-tests/docker");
+    let script = crate::project().join("tests/newest-docker");
+    tools::run(&[
+        "env",
+        &script.display().to_string(),
+        &programs.display().to_string(),
+    ]);
+    programs
 }

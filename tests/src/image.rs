@@ -17,7 +17,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Packs these files, each with its path in the image, and the libraries to which the programs among them are
+    /// Packs these files or directories, each with its path in the image, and the libraries to which the programs among them are
     /// linked.
     ///
     /// # Panics
@@ -30,7 +30,18 @@ impl Image {
                 .unwrap_or_else(|error| panic!("{}: {error}", from.display()));
         };
         for (file, place) in files {
-            copy(file, &root.path().join(place));
+            let target = root.path().join(place);
+            if file.is_dir() {
+                fs::create_dir_all(&target).expect("the directory is writable");
+                tools::run(&[
+                    "cp",
+                    "-rT",
+                    &file.display().to_string(),
+                    &target.display().to_string(),
+                ]);
+                continue;
+            }
+            copy(file, &target);
             // `ldd` fails for static programs and for files that are no programs.
             let needed = tools::output(&["ldd", &file.display().to_string()]).stdout;
             let needed = String::from_utf8_lossy(&needed).into_owned();

@@ -37,6 +37,24 @@ pub fn require(program: &str) -> PathBuf {
     panic!("`{program}` is not installed, and this test needs it: {remedy}");
 }
 
+/// Directory with the programs of the newest PostgreSQL, which are not in the search path.
+///
+/// # Panics
+/// As [`require`].
+pub fn postgres_programs() -> PathBuf {
+    require("pg_ctlcluster");
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
+    let servers = versions
+        .map(|version| version.path().join("bin"))
+        .filter(|programs| programs.join("postgres").exists());
+    servers
+        .max()
+        .expect("this test needs a server: apt-get install -y postgresql")
+}
+
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     search_path()
         .split(':')

@@ -29,6 +29,26 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "cargo run --profile demo -- demo",
         "demo.rs::printed_commands_work_and_no_process_remains",
     ),
+    (
+        "README.md",
+        "sidecar compose db redis && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "README.md",
+        "sidecar compose web api worker && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/compose.md",
+        "sidecar compose db redis && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
+    (
+        "docs/compose.md",
+        "sidecar compose web api worker && docker compose up -d",
+        "compose/example.rs::shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host",
+    ),
     ("README.md", "tests/run", "this is a part of it"),
     (
         "README.md",

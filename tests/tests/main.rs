@@ -19,6 +19,7 @@ mod cluster_fixtures;
 mod cluster_traffic;
 mod command_line;
 mod completions;
+mod compose;
 mod config_errors;
 mod container_names;
 mod datagrams;

@@ -54,7 +54,7 @@ pub(crate) fn run_with(
     parse(&report).unwrap_or_else(|| panic!("not a report of wrk: {report}"))
 }
 
-fn parse(text: &str) -> Option<Report> {
+pub(crate) fn parse(text: &str) -> Option<Report> {
     let after = |name: &str| {
         let line = text.lines().find_map(|line| line.trim().strip_prefix(name));
         line.map(str::trim)

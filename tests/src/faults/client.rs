@@ -14,7 +14,7 @@ use rustix::net::{RecvFlags, recv};
 
 use super::{
     judge::{Answer, Connection, Flow, Outcome, Place, Request},
-    layout::{Protocol, SERVICES},
+    layout::{DATAGRAM_PORT, Protocol, SERVICES, STREAM_PORT},
     now,
     schedule::Random,
     server::QUESTION,
@@ -30,10 +30,10 @@ const FIRST_PORT: u64 = 20_000;
 const PORTS: u64 = 10_000;
 
 /// Sends requests until it is killed. Each flow pauses for `pause_ms` on average.
-pub(super) fn ask(host: usize, place: Place, pause_ms: usize, file: &str) -> io::Result<()> {
+pub(super) fn ask(host: usize, places: &[Place], pause_ms: usize, file: &str) -> io::Result<()> {
     let file = &File::options().create(true).append(true).open(file)?;
     thread::scope(|scope| {
-        let flows = Flow::all().filter(|flow| (flow.host, flow.place) == (host, place));
+        let flows = Flow::all().filter(|flow| flow.host == host && places.contains(&flow.place));
         let threads = flows.map(|flow| scope.spawn(move || run(flow, pause_ms, file)));
         let mut threads = Vec::from_iter(threads).into_iter();
         threads.try_for_each(|thread| thread.join().expect("a flow does not panic"))
@@ -93,7 +93,11 @@ enum Transport {
 
 impl Socket {
     fn open(flow: Flow) -> io::Result<Self> {
-        let to = SocketAddr::from((PROXY_IP, SERVICES[flow.service].port));
+        let to = SocketAddr::from(match (flow.place, flow.protocol) {
+            (Place::StandIn, Protocol::Udp) => (Ipv4Addr::LOCALHOST, DATAGRAM_PORT),
+            (Place::StandIn, _) => (Ipv4Addr::LOCALHOST, STREAM_PORT),
+            _ => (PROXY_IP, SERVICES[flow.service].port),
+        });
         let transport = match flow.protocol {
             Protocol::Http => Transport::Http(connect(to)?),
             Protocol::Tcp => Transport::Tcp(connect(to)?),

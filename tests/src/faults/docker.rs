@@ -62,8 +62,10 @@ impl<'lab> Container<'lab> {
             }
             description["Labels"][format!("ServicePort_{port}")] = service.port.to_string().into();
         }
-        if service.protocols.contains(&Protocol::Tcp) {
-            description["Labels"]["ProxyMode"] = "tcp".into();
+        let is_tcp = service.protocols.contains(&Protocol::Tcp);
+        description["Labels"]["ProxyMode"] = if is_tcp { "tcp" } else { "http" }.into();
+        if service.stem() != service.name {
+            description["Labels"]["SidecarCompose"] = service.name.into();
         }
         server
     }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::layout::{HOSTS, Protocol, SERVICES, service_of};
+use super::layout::{HOSTS, Protocol, SERVICES, service_of, stood_in_on};
 
 /// A sequence of requests of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -25,6 +25,8 @@ pub(super) struct Flow {
 pub(super) enum Place {
     Host,
     Container,
+    /// On the host, with a stand-in in place of the service port.
+    StandIn,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,9 +38,14 @@ pub(super) enum Connection {
 impl Flow {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         let mut flows = Vec::new();
-        let clients = (0..HOSTS.len()).flat_map(|at| [(at, Place::Host), (at, Place::Container)]);
+        let clients = (0..HOSTS.len()).flat_map(|at| {
+            [Place::Host, Place::Container, Place::StandIn].map(|place| (at, place))
+        });
         for (host, place) in clients {
             for (service, description) in SERVICES.iter().enumerate() {
+                if place == Place::StandIn && service != stood_in_on(host) {
+                    continue;
+                }
                 for &protocol in description.protocols {
                     flows.extend([Connection::New, Connection::Kept].map(|connection| Self {
                         host,
@@ -147,7 +154,7 @@ pub(super) fn judge(request: &Request, spans: &[Span]) -> Verdict {
     if let Outcome::Answered(instance) = &request.outcome {
         let is_drained = spans_of(Condition::Drained(instance.clone()))
             .any(|span| span.from < request.sent && request.ended < span.to);
-        return if service_of(instance) != SERVICES[flow.service].name {
+        return if service_of(instance) != SERVICES[flow.service].stem() {
             Verdict::WrongService
         } else if meets(Condition::Faults) {
             Verdict::AnsweredDuringFaults

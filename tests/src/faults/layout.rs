@@ -15,12 +15,12 @@ pub(super) const DATAGRAM_PORT: u16 = 81;
 /// Range of the service ports, for HAProxy.
 pub(super) const SERVICE_PORTS: &str = "10080-10089";
 
-/// In this order, each host has containers with and without published ports.
+/// In this order, each host has containers with and without published ports. The last two services are in projects.
 pub(super) const SERVICES: [Service; 4] = [
     Service::new("web", 10_080, &[Protocol::Http], Ports::Assigned),
     Service::new("db", 10_081, TCP_AND_UDP, Ports::Fixed),
-    Service::new("shop", 10_082, &[Protocol::Http], Ports::Unpublished),
-    Service::new("cache", 10_083, TCP_AND_UDP, Ports::Unpublished),
+    Service::new("shop/app", 10_082, &[Protocol::Http], Ports::Unpublished),
+    Service::new("cache/app", 10_083, TCP_AND_UDP, Ports::Unpublished),
 ];
 const TCP_AND_UDP: &[Protocol] = &[Protocol::Tcp, Protocol::Udp];
 
@@ -33,6 +33,13 @@ pub(super) struct Service {
 }
 
 impl Service {
+    /// Beginning of the names of its containers: its project, or else its name.
+    pub(super) fn stem(&self) -> &'static str {
+        self.name
+            .split_once('/')
+            .map_or(self.name, |(project, _)| project)
+    }
+
     const fn new(
         name: &'static str,
         port: u16,
@@ -90,6 +97,11 @@ impl Plane {
     }
 }
 
+/// The service for which a host has a stand-in. That runs in the host's own network, which has room for one.
+pub(super) fn stood_in_on(host: usize) -> usize {
+    SERVICES.len() - 1 - host % 2
+}
+
 /// Host of a replica of a service.
 pub(super) fn host_of(service: usize, replica: usize) -> usize {
     (service * REPLICAS + replica) % HOSTS.len()
@@ -97,10 +109,10 @@ pub(super) fn host_of(service: usize, replica: usize) -> usize {
 
 /// Name of a container, which is also its answer to all requests.
 pub(super) fn instance_name(service: usize, number: usize) -> String {
-    format!("{}-{number}", SERVICES[service].name)
+    format!("{}-{number}", SERVICES[service].stem())
 }
 
-/// Service of a name that [`instance_name`] has made.
+/// [`Service::stem`] of a name that [`instance_name`] has made.
 pub(super) fn service_of(instance: &str) -> &str {
     instance.split_once('-').map_or("", |(service, _)| service)
 }

@@ -1,7 +1,8 @@
 //! The random fault test: overlapping changes and faults in a cluster whose clients ask all the time.
 //!
 //! Five hosts have a Docker engine each, and begin with different data planes. Four services answer with their names, in
-//! HTTP, TCP and UDP, at published and unpublished ports. Rounds of planned changes and of faults take turns.
+//! HTTP, TCP and UDP, at published and unpublished ports. Two of them are in projects, and are also called through stand-ins.
+//! Rounds of planned changes and of faults take turns.
 //!
 //! | invariant | checked by |
 //! |---|---|
@@ -109,11 +110,15 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
 pub fn main() -> io::Result<()> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
     let number = |text: &str| text.parse().map_err(io::Error::other);
-    let ask = |place, host, pause, file| client::ask(number(host)?, place, number(pause)?, file);
+    let ask = |places: &[Place], host, pause, file| {
+        client::ask(number(host)?, places, number(pause)?, file)
+    };
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         ["serve", name] => server::serve(name),
-        ["ask-on-host", host, pause, file] => ask(Place::Host, host, pause, file),
-        ["ask-in-container", host, pause, file] => ask(Place::Container, host, pause, file),
+        ["ask-on-host", host, pause, file] => {
+            ask(&[Place::Host, Place::StandIn], host, pause, file)
+        }
+        ["ask-in-container", host, pause, file] => ask(&[Place::Container], host, pause, file),
         _ => Err(io::Error::other(format!("unknown arguments {arguments:?}"))),
     }
 }

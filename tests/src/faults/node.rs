@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     PATIENCE,
-    layout::{Plane, SERVICE_PORTS},
+    layout::{DATAGRAM_PORT, Plane, SERVICE_PORTS, SERVICES, STREAM_PORT, stood_in_on},
     leaks::{Program, Role},
 };
 use crate::{
@@ -32,6 +32,7 @@ pub(super) struct Node<'lab> {
     agent: Option<Agent>,
     pub(super) envoy: Option<Envoy>,
     pub(super) client: Option<Process>,
+    stand_in: Option<Process>,
     runtime: Haproxy,
     classic: Haproxy,
 }
@@ -52,6 +53,7 @@ impl<'lab> Node<'lab> {
             agent: None,
             envoy: None,
             client: None,
+            stand_in: None,
             runtime: Haproxy::new(lab, &format!("runtime-{name}")),
             classic: Haproxy::new(lab, &format!("classic-{name}")),
         }
@@ -137,6 +139,7 @@ impl<'lab> Node<'lab> {
 
     /// Starts the client of the host itself, in the control group.
     pub(super) fn start_client(&mut self, program: &Path, arguments: &[&str]) {
+        self.start_stand_in();
         let group = self.group.join("client/cgroup.procs").display().to_string();
         let program = program.display().to_string();
         let command = [
@@ -147,9 +150,30 @@ impl<'lab> Node<'lab> {
         self.client = Some(self.lab.program(self.host, "clients", &command));
     }
 
+    fn start_stand_in(&mut self) {
+        let host = self.lab.host(self.host);
+        let script = format!(
+            "mkdir -p {lab}/stand-in-{name} && cd {lab}/stand-in-{name} && ln -sfn ../state-{name}/stand-ins proxy && \
+             exec {program} stand-in {service} {DATAGRAM_PORT}/udp {STREAM_PORT}/tcp",
+            lab = self.lab.dir().display(),
+            name = host.name,
+            program = crate::sidecar().display(),
+            service = SERVICES[stood_in_on(self.host)].name,
+        );
+        self.stand_in = Some(
+            self.lab
+                .program(self.host, "stand-ins", &["sh", "-c", &script]),
+        );
+        eventually("the stand-in has its ports", PATIENCE, || {
+            host.connect((host.ip, STREAM_PORT).into())
+                .map_err(|error| error.to_string())
+        });
+    }
+
     /// Forgets the programs of a host that has lost power, and removes their files in `/run`.
     pub(super) fn forget_programs(&mut self) {
         (self.agent, self.envoy, self.client) = (None, None, None);
+        self.stand_in = None;
         for dir in [self.runtime.dir(), self.classic.dir()] {
             fs::remove_dir_all(dir)
                 .and_then(|()| fs::create_dir(dir))

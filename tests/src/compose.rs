@@ -1,0 +1,87 @@
+//! The directory of a Compose project on one host, and the commands that its operator types there.
+
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+use crate::{Engine, Host, Lab, engine::newest_programs, sidecar, tools};
+
+/// A project on one host.
+#[derive(Debug)]
+pub struct ProjectDirectory<'lab> {
+    host: &'lab Host,
+    path: PathBuf,
+    variables: Vec<String>,
+}
+
+impl<'lab> ProjectDirectory<'lab> {
+    /// Creates an empty directory with this name. Its commands have `sidecar`, and `docker` with the newest Compose.
+    ///
+    /// # Panics
+    /// When the lab's directory is not writable.
+    pub fn new(lab: &'lab Lab, host: usize, engine: &Engine, name: &str) -> Self {
+        let host = lab.host(host);
+        let home = lab.dir().join(format!("home-{}-{name}", host.name));
+        let path = home.join(name);
+        fs::create_dir_all(&path)
+            .and_then(|()| symlink(sidecar(), home.join("sidecar")))
+            .and_then(|()| symlink(engine.client(), home.join("docker")))
+            .and_then(|()| symlink(newest_programs().join("compose"), home.join("cli-plugins")))
+            .expect("the lab's directory is writable");
+        let variables = vec![
+            format!("PATH={}:{}", home.display(), tools::search_path()),
+            format!("DOCKER_CONFIG={}", home.display()),
+            format!("DOCKER_HOST={}", engine.url()),
+            "SIDECAR_ADDR=127.0.0.1".to_owned(),
+        ];
+        Self {
+            host,
+            path,
+            variables,
+        }
+    }
+
+    /// Its path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Writes a file.
+    ///
+    /// # Panics
+    /// When that fails.
+    pub fn write(&self, name: &str, text: &str) {
+        fs::write(self.path.join(name), text).expect("the directory is writable");
+    }
+
+    /// Runs a shell script, and returns all its output.
+    ///
+    /// # Errors
+    /// The same, when it fails or takes more than five minutes.
+    pub fn attempts(&self, script: &str) -> Result<String, String> {
+        let script = format!("exec 2>&1; cd {}; {script}", self.path.display());
+        let mut command = vec!["env"];
+        command.extend(self.variables.iter().map(String::as_str));
+        command.extend(["timeout", "300", "sh", "-ec", &script]);
+        let output = self.host.run(&command);
+        let text = String::from_utf8_lossy(&output.stdout)
+            .trim_end()
+            .to_owned();
+        if output.status.success() {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    }
+
+    /// The same for a script that has to succeed.
+    ///
+    /// # Panics
+    /// When it does not.
+    pub fn types(&self, script: &str) -> String {
+        let outcome = self.attempts(script);
+        outcome.unwrap_or_else(|output| panic!("{}: {script}\n{output}", self.host.name))
+    }
+}

@@ -1,0 +1,195 @@
+//! The application in `examples/shop` on three hosts, with this machine's PostgreSQL and Redis in place of their images.
+
+use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
+
+use blackbox::{Browser, Host, Image, Page, project, require};
+
+use super::*;
+
+const PRODUCTION: u16 = 8080;
+const STAGING: u16 = 8081;
+
+#[test]
+fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
+    let lab = Lab::new(&["data", "one", "two"]);
+    let mut engines = engines(&lab);
+    let _agents = agents(&lab, &engines);
+    let [shop, staging] = ["shop", "staging"].map(|name| {
+        [0, 1, 2].map(|host| {
+            let directory = ProjectDirectory::new(&lab, host, &engines[host], name);
+            directory.types(&format!("cp -r {}/examples/shop/. .", project().display()));
+            directory
+        })
+    });
+    let commands = Page::read("docs/compose.md").part("# One Compose file, several hosts");
+    shop[0].types(&commands[0].text);
+    for directory in &shop[1..] {
+        assert_says(&directory.types(&commands[1].text), &["migrate is a job"]);
+    }
+    for (directory, services) in staging.iter().zip(["api worker", "web", "db redis"]).rev() {
+        directory.write(
+            ".env",
+            &format!("COMPOSE_PROJECT_NAME=staging\nPORT={STAGING}\nRELEASE=next\n"),
+        );
+        directory.types(&format!(
+            "sidecar compose {services} && docker compose up -d"
+        ));
+    }
+    shop[0].types("sidecar wait shop/api --count 2; sidecar wait shop/web --count 2; sidecar wait staging/web");
+
+    let one = lab.host(1);
+    let orders = |count| BTreeSet::from_iter((0..count).map(|_| order(one, PRODUCTION).unwrap()));
+    assert_eq!(orders(6).len(), 2, "the instances of both hosts answer");
+    assert_says(&order(one, STAGING).unwrap(), &["release next"]);
+    let count = "docker compose exec -T worker psql -Atc 'select count(*) from orders'";
+    wait("production has its orders", || {
+        equals(shop[1].attempts(count)?, "6")
+    });
+    wait("staging has its own", || {
+        equals(staging[0].attempts(count)?, "1")
+    });
+    let report = shop[0].types(
+        "sidecar compose db redis report; docker compose --progress quiet run --rm -T report",
+    );
+    assert!(report.ends_with("\n6"), "{report}");
+    let outsider = shop[1].attempts("docker compose exec -T web nc redis 6379");
+    assert_says(&outsider.unwrap_err(), &["bad address"]);
+    page_groups_the_projects(&lab);
+
+    let started = || engines[1].inspect("shop-web-1")["State"]["StartedAt"].clone();
+    let before = started();
+    let probe = || drop(order(one, PRODUCTION).unwrap());
+    // Its server does not finish requests when it is stopped.
+    let drain = "sidecar drain shop-api-1 --wait; while docker top shop-api-1 | tail -n +3 | grep -q .; do :; done";
+    while_probing(Duration::from_millis(300), probe, || {
+        for directory in &shop[1..] {
+            directory.write(".env", "RELEASE=2");
+            directory.types(&format!(
+                "{drain}; docker compose up -d api; sidecar wait shop-api-1"
+            ));
+        }
+        assert!(orders(4).iter().all(|answer| answer.contains("release 2")));
+        shop[0].types("sidecar compose db redis api; RELEASE=3 docker compose up -d; sidecar wait shop/api --count 3");
+        shop[1].types(&format!(
+            "{drain}; sidecar compose web worker; docker compose up -d"
+        ));
+    });
+    assert_eq!(started(), before, "the caller keeps running");
+
+    lab.cut_power(2);
+    engines[2].kill();
+    wait("the last instance answers", || {
+        (0..4).try_for_each(|_| contains(order(one, PRODUCTION)?, "release 3"))
+    });
+    let refusal = staging[0]
+        .attempts("sidecar compose api worker db")
+        .unwrap_err();
+    assert_says(&refusal, &["staging/db already runs on two"]);
+}
+
+fn order(host: &Host, port: u16) -> Check<String> {
+    let response = host
+        .get_patiently((host.ip, port).into(), "/cgi-bin/order", SETTLED)
+        .map_err(describe)?;
+    equals(response.status, 200)?;
+    Ok(response.body)
+}
+
+fn page_groups_the_projects(lab: &Lab) {
+    let browser = Browser::start(lab, 1);
+    browser.open("http://127.0.0.1:7777/ui/#services");
+    let script = "const rows = [...document.querySelectorAll('.list > .group')];
+        return rows.length == 2 && rows.every(row => row.textContent == 'Project ' + row.nextSibling.dataset.key.split('/')[0])";
+    browser.wait("each project has a heading", SETTLED, script);
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+/// Starts three engines with the images of the example.
+fn engines(lab: &Lab) -> [Engine; 3] {
+    let engines = [0, 1, 2].map(|host| Engine::launch(lab, lab.host(host), &[]));
+    let busybox = require("busybox");
+    let applets = [
+        "bin/sh",
+        "bin/httpd",
+        "bin/wget",
+        "bin/nc",
+        "bin/grep",
+        "bin/hostname",
+    ];
+    let web = Image::of_files(lab, &applets.map(|path| (&*busybox, path)));
+    let redis = Image::of_files(lab, &[(&require("redis-server"), "bin/redis-server")]);
+    let postgres = postgres(lab);
+    for engine in &engines {
+        engine.wait();
+        engine.import(&web, "busybox:1.36", &[]);
+        engine.import(
+            &redis,
+            "redis:7",
+            &[
+                "EXPOSE 6379",
+                "VOLUME /data",
+                r#"CMD ["redis-server", "--protected-mode", "no"]"#,
+            ],
+        );
+        engine.import(
+            &postgres,
+            "postgres:15",
+            &[
+                "EXPOSE 5432",
+                "VOLUME /var/lib/postgresql/data",
+                r#"CMD ["/start"]"#,
+            ],
+        );
+    }
+    engines
+}
+
+fn postgres(lab: &Lab) -> Image {
+    let programs = blackbox::postgres_programs();
+    let start = format!(
+        "#!/bin/sh
+        export PGDATA=/var/lib/postgresql/data
+        [ $(id -u) != 0 ] || {{ chown postgres $PGDATA; exec start-stop-daemon -S -c postgres -p /none -x /start; }}
+        {0}/initdb --no-sync --no-locale
+        echo host all all all trust >$PGDATA/pg_hba.conf
+        exec {0}/postgres -F -h '*' -k '' -c jit=off",
+        programs.display()
+    );
+    let mut files = vec![
+        (lab.script("start-postgres", &start), "start".to_owned()),
+        (
+            lab.write(
+                "passwd",
+                "root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n",
+            ),
+            "etc/passwd".to_owned(),
+        ),
+        (require("busybox"), "bin/sh".to_owned()),
+        (require("bash"), "bin/bash".to_owned()),
+    ];
+    files.extend(["psql", "pg_isready"].map(|name| (programs.join(name), format!("bin/{name}"))));
+    let server = [
+        "postgres",
+        "initdb",
+        "../lib/plpgsql.so",
+        "../lib/dict_snowball.so",
+    ]
+    .map(|name| programs.join(name));
+    let shared = PathBuf::from(
+        programs
+            .with_file_name("")
+            .to_string_lossy()
+            .replace("/lib/", "/share/"),
+    );
+    for path in server
+        .into_iter()
+        .chain([shared, "/usr/share/zoneinfo/Etc".into()])
+    {
+        let place = fs::canonicalize(&path).unwrap().to_string_lossy()[1..].to_owned();
+        files.push((path, place));
+    }
+    Image::of_files(
+        lab,
+        &Vec::from_iter(files.iter().map(|(path, place)| (&**path, &**place))),
+    )
+}
