@@ -13,6 +13,7 @@ use crate::{Access, Port, Standing};
 const KIND: &str = "traits ";
 const PROJECT: &str = "project";
 const DATA: &str = "data";
+const COPY: &str = "copy";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,6 +44,16 @@ impl Traits {
     /// See [`Self::has_data`].
     pub fn set_data(&mut self) {
         self.add(DATA, "");
+    }
+
+    /// Whether it has data, and its owner wants it to serve beside the instances of other hosts all the same.
+    pub fn is_accepted_copy(&self) -> bool {
+        self.value(DATA) == Some(COPY)
+    }
+
+    /// See [`Self::is_accepted_copy`].
+    pub fn set_accepted_copy(&mut self) {
+        self.add(DATA, COPY);
     }
 
     fn value(&self, name: &str) -> Option<&str> {

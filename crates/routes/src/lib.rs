@@ -231,6 +231,8 @@ pub enum ExclusionReason {
     NoKey,
     /// It needs a tunnel, and its host accepts none.
     NoTunnel,
+    /// It stores data, and so does an older instance of its service on this other host.
+    SecondCopy(String),
 }
 
 impl fmt::Display for ExclusionReason {
@@ -258,7 +260,8 @@ impl fmt::Display for ExclusionReason {
                 f,
                 "its port is open at {ip}, which only its own host can reach"
             ),
-            Self::NoPort => f.write_str("its real port is 0"),
+Self::SecondCopy(host) => write!(f, "it has a volume of its own, and the older instance on {host} has the data"),
+Self::NoPort => f.write_str("its real port is 0"),
             Self::NoKey => f.write_str(
                 "its port is not published, and without a gossip key there is no tunnel to its host",
             ),

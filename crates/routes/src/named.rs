@@ -75,7 +75,7 @@ pub(super) fn split_data(
         let hosts = &service.data_hosts;
         if hosts.len() > 1 {
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
-                .because(format!("{} share its requests, and each has its own volume", some_of(hosts, HOSTS_MAX)))
+                .because(format!("each of {} has its own volume", some_of(hosts, HOSTS_MAX)))
                 .fix("stop it on all hosts but one; if the volumes may differ, give it the label SidecarData=false")
                 .run(format!("sidecar services {}", shell_word(name)));
             problems.push(problem.about(name));

@@ -60,16 +60,20 @@ impl ServiceInstances {
             .filter(|offer| offer.service.traits.is_in_project())
             .peekable();
         offers.peek()?;
+        let home = data_home(&self.offers);
         let mut named = NamedService::default();
         let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
         for offer in offers {
             let service = &offer.service;
+            if service.traits.has_data() {
+                named.data_hosts.insert(service.hostname.clone());
+            }
+            if home.is_some_and(|home| is_second_copy(service, home)) {
+                continue;
+            }
             let has_ports = service.port_list().iter().any(Port::is_named);
             if !has_ports || !offer.named.is_empty() {
                 named.availability = named.availability.max(Availability::of(service));
-            }
-            if service.traits.has_data() {
-                named.data_hosts.insert(service.hostname.clone());
             }
             for &(port, offered) in &offer.named {
                 let service = service.clone();
@@ -108,7 +112,14 @@ impl ServiceInstances {
             .flat_map(|offer| offer.rejected.clone())
             .collect();
         self.claims = BTreeMap::new();
+        let home = data_home(&self.offers);
         for offer in &self.offers {
+            if let Some(home) = home.filter(|home| is_second_copy(&offer.service, home)) {
+                let reason = ExclusionReason::SecondCopy(home.to_owned());
+                self.excluded
+                    .push(exclusion(&offer.service, (Protocol::Tcp, 0), reason));
+                continue;
+            }
             for &(port, offered) in &offer.addresses {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
@@ -204,6 +215,23 @@ pub(super) fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Rout
         endpoints,
         ..Route::default()
     }
+}
+
+/// The host that has the data of a service: that of its oldest instance with any. Health does not count, since a failed
+/// check must not lead clients to an empty database.
+fn data_home(offers: &[Offer]) -> Option<&str> {
+    let instances = offers.iter().map(|offer| &*offer.service);
+    let originals = instances.filter(|instance| claims_data(instance));
+    let oldest = originals.min_by_key(|instance| Rank::of(Standing::Holding, instance))?;
+    Some(&oldest.hostname)
+}
+
+fn is_second_copy(instance: &Service, home: &str) -> bool {
+    claims_data(instance) && instance.hostname != home
+}
+
+fn claims_data(instance: &Service) -> bool {
+    instance.traits.has_data() && !instance.traits.is_accepted_copy()
 }
 
 /// Instances may differ in their locality policy; that of the oldest one applies.

@@ -37,6 +37,10 @@ impl Exclusion {
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
+            ExclusionReason::SecondCopy(_) => {
+                "stop it, or give the service the label SidecarData=false if its volumes may differ"
+                    .to_owned()
+            }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());

@@ -48,10 +48,8 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
     wait("staging has its own", || {
         equals(staging[0].attempts(count)?, "1")
     });
-    let report = shop[0].types(
-        "sidecar compose db redis report; docker compose --progress quiet run --rm -T report",
-    );
-    assert!(report.ends_with("\n6"), "{report}");
+    let report = shop[0].types("docker compose --progress quiet run --rm -T report");
+    assert_eq!(report.lines().last(), Some("6"));
     let outsider = shop[1].attempts("docker compose exec -T web nc redis 6379");
     assert_says(&outsider.unwrap_err(), &["bad address"]);
     page_groups_the_projects(&lab);

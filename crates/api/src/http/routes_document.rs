@@ -80,5 +80,6 @@ pub(super) fn reason(reason: &ExclusionReason) -> &'static str {
         ExclusionReason::NoPort => "no-port",
         ExclusionReason::NoKey => "no-key",
         ExclusionReason::NoTunnel => "no-tunnel",
+        ExclusionReason::SecondCopy(_) => "second-copy",
     }
 }

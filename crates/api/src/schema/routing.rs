@@ -74,7 +74,7 @@ pub struct Exclusion {
     pub service: String,
     pub hostname: String,
     pub id: String,
-    #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel"]))]
+    #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel", "second-copy"]))]
     pub reason: String,
     /// The reason as a sentence.
     pub explanation: String,

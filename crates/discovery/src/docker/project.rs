@@ -13,6 +13,8 @@ pub const NAME: &str = "SidecarCompose";
 pub const SERVICES: &str = "SidecarComposeServices";
 /// Label that says whether the container stores data. Without it, a container with a writable volume does.
 pub const DATA: &str = "SidecarData";
+/// Its value for a container that is to serve beside those of other hosts, although it stores data.
+pub const ACCEPTED_COPY: &str = "copy";
 /// Label of a stand-in, with the name of its service.
 pub const STAND_IN: &str = "SidecarStandIn";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.
@@ -54,7 +56,9 @@ pub(super) fn traits(container: &Container) -> Traits {
     }
     traits.set_project(container.label(SERVICES).unwrap_or_default());
     let labelled = container.label(DATA).and_then(parse_switch);
-    if labelled.unwrap_or_else(|| container.has_writable_volume()) {
+    if container.label(DATA) == Some(ACCEPTED_COPY) {
+        traits.set_accepted_copy();
+    } else if labelled.unwrap_or_else(|| container.has_writable_volume()) {
         traits.set_data();
     }
     traits

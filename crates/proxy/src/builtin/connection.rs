@@ -91,9 +91,22 @@ pub(super) async fn serve_tcp(
     meter: &Meter,
     shared: &Shared,
 ) {
+    let connecting = async {
+        let mut has_waited = false;
+        loop {
+            let unserved = match connect(caller, port, shared).await {
+                Ok(connected) => return Ok(connected),
+                Err(unserved) => unserved,
+            };
+            if has_waited || !Box::pin(port.patience.wait()).await {
+                return Err(unserved);
+            }
+            has_waited = true;
+        }
+    };
     let connected = tokio::select! {
         biased;
-        connected = connect(caller, port, shared) => connected,
+        connected = connecting => connected,
         () = shared.cut_off.cancelled() => Err(Unserved { last_tried: None }),
     };
     let (endpoint, selected) = match connected {

@@ -44,6 +44,7 @@ mod meter;
 mod meters;
 mod namespaces;
 mod opening;
+mod patience;
 mod plane;
 mod port;
 mod ports;

@@ -22,6 +22,7 @@ use super::{
     EndpointStatus, PortStatus,
     balance::EndpointPool,
     counters::{GENERATED_STATUSES, PortCounters},
+    patience::{Outlook, Patience},
     protocol::ObservedProtocol,
 };
 use crate::{admission::Gate, calls::InstanceName, is_listener, lock};
@@ -34,6 +35,7 @@ pub(super) struct ServedPort {
     pub(super) gate: Gate,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
+    pub(super) patience: Patience,
     owner: Mutex<RouteInfo>,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
     is_closed: AtomicBool,
@@ -59,6 +61,7 @@ impl ServedPort {
             gate: Gate::default(),
             counts: PortCounters::default(),
             protocol: ObservedProtocol::default(),
+            patience: Patience::default(),
             owner: Mutex::default(),
             is_closed: AtomicBool::new(false),
             large_responses: Mutex::default(),
@@ -77,6 +80,7 @@ impl ServedPort {
     pub(super) fn retire(&self) {
         self.set_closed(true);
         self.pool.retire();
+        self.patience.set(Outlook::None);
     }
 
     /// Logs that a response of `endpoint` exceeds a limit.

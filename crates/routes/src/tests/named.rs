@@ -109,3 +109,27 @@ fn availability_needs_a_healthy_instance_that_this_host_reaches() {
         );
     }
 }
+
+#[test]
+fn second_database_gets_no_clients_unless_its_owner_insists() {
+    let [mut first, mut second] = ["there", "here"].map(|host| member(host, "shop/db"));
+    second.created = seconds(2);
+    let mut accepted = second.clone();
+    first.traits.set_data();
+    second.traits.set_data();
+    accepted.traits.set_accepted_copy();
+    assert_eq!(
+        hosts(&routes_here(&[first.clone(), accepted]), "shop/db"),
+        ["here", "there"]
+    );
+    assert_eq!(
+        hosts(&routes_here(&[first.clone(), second.clone()]), "shop/db"),
+        ["there"]
+    );
+    let failing = routes_here(&[with_status(Status::Unhealthy, first), second]);
+    assert!(hosts(&failing, "shop/db").is_empty());
+    assert_eq!(
+        failing.excluded[0].reason,
+        ExclusionReason::SecondCopy("there".into())
+    );
+}

@@ -112,6 +112,7 @@ impl Exchange<'_> {
             }
             let attempt = match self.attempts.next() {
                 Ok(attempt) => attempt,
+                Err(error) if boxed_cold(self.attempts.wait_for_instance(error)).await => continue,
                 Err(error) => break error,
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {

@@ -115,6 +115,8 @@ pub(super) struct Attempts<'a> {
     was_repeated: bool,
     /// Whether only endpoints are left that lost the request.
     is_last_resort: bool,
+    /// Whether it has waited for an instance, which it does once.
+    has_waited: bool,
     /// Endpoint for the first attempt, at which the client has authenticated its connection.
     pub(super) bound: Option<Arc<Upstream>>,
 }
@@ -137,6 +139,7 @@ impl<'a> Attempts<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
+            has_waited: false,
             bound: None,
         }
     }
@@ -175,6 +178,23 @@ impl<'a> Attempts<'a> {
             is_repeatable: self.is_repeatable,
             may_repeat: self.is_repeatable && !self.is_last_resort,
         })
+    }
+
+    /// Waits for an instance after this error of [`Self::next`], if the port expects one. Returns whether to go on.
+    pub(super) async fn wait_for_instance(&mut self, error: ProxyError) -> bool {
+        let is_unsent = matches!(
+            error,
+            ProxyError::NoEndpoint | ProxyError::Unreachable { .. }
+        );
+        if self.has_waited || !(is_unsent || self.is_repeatable) || !self.port.patience.wait().await
+        {
+            return false;
+        }
+        self.has_waited = true;
+        self.tried.clear();
+        self.now = Instant::now();
+        self.started = self.now;
+        true
     }
 
     /// Returns the error for the client when no further attempt is possible.

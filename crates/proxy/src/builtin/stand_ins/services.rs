@@ -12,7 +12,7 @@ use routes::{NamedServices, PortKey, Route};
 use tokio::sync::watch;
 
 use crate::{
-    builtin::{ListenState, PortStatus, StandInStatus, port::ServedPort},
+    builtin::{ListenState, PortStatus, StandInStatus, patience::Outlook, port::ServedPort},
     lock,
 };
 
@@ -105,6 +105,17 @@ impl StandInServices {
 }
 
 impl Registration {
+    pub(super) fn set_outlook(&self, outlook: Outlook) {
+        let by_name = lock(&self.services.by_name);
+        for (_, port) in by_name
+            .get(&self.name)
+            .iter()
+            .flat_map(|service| &service.ports)
+        {
+            port.patience.set(outlook);
+        }
+    }
+
     /// Returns a port of the service, which follows its route from now on.
     pub(super) fn port(&self, key: PortKey) -> Arc<ServedPort> {
         let mut by_name = lock(&self.services.by_name);

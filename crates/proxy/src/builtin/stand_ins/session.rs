@@ -16,6 +16,7 @@ use super::services::{Registration, StandInServices};
 use crate::builtin::{
     datagrams::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
     listener::{self, Listener, OpenSocket, Tether},
+    patience::Outlook,
     shared::Shared,
 };
 
@@ -128,6 +129,11 @@ impl StandInSession {
                     None => listener.pause().await,
                 }
             }
+            self.service.set_outlook(match verdict {
+                Some(Message::Routed) => Outlook::Routed,
+                Some(_) => Outlook::None,
+                None => Outlook::Expected,
+            });
             if let Some(verdict) = verdict.filter(|verdict| reported.as_ref() != Some(verdict)) {
                 self.channel.send(&verdict, None).await?;
                 reported = Some(verdict);

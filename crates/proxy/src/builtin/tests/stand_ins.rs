@@ -28,7 +28,7 @@ async fn route_database(rig: &mut Rig, endpoints: &[SocketAddr]) {
         } else {
             Availability::Routed
         },
-        ports: vec![(PORT, route("shop/db", ProxyMode::Tcp, endpoints))],
+        ports: vec![(PORT, route("shop/db", rig.mode, endpoints))],
         ..NamedService::default()
     };
     rig.change(|routes| routes.named = Arc::new([("shop/db".to_owned(), service.into())].into()))
@@ -116,4 +116,25 @@ async fn removed_socket_returns_and_names_an_unknown_version() {
         &refusal.to_string(),
         "refused its messages have version 2, expected 1",
     );
+}
+
+#[tokio::test]
+async fn request_on_a_kept_connection_waits_for_the_next_instance() {
+    let directory = TempDir::new().unwrap();
+    let ((socket, address), (instance, endpoint)) = (listen().await, listen().await);
+    let mut rig = proxy(&directory, &[]).await;
+    rig.mode = ProxyMode::Http;
+    route_database(&mut rig, &[free_address()]).await;
+    let _channel = lend(&mut rig, &directory, &socket).await;
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let port = |status: &PlaneStatus| status.stand_ins.services[0].ports[0].1.clone();
+    rig.until("the client", |status| port(status).connections_open == 1)
+        .await;
+    route_database(&mut rig, &[]).await;
+    send(&mut client, "POST / HTTP/1.1\r\nhost: db\r\n\r\n").await;
+    rig.until("the request", |status| port(status).requests_total == 1)
+        .await;
+    route_database(&mut rig, &[endpoint]).await;
+    let (mut server, _) = succeed("the request", instance.accept()).await;
+    read_until(&mut server, "POST /").await;
 }

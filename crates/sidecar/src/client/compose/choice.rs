@@ -20,6 +20,8 @@ pub(super) struct Choice {
     pub(super) doubled: BTreeSet<String>,
     /// Services that a stand-in replaces.
     pub(super) stand_ins: BTreeMap<String, StandInChoice>,
+    /// Services with data that the user wants here although another host runs them.
+    pub(super) copies: BTreeSet<String>,
     /// Objections that the user has overruled.
     pub(super) insisted: BTreeSet<String>,
 }
@@ -30,6 +32,9 @@ pub(super) struct StandInChoice {
     pub(super) has_check: bool,
     /// Whether it starts without the profiles of its service.
     pub(super) is_active: bool,
+    /// Host on which its service had data when this host last saw it. The cluster forgets a stopped instance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) data_host: Option<String>,
     /// Ports that the image of its service exposes, if a reverse proxy may look for them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) image_ports: BTreeSet<String>,

@@ -138,7 +138,11 @@ impl Files {
     }
 
     fn has_only_main_file(&self) -> bool {
-        self.selection == Selection::DefaultNames && self.of_user.len() == 1
+        let is_main = |path: &PathBuf| MAIN_NAMES.iter().any(|name| path.ends_with(name));
+        let mut overrides = OVERRIDE_NAMES.iter().map(|name| self.directory.join(name));
+        matches!(&self.of_user[..], [only] if is_main(only))
+            && !matches!(self.selection, Selection::Variable(_))
+            && overrides.all(|path| !path.exists() || is_own(&path))
     }
 }
 

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::Instance;
 use host::text::some_of;
 use problem::{Problem, shell_word};
 
@@ -22,8 +21,8 @@ pub(super) fn objections(plan: &Plan<'_>, containers: &[LocalContainer]) -> Vec<
         let container =
             containers.find(|container| container.service == *name && !container.is_stand_in);
         objections.extend(match plan.local.contains(name.as_str()) {
-            true => second_copy(plan, name, container),
-            false => container.and_then(|container| abandoned_data(plan, container)),
+            true => second_copy(plan, name).or_else(|| empty_copy(plan, name, container)),
+            false => abandoned_data(plan, name, container),
         });
     }
     objections.extend(separations(plan));
@@ -86,19 +85,12 @@ fn stranger(plan: &Plan<'_>) -> Option<Problem> {
 }
 
 /// A service that would get a volume of its own here, while another host has its data.
-fn second_copy(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<Problem> {
-    let service = &plan.project.services[name];
-    // The host with the first copy must be able to go on.
-    let is_established = plan.previous.services.contains(name)
-        && container.is_some_and(|container| container.is_running);
-    if is_established || service.data_label() == Some(false) {
+fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    if plan.previous.copies.contains(name) {
         return None;
     }
+    let (service, others) = (&plan.project.services[name], plan.other_copies(name));
     let mount = service.data_mount();
-    let others = Vec::from_iter(
-        plan.elsewhere(name)
-            .filter(|other| mount.is_some() || has_data(other)),
-    );
     let hosts = BTreeSet::from_iter(others.iter().map(|other| &other.hostname));
     let place = mount.map_or_else(|| "a volume".to_owned(), Mount::title);
     let problem = Problem::failed(
@@ -120,24 +112,51 @@ fn second_copy(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) 
     })
 }
 
-pub(super) fn has_data(instance: &Instance) -> bool {
-    instance.project.as_ref().is_some_and(|part| part.data)
-}
-
-/// A container with data that Compose would remove.
-fn abandoned_data(plan: &Plan<'_>, container: &LocalContainer) -> Option<Problem> {
-    let name = &container.service;
+/// A service that would start empty here, while its data rest on another host.
+fn empty_copy(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<Problem> {
     let service = &plan.project.services[name];
-    if service.data_label() == Some(false) || plan.project.is_job(name) {
+    let is_at_home = plan.previous.services.contains(name) || container.is_some();
+    let is_copied = service.data_mount().is_some_and(|mount| mount.is_filled);
+    if is_at_home || is_copied || service.data_label() == Some(false) {
         return None;
     }
-    let place = match (service.data_mount(), container.volumes.first()) {
-        (Some(mount), _) => mount.title(),
-        (None, Some(path)) => format!("the volume at {path}"),
-        (None, None) => service.data_label().map(|_| "its container".to_owned())?,
+    let problem = Problem::failed(
+        PART,
+        format!("{name} has its data on {}", plan.data_host(name)?),
+    );
+    Some(
+        problem
+            .because("it would start empty here")
+            .fix("stop it there, and copy its volume to this host"),
+    )
+}
+
+/// A service with data here that would be taken from another host.
+fn abandoned_data(
+    plan: &Plan<'_>,
+    name: &str,
+    container: Option<&LocalContainer>,
+) -> Option<Problem> {
+    let service = &plan.project.services[name];
+    if service.data_label() == Some(false) || plan.project.is_job(name) || plan.tools.contains(name)
+    {
+        return None;
+    }
+    // `docker compose down` removes the container and keeps the data.
+    let has_run = |mount: &&Mount| {
+        container.is_some() || (mount.is_filled && plan.previous.services.contains(name))
+    };
+    let place = match container.and_then(|container| container.anonymous_volume.as_ref()) {
+        Some(id) => format!("the anonymous volume {id}, which Compose will not use again"),
+        None => match service.data_mount().filter(has_run) {
+            Some(mount) => mount.title(),
+            None => container
+                .and_then(|_| service.data_label())
+                .map(|_| "its container".to_owned())?,
+        },
     };
     let problem = Problem::failed(PART, format!("{name} has data on this host")).because(format!(
-        "its container would be replaced, and its callers would no longer see the data in {place}"
+        "its callers would no longer see the data in {place}"
     ));
     Some(problem.fix(format!(
         "name {name} too, or copy the data to its new host first"
@@ -147,45 +166,17 @@ fn abandoned_data(plan: &Plan<'_>, container: &LocalContainer) -> Option<Problem
 /// Services that share something that cannot cross hosts, of which only some run here.
 fn separations(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
-    let (here, mut away): (Vec<_>, Vec<_>) = project
+    let away = project
         .services
-        .iter()
-        .partition(|(name, _)| plan.local.contains(name.as_str()));
-    // A tool in a profile, such as a backup, may never run.
-    away.retain(|(name, service)| {
-        let is_needed = plan
-            .choice
-            .stand_ins
-            .get(*name)
-            .is_some_and(|stand_in| stand_in.is_active);
-        service.profiles.is_empty() || is_needed || plan.elsewhere(name).next().is_some()
-    });
+        .keys()
+        .filter(|name| !plan.local.contains(name.as_str()) && plan.is_active(name));
     let mut shared = BTreeMap::<String, [BTreeSet<&str>; 2]>::new();
-    for &(name, service) in &here {
-        for &(other_name, other) in &away {
-            let mut things = Vec::new();
-            for (user, owner_name, owner) in [(service, other_name, other), (other, name, service)]
-            {
-                let joined = user.joined().filter(|(_, joined)| {
-                    joined == owner_name || Some(*joined) == owner.container_name.as_deref()
-                });
-                things.extend(joined.map(|(key, _)| format!("`{key}`")));
-            }
-            let may_differ =
-                service.data_label() == Some(false) && other.data_label() == Some(false);
-            for mount in service.volumes.iter().filter(|_| !may_differ) {
-                if other
-                    .volumes
-                    .iter()
-                    .any(|theirs| project.are_split(mount, theirs))
-                {
-                    things.push(mount.title());
-                }
-            }
-            for thing in things {
+    for other in away {
+        for name in &plan.local {
+            for thing in project.shared(name, other) {
                 let [local, remote] = shared.entry(thing).or_default();
                 local.insert(name);
-                remote.insert(other_name);
+                remote.insert(other);
             }
         }
     }

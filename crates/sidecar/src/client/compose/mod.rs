@@ -27,9 +27,9 @@ use problem::Problem;
 
 use self::{
     choice::Choice,
-    files::{Files, OverrideFile},
+    files::{Files, OverrideFile, Selection},
     plan::{ClusterFacts, Plan},
-    programs::Compose,
+    programs::{Compose, LocalContainer},
     project::Project,
 };
 use super::{Exit, Failure, Output, address::Connection, api::Agent, finding, output::tell};
@@ -65,39 +65,22 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
     let files = Files::find(&options.file, &options.env_file)?;
     let compose = Compose::find(options.project_name.as_deref(), &options.env_file).await?;
-    let project = compose.read(&files.of_user).await?;
+    let mut project = compose.read(&files.of_user).await?;
     let target = files.override_of(&project.name)?;
     if options.off {
         return turn_off(&target, &files, &compose, output);
     }
     let services = chosen(options, &project, target.previous.as_ref())?;
     let (cluster, directory) = ask_agent(&options.connection).await?;
-    let (containers, directory) = tokio::try_join!(
+    let (containers, volumes, directory) = tokio::try_join!(
         programs::containers(&project.name),
+        programs::volumes(),
         programs::host_path(&directory)
     )?;
+    project.find_data(&Vec::from_iter(volumes.lines()));
 
     let mut plan = Plan::new(&project, services, target.previous.as_ref(), &cluster);
-    let objections = guards::objections(&plan, &containers);
-    let is_new = |objection: &&Problem| !plan.previous.insisted.contains(&objection.what);
-    let new = Vec::from_iter(objections.iter().filter(is_new));
-    for &objection in &new {
-        let objection = if options.force {
-            objection.clone().demoted()
-        } else {
-            objection.clone()
-        };
-        let mut errors = Output::stderr();
-        errors.lines(&[finding::line(&objection.into(), &errors)])?;
-    }
-    if !new.is_empty() && !options.force {
-        return Err(Failure::no("nothing was changed; to insist, add --force"));
-    }
-    plan.choice.insisted = objections
-        .into_iter()
-        .map(|objection| objection.what)
-        .collect();
-
+    weigh_objections(&mut plan, &containers, options.force)?;
     let draft = target.draft(&override_file::render(&plan, &directory), &files)?;
     let with_draft = [&files.of_user[..], std::slice::from_ref(&draft.path)].concat();
     tokio::try_join!(compose.validate(&with_draft), image::provide())?;
@@ -112,7 +95,51 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &files,
         &compose,
     ))?;
-    Ok(Exit::Ok)
+    // A `docker compose up` after `&&` would not read the file.
+    let is_unread = files.selection != Selection::Flags && !files.include(&target);
+    let mut remote = project
+        .services
+        .keys()
+        .filter(|name| !plan.local.contains(name.as_str()));
+    match remote.find(|name| is_unread && plan.data_host(name).is_some()) {
+        Some(name) => Err(Failure::no(format!(
+            "set COMPOSE_FILE first: without it, Compose would start a second {name} here"
+        ))),
+        None => Ok(Exit::Ok),
+    }
+}
+
+/// Prints the new objections. They end the command, unless the user insists.
+fn weigh_objections(
+    plan: &mut Plan<'_>,
+    containers: &[LocalContainer],
+    is_forced: bool,
+) -> Result<(), Failure> {
+    let objections = guards::objections(plan, containers);
+    let is_new = |objection: &&Problem| !plan.previous.insisted.contains(&objection.what);
+    let new = Vec::from_iter(objections.iter().filter(is_new));
+    for &objection in &new {
+        let objection = if is_forced {
+            objection.clone().demoted()
+        } else {
+            objection.clone()
+        };
+        let mut errors = Output::stderr();
+        errors.lines(&[finding::line(&objection.into(), &errors)])?;
+    }
+    if !new.is_empty() && !is_forced {
+        return Err(Failure::no("nothing was changed; to insist, add --force"));
+    }
+    plan.choice.insisted = objections
+        .into_iter()
+        .map(|objection| objection.what)
+        .collect();
+    for name in &plan.local {
+        if !plan.other_copies(name).is_empty() {
+            plan.choice.copies.insert((*name).to_owned());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the services that the user wants on this host.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use discovery::docker::project::{DATA, NAME, SERVICES, STAND_IN};
+use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
 use net::linux::stand_in::port_text;
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ pub(super) fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.choice.head() + "services:\n";
     let base = |name| stand_in(plan.project, name, directory);
     for (name, service) in &plan.project.services {
-        if plan.local.contains(name.as_str()) {
+        if plan.local.contains(name.as_str()) || plan.tools.contains(name.as_str()) {
             text += &entry(name, "", &local(plan, name));
             let mut required = plan
                 .local
@@ -85,7 +85,9 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let announced = Vec::from_iter(plan.choice.announced.iter().map(String::as_str));
     let mut labels = json!({ NAME: cluster_name(project, name), SERVICES: announced.join(",") });
-    if service.data_label().is_none() && service.data_mount().is_some() {
+    if plan.choice.copies.contains(name) {
+        labels[DATA] = json!(ACCEPTED_COPY);
+    } else if service.label(DATA).is_none() && service.data_mount().is_some() {
         labels[DATA] = json!("true");
     }
     if project.is_job(name) {
@@ -100,6 +102,14 @@ fn local(plan: &Plan<'_>, name: &str) -> Value {
             .into_iter()
             .map(port_text)
             .collect();
+    }
+    if plan.tools.contains(name) {
+        // It has no stand-in, but the others link its name.
+        for network in service.networks.keys() {
+            settings["networks"][network] = json!({ "aliases": [alias(name)] });
+        }
+    } else if plan.choice.doubled.contains(name) && plan.has_caller(name) {
+        settings["depends_on"][plan.double_of(name)] = json!({ "condition": "service_started" });
     }
     // The names resolve from its first moment, also if it is started alone.
     for callee in project.callees(name) {

@@ -30,6 +30,8 @@ pub(super) struct Plan<'a> {
     pub(super) cluster: &'a ClusterFacts,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub(super) local: BTreeSet<&'a str>,
+    /// Services of profiles that stay as they are, for `docker compose run`.
+    pub(super) tools: BTreeSet<&'a str>,
     pub(super) choice: Choice,
     /// Empty at the first call.
     pub(super) previous: Choice,
@@ -48,7 +50,8 @@ impl<'a> Plan<'a> {
         let mut plan = Self {
             project,
             cluster,
-            local: with_dependencies(project, chosen.collect(), |name| project.is_job(name)),
+            local: with_jobs(project, chosen.collect()),
+            tools: BTreeSet::new(),
             choice: Choice {
                 project: project.name.clone(),
                 services,
@@ -57,12 +60,19 @@ impl<'a> Plan<'a> {
             },
             previous,
         };
+        plan.tools = names().filter(|name| plan.is_tool(name)).collect();
         for name in names() {
             let is_local = plan.local.contains(name);
             if plan.previous.doubled.contains(name) || (is_local && plan.has_caller(name)) {
                 plan.choice.doubled.insert(name.to_owned());
             }
-            if !is_local && let Some(stand_in) = plan.stand_in(name) {
+            if is_local && plan.previous.copies.contains(name) {
+                plan.choice.copies.insert(name.to_owned());
+            }
+            if !is_local
+                && !plan.tools.contains(name)
+                && let Some(stand_in) = plan.stand_in(name)
+            {
                 plan.choice.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
@@ -73,7 +83,7 @@ impl<'a> Plan<'a> {
     pub(super) fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
             .local
-            .iter()
+            .union(&self.tools)
             .flat_map(|caller| self.project.callees(caller));
         callees.any(|callee| callee == name)
     }
@@ -88,7 +98,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.
-    pub(super) fn records(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    fn records(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let (name, cluster) = (self.project.qualified(name), self.cluster);
         let all = cluster.instances.iter();
         all.filter(move |instance| {
@@ -103,10 +113,90 @@ impl<'a> Plan<'a> {
         self.records(name).filter(|instance| !instance.is_removed())
     }
 
+    /// Older instances on other hosts that have other data than this host would have.
+    pub(super) fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
+        let service = &self.project.services[name];
+        let is_copy = |other: &&Instance| {
+            service
+                .data_label()
+                .unwrap_or_else(|| service.data_mount().is_some() || has_data(other))
+        };
+        // The host with the first copy must be able to go on.
+        let qualified = self.project.qualified(name);
+        let own = self.cluster.instances.iter().filter(|own| {
+            own.name == qualified && own.hostname == self.cluster.hostname && !own.is_gone()
+        });
+        let oldest = own.map(|own| (&own.created, &own.hostname)).min();
+        let is_older =
+            |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
+        self.elsewhere(name)
+            .filter(is_copy)
+            .filter(is_older)
+            .collect()
+    }
+
+    /// The other host on which a service was last seen with data.
+    pub(super) fn data_host(&self, name: &str) -> Option<&str> {
+        let records = self.records(name).filter(|record| has_data(record));
+        match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
+            Some(record) => Some(&record.hostname),
+            None => self.previous.stand_ins.get(name)?.data_host.as_deref(),
+        }
+    }
+
+    /// Whether a service counts as part of the running project. One in a profile may never run.
+    pub(super) fn is_active(&self, name: &str) -> bool {
+        let (services, previous) = (&self.project.services, &self.previous);
+        let mut required = self
+            .local
+            .iter()
+            .flat_map(|local| services[*local].requirements());
+        // Compose replaces only the containers of active services.
+        let was_active = previous.services.contains(name)
+            || previous
+                .stand_ins
+                .get(name)
+                .is_some_and(|stand_in| stand_in.is_active);
+        services[name].profiles.is_empty()
+            || was_active
+            || self.elsewhere(name).next().is_some()
+            || required.any(|required| required == name)
+    }
+
+    /// Whether a service is a command in a profile, such as a backup, and this host has all that it uses.
+    fn is_tool(&self, name: &str) -> bool {
+        let (project, service) = (self.project, &self.project.services[name]);
+        let local_mounts = || {
+            self.local
+                .iter()
+                .flat_map(|local| &project.services[*local].volumes)
+        };
+        let mut volumes = service
+            .volumes
+            .iter()
+            .filter(|mount| mount.is_named_volume());
+        let mut others = project
+            .services
+            .keys()
+            .filter(|other| !self.local.contains(other.as_str()) && self.is_active(other));
+        !self.local.contains(name)
+            && !self.is_active(name)
+            && !project.is_called(name)
+            && service
+                .requirements()
+                .all(|required| !project.is_job(required) || self.local.contains(required))
+            && volumes.all(|volume| local_mounts().any(|local| project.are_split(volume, local)))
+            && others.all(|other| project.shared(name, other).is_empty())
+    }
+
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
     fn stand_in(&self, name: &'a str) -> Option<StandInChoice> {
         let (project, service) = (self.project, &self.project.services[name]);
-        let local = || self.local.iter().map(|local| &project.services[*local]);
+        let local = || {
+            self.local
+                .union(&self.tools)
+                .map(|local| &project.services[*local])
+        };
         let is_awaited = local().any(|local| local.depends_on.contains_key(name));
         let is_for_strangers = self.local.is_empty()
             || service.has_proxy_settings()
@@ -118,24 +208,20 @@ impl<'a> Plan<'a> {
             return None;
         }
         let is_running = self.elsewhere(name).next().is_some();
+        // `up --wait` waits for every check, so a service that may never run gets one only if it is needed.
+        let new = || StandInChoice {
+            has_check: is_running,
+            ..StandInChoice::default()
+        };
         let mut stand_in = self
             .previous
             .stand_ins
             .get(name)
             .cloned()
-            .unwrap_or_else(|| {
-                // `up --wait` would wait for a service that can start only after this host.
-                let starts_later =
-                    !with_dependencies(project, vec![name], |_| true).is_disjoint(&self.local);
-                StandInChoice {
-                    has_check: is_running || !starts_later,
-                    ..StandInChoice::default()
-                }
-            });
+            .unwrap_or_else(new);
+        stand_in.data_host = self.data_host(name).map(str::to_owned);
         stand_in.has_check |= is_awaited;
-        stand_in.is_active |= service.profiles.is_empty()
-            || is_running
-            || local().any(|local| local.requirements().any(|required| required == name));
+        stand_in.is_active = self.is_active(name);
         if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
             let ports = self.elsewhere(name).flat_map(Instance::named_ports);
             stand_in.image_ports = ports
@@ -146,22 +232,22 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns these services, and all that they depend on through services that are followed.
-fn with_dependencies<'a>(
-    project: &'a Project,
-    mut open: Vec<&'a str>,
-    is_followed: impl Fn(&str) -> bool,
-) -> BTreeSet<&'a str> {
+/// Returns these services, and the jobs that they wait for.
+fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     while let Some(name) = open.pop() {
         if let Some(service) = project.services.get(name)
             && all.insert(name)
         {
             let dependencies = service.depends_on.keys().map(String::as_str);
-            open.extend(dependencies.filter(|dependency| is_followed(dependency)));
+            open.extend(dependencies.filter(|dependency| project.is_job(dependency)));
         }
     }
     all
+}
+
+fn has_data(instance: &Instance) -> bool {
+    instance.project.as_ref().is_some_and(|part| part.data)
 }
 
 /// The names stay while all of them exist, so that a new service changes no label.

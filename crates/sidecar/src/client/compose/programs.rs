@@ -18,6 +18,7 @@ use crate::client::{Exit, Failure};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
+const VOLUME_ID_DIGITS: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Compose, with the user's flags.
@@ -32,8 +33,8 @@ pub(super) struct LocalContainer {
     pub(super) service: String,
     pub(super) is_stand_in: bool,
     pub(super) is_running: bool,
-    /// Paths of its writable volumes, including those that only its image declares.
-    pub(super) volumes: Vec<String>,
+    /// ID of a writable volume without a name, such as one that only its image declares.
+    pub(super) anonymous_volume: Option<String>,
 }
 
 impl Compose {
@@ -146,12 +147,18 @@ pub(super) async fn containers(project: &str) -> Result<Vec<LocalContainer>, Fai
             service: text(&labels["com.docker.compose.service"]).to_owned(),
             is_stand_in: labels[STAND_IN].is_string(),
             is_running: container["State"]["Running"] == true,
-            volumes: volumes
-                .map(|mount| text(&mount["Destination"]).to_owned())
-                .collect(),
+            anonymous_volume: volumes
+                .map(|mount| text(&mount["Name"]).to_owned())
+                .find(|name| name.len() == VOLUME_ID_DIGITS),
         }
     });
     Ok(containers.collect())
+}
+
+/// Returns the names of the engine's volumes, one in each line.
+pub(super) async fn volumes() -> Result<String, Failure> {
+    let listed = run(&["docker", "volume", "ls", "--quiet"], &[]).await;
+    listed.map_err(|cause| failure("cannot list the volumes of this host", &cause))
 }
 
 /// Returns the path at which the engine finds the agent's directory for stand-ins.
@@ -175,7 +182,7 @@ pub(super) async fn host_path(directory: &StandInDirectory) -> Result<String, Fa
         _ => {
             let problem = Problem::failed("agent", "stand-ins cannot reach the agent's container")
                 .because(format!("{} is in no volume", directory.path))
-                .fix("start it with a volume for its state directory: -v sidecar-state:/var/lib/sidecar");
+                .fix("start it with a volume for its state directory: -v sidecar:/var/lib/sidecar");
             Err(Failure::of(Exit::No, problem))
         }
     }

@@ -73,7 +73,10 @@ pub(super) struct Mount {
     read_only: bool,
     /// Whether a program may store data in it.
     #[serde(skip)]
-    pub(super) holds_data: bool,
+    holds_data: bool,
+    /// Whether this host may have such data already.
+    #[serde(skip)]
+    pub(super) is_filled: bool,
 }
 
 impl Project {
@@ -157,25 +160,9 @@ impl Project {
             }
             numbers.extend(numbers_after("upstreams ", value));
         }
-        let prefixes = Vec::from_iter(
-            self.host_names(name)
-                .into_iter()
-                .map(|host| format!("{host}:")),
-        );
-        for (_, other) in self.services.iter().filter(|(other, _)| *other != name) {
-            let words = other.command.as_array().into_iter().flatten();
-            for text in other
-                .environment
-                .values()
-                .chain(words)
-                .filter_map(Value::as_str)
-            {
-                numbers.extend(
-                    prefixes
-                        .iter()
-                        .flat_map(|prefix| numbers_after(prefix, text)),
-                );
-            }
+        for host in self.host_names(name) {
+            let others = self.services.iter().filter(|(other, _)| *other != name);
+            numbers.extend(others.flat_map(|(_, other)| other.ports_of_host(host)));
         }
         let declared = service.declared_ports();
         numbers.retain(|number| *number != 0 && declared.iter().all(|(_, other)| other != number));
@@ -194,20 +181,56 @@ impl Project {
             .services
             .iter()
             .filter(|(other, _)| *other != name && !self.is_job(other));
-        let is_needed = self
-            .services
-            .values()
-            .any(|other| other.depends_on.contains_key(name));
         let has_sibling = others.any(|(_, other)| {
             is_same(&service.image, &other.image) || is_same(&service.build, &other.build)
         });
         let has_check =
             service.healthcheck["test"].is_array() || service.label("HealthCheck").is_some();
-        has_sibling
-            && !service.command.is_null()
-            && !is_needed
-            && !has_check
-            && self.ports(name).is_empty()
+        has_sibling && !service.command.is_null() && !has_check && !self.is_called(name)
+    }
+
+    /// Whether the file shows a port of a service, or another service that depends on it.
+    pub(super) fn is_called(&self, name: &str) -> bool {
+        let mut others = self.services.values();
+        others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
+    }
+
+    /// Names the things that two services share, and that cannot cross hosts.
+    pub(super) fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
+        let (service, other) = (&self.services[name], &self.services[other_name]);
+        let mut things = Vec::new();
+        for (user, owner_name, owner) in [(service, other_name, other), (other, name, service)] {
+            let joined = user.joined().filter(|(_, joined)| {
+                *joined == owner_name || Some(*joined) == owner.container_name.as_deref()
+            });
+            things.extend(joined.map(|(key, _)| format!("`{key}`")));
+        }
+        let may_differ = service.data_label() == Some(false) && other.data_label() == Some(false);
+        for mount in service.volumes.iter().filter(|_| !may_differ) {
+            if other
+                .volumes
+                .iter()
+                .any(|theirs| self.are_split(mount, theirs))
+            {
+                things.push(mount.title());
+            }
+        }
+        things
+    }
+
+    /// Notes the mounts in which this host may have data already. `volumes` are the names of all that its engine has.
+    pub(super) fn find_data(&mut self, volumes: &[&str]) {
+        for mount in self
+            .services
+            .values_mut()
+            .flat_map(|service| &mut service.volumes)
+        {
+            mount.is_filled = mount.holds_data
+                && match self.volumes[&mount.source]["name"].as_str() {
+                    Some(name) => volumes.contains(&name),
+                    None => has_content(Path::new(&mount.source)),
+                };
+        }
     }
 
     /// Whether a network exists for this project and this host alone.
@@ -306,6 +329,31 @@ impl ComposeService {
         modes.chain(volumes.map(|name| ("volumes_from", name)))
     }
 
+    /// The ports with which its variables and its command name a host.
+    fn ports_of_host(&self, host: &str) -> Vec<u16> {
+        let mut ports = Vec::new();
+        let words = self.command.as_array().into_iter().flatten();
+        for text in self
+            .environment
+            .values()
+            .chain(words)
+            .filter_map(Value::as_str)
+        {
+            ports.extend(numbers_after(&format!("{host}:"), text));
+            if format!("{text}/").contains(&format!("http://{host}/")) {
+                ports.push(80);
+            }
+        }
+        // Pairs such as DB_HOST and DB_PORT.
+        for (name, _) in self.environment.iter().filter(|(_, value)| *value == host) {
+            let port = self
+                .environment
+                .get(&name.replace("HOSTNAME", "HOST").replace("HOST", "PORT"));
+            ports.extend(port.and_then(|port| port.as_str()?.parse::<u16>().ok()));
+        }
+        ports
+    }
+
     fn declared_ports(&self) -> BTreeSet<PortKey> {
         let published = self.ports.iter().map(|port| {
             format!(
@@ -323,6 +371,10 @@ impl ComposeService {
 }
 
 impl Mount {
+    pub(super) fn is_named_volume(&self) -> bool {
+        self.kind == "volume" && !self.source.is_empty()
+    }
+
     /// Names it in a message.
     pub(super) fn title(&self) -> String {
         match (&*self.kind, &*self.source) {
@@ -386,6 +438,12 @@ fn may_hold_data(path: &Path) -> bool {
         // The engine will create a directory.
         Err(_) => true,
     }
+}
+
+/// A directory that this user cannot read, such as that of a database, counts as filled.
+fn has_content(path: &Path) -> bool {
+    path.read_dir()
+        .map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
 }
 
 fn has_only_scripts(directory: &Path) -> bool {

@@ -6,7 +6,6 @@ use host::text::some_of;
 
 use super::{
     files::{Files, OverrideFile, Selection},
-    guards::has_data,
     plan::Plan,
     programs::{Compose, LocalContainer},
 };
@@ -26,6 +25,7 @@ pub(super) fn table(plan: &Plan<'_>) -> Table {
             (true, _) if plan.project.is_job(name) => "job",
             (true, _) => "runs",
             (false, Some(stand_in)) if stand_in.is_active => "stand-in",
+            (false, _) if plan.tools.contains(name.as_str()) => "on demand",
             (false, _) => "",
         };
         let hosts = plan
@@ -56,7 +56,7 @@ pub(super) fn notes(plan: &Plan<'_>) -> Vec<String> {
                 "{name} has the label SidecarDiscover=false, so no other host reaches it."
             ));
         } else if !stand_in.is_active {
-            notes.push(format!("{name} is in a profile. Once another host runs it, repeat this command to reach it."));
+            notes.push(format!("{name} is in a profile. Name it to run it here, or repeat this command once another host runs it."));
         } else if is_missing && stand_in.has_check {
             awaited.push(name);
         }
@@ -91,13 +91,12 @@ fn notes_on_local(plan: &Plan<'_>, name: &str) -> Vec<String> {
             "{name} uses the network of the host, so it reaches no service of another host by name."
         ));
     }
-    let former = plan
-        .records(name)
-        .find(|record| record.is_removed() && has_data(record));
-    if let Some(former) = former.filter(|_| !plan.previous.services.contains(name)) {
+    if let Some(host) = plan
+        .data_host(name)
+        .filter(|_| !plan.previous.services.contains(name))
+    {
         notes.push(format!(
-            "{name} has run on {}. Its data stay there: copy them before you start it here.",
-            former.hostname
+            "{name} has had data on {host}. It starts here with the data of this host."
         ));
     }
     notes
@@ -145,7 +144,16 @@ pub(super) fn next_steps(
     if !first.is_empty() {
         lines.push(format!("  {command} up -d {}", first.join(" ")));
     }
-    lines.push(format!("  {command} up -d"));
+    let mut earlier = plan
+        .previous
+        .services
+        .iter()
+        .chain(plan.previous.stand_ins.keys());
+    let has_orphans = earlier.any(|name| !plan.project.services.contains_key(name));
+    lines.push(format!(
+        "  {command} up -d{}",
+        if has_orphans { " --remove-orphans" } else { "" }
+    ));
     lines
 }
 

@@ -12,7 +12,8 @@ fn project(mut services: Value) -> Project {
             service["networks"] = json!({ "default": null });
         }
     }
-    let volumes = json!({ "shared": { "driver_opts": { "type": "nfs" } } });
+    let volumes =
+        json!({ "rows": { "name": "shop_rows" }, "shared": { "driver_opts": { "type": "nfs" } } });
     Project::parse(&json!({ "name": "shop", "services": services, "volumes": volumes }).to_string())
         .unwrap()
 }
@@ -115,7 +116,7 @@ fn only_needed_jobs_and_reachable_services_get_containers() {
 fn ports_come_from_declarations_and_addresses_but_not_from_passwords() {
     let project = project(json!({
         "db": { "expose": ["7-8", "53/udp"], "ports": [{ "target": 9 }], "labels": { "traefik.http.services.x.loadbalancer.server.port": "10" } },
-        "web": { "environment": { "URL": "pg://db:1234@db:5432/x", "OTHER": "mydb:1 db:1.2 db:53", "UNSET": null }, "command": ["--to=db:11"] },
+        "web": { "environment": { "URL": "pg://db:1234@db:5432/x", "OTHER": "mydb:1 db:1.2 db:53", "UNSET": null, "UI": "http://db", "DB_HOST": "db", "DB_PORT": "12" }, "command": ["--to=db:11"] },
     }));
     let ports = Vec::from_iter(
         project
@@ -125,7 +126,7 @@ fn ports_come_from_declarations_and_addresses_but_not_from_passwords() {
     );
     assert_eq!(
         ports.join(" "),
-        "7/tcp 8/tcp 9/tcp 10/tcp 11/tcp 5432/tcp 53/udp"
+        "7/tcp 8/tcp 9/tcp 10/tcp 11/tcp 12/tcp 80/tcp 5432/tcp 53/udp"
     );
 }
 
@@ -214,7 +215,7 @@ fn volume_of_an_image_counts_as_data_unless_a_label_denies_it() {
     }
     let stopped = [LocalContainer {
         service: "db".into(),
-        volumes: vec!["/data".into()],
+        anonymous_volume: Some("0a1b".into()),
         ..LocalContainer::default()
     }];
     assert_eq!(
@@ -239,4 +240,41 @@ fn stranger_and_missing_key_are_refused_but_a_grown_project_is_not() {
         objections(&project, "web", &earlier, &[]),
         "the agent has no gossip key"
     );
+}
+
+#[test]
+fn stopped_database_moves_only_with_its_volume() {
+    let mut project = project(
+        json!({ "db": { "volumes": [{ "type": "volume", "source": "rows" }] }, "web": {} }),
+    );
+    let (stopped, forgotten) = (cluster(&[database("Tombstone", &[])]), cluster(&[]));
+    assert_eq!(
+        objections(&project, "db", &stopped, &[]),
+        "db has its data on there"
+    );
+    let earlier = Plan::new(&project, names("web"), None, &stopped).choice;
+    let later = Plan::new(&project, names("db"), Some(&earlier), &forgotten);
+    assert_eq!(
+        guards::objections(&later, &[])[0].what,
+        "db has its data on there"
+    );
+    project.find_data(&["shop_rows"]);
+    assert_eq!(objections(&project, "db", &stopped, &[]), "");
+}
+
+#[test]
+fn tool_in_a_profile_stays_usable_where_its_volume_is() {
+    let rows = json!([{ "type": "volume", "source": "rows" }]);
+    let project = project(json!({
+        "db": { "volumes": rows }, "web": {}, "shell": { "profiles": ["x"] },
+        "backup": { "profiles": ["x"], "volumes": rows }, "admin": { "profiles": ["x"], "expose": ["80"] },
+    }));
+    let cluster = cluster(&[]);
+    let tools = |chosen| Plan::new(&project, names(chosen), None, &cluster).tools;
+    assert_eq!(
+        [tools("db"), tools("web")],
+        [["backup", "shell"].into(), ["shell"].into()]
+    );
+    let left_out = file(&project, "web", &file(&project, "web admin", ""));
+    assert!(!settings(&left_out, "admin").contains("profiles"));
 }
