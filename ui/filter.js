@@ -104,6 +104,9 @@ const REASONS = {
   Alive: "its route is being updated", Unhealthy: "its health check fails", Unknown: "not checked yet", Draining: "draining", [DOWN]: "its host is down",
 };
 
+// Lists of a route with instances that get no new clients, each with their status and the reason.
+const RESTING = [["standby", "Standby", "it is a backup, and another instance is healthy"], ["draining", "Draining", "draining; it keeps its sessions"]];
+
 // The matching rows. Views draw them and tabs show their number, so both agree.
 export class Selection {
   memos = new Map();
@@ -219,6 +222,12 @@ export class Selection {
       for (const it of store.routes) {
         Object.assign(row(it.service_port, it.service, it.mode), { endpoints: it.endpoints, isOwner: true });
         for (const endpoint of it.endpoints) routed.add(`${it.service_port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
+        for (const [list, status, explanation] of RESTING) {
+          for (const endpoint of it.balancing?.[list] || []) {
+            row(it.service_port, it.service, it.mode).excluded.push({ ...endpoint, service: it.service, status, reason: list, explanation });
+            routed.add(`${it.service_port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
+          }
+        }
       }
       for (const it of store.excluded) {
         const mode = store.instances.get(instanceKey(it.hostname, it.id))?.mode || "–";
@@ -271,5 +280,5 @@ export class Selection {
 
 function severity({ endpoints, excluded }) {
   if (!endpoints.length) return 0;
-  return excluded.some(it => it.status !== "Draining" && it.status !== "Unknown") ? 1 : 2;
+  return excluded.some(it => !["Draining", "Unknown", "Standby"].includes(it.status)) ? 1 : 2;
 }

@@ -80,7 +80,7 @@ export class InstanceTable {
     write(parts.host, it.hostname);
     write(parts.version, it.version || "–");
     parts.version.title = it.image;
-    parts.ports.replaceChildren(...portsOf(it), ...excluded.map(x =>
+    parts.ports.replaceChildren(...portsOf(it), ...labelsOf(it), ...excluded.map(x =>
       make("span", { class: "why" }, icon("suspect"), `not routed${x.service_port ? ` on port ${x.service_port}` : ""}: ${x.explanation}`)));
     setMoment(parts.created.firstChild, it.created);
     setMoment(parts.updated.firstChild, it.updated);
@@ -115,6 +115,12 @@ export class InstanceTable {
       click: () => draining ? this.app.undrain(it) : this.app.drain(it),
     }, busy ? "…" : draining ? "Undrain" : "Drain")];
   }
+}
+
+// Labels that change the balancing. The explanation of the service has their effect.
+function labelsOf(it) {
+  const labels = [it.backup && "backup", it.sticky && `sticky by ${it.sticky}`, it.closes && "closes when unhealthy"];
+  return labels.filter(Boolean).map(text => make("span", { class: "port faint", text }));
 }
 
 function portsOf(it) {

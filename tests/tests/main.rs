@@ -80,6 +80,7 @@ mod restart_without_outage;
 mod schedulers;
 mod serf_cluster;
 mod service_ports;
+mod sessions;
 mod settings;
 mod simulate;
 mod source_fixtures;

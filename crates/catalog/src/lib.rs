@@ -27,6 +27,7 @@ mod residence;
 mod service;
 mod snapshot;
 mod state;
+mod sticky;
 pub mod template_context;
 mod timestamp;
 mod traits;
@@ -52,6 +53,7 @@ pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
 pub use state::{
     Author, FUTURE_STAMP_MAX, MergeOutcome, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
 };
+pub use sticky::Sticky;
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use traits::Traits;
 pub use tunnel::{TunnelHost, TunnelKey};

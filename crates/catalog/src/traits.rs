@@ -7,13 +7,16 @@
 //! Go Sidecar crashes if the ports of one instance are the beginning of those of another. The entry could cause that in a record
 //! with `PrivatePorts`. No other host routes such ports, so that record has the key `Traits`, as all have in the API.
 
-use crate::{Access, Port, Standing};
+use crate::{Access, Port, Standing, Sticky};
 
 /// Beginning of the type of the entry.
 const KIND: &str = "traits ";
 const PROJECT: &str = "project";
 const DATA: &str = "data";
 const COPY: &str = "copy";
+const STICKY: &str = "sticky";
+const BACKUP: &str = "backup";
+const CLOSE: &str = "close";
 
 /// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,7 +59,41 @@ impl Traits {
         self.add(DATA, COPY);
     }
 
+    /// The way in which its service keeps clients with their instances.
+    pub fn sticky(&self) -> Option<Sticky> {
+        Sticky::parse(self.value(STICKY)?)
+    }
+
+    /// See [`Self::sticky`].
+    pub fn set_sticky(&mut self, sticky: &Sticky) {
+        self.add(STICKY, &sticky.to_string());
+    }
+
+    /// Whether it gets traffic only while no other instance is healthy.
+    pub fn is_backup(&self) -> bool {
+        self.value(BACKUP).is_some()
+    }
+
+    /// See [`Self::is_backup`].
+    pub fn set_backup(&mut self) {
+        self.add(BACKUP, "");
+    }
+
+    /// Whether open connections to the instances of its service are closed when these fail.
+    pub fn closes(&self) -> bool {
+        self.value(CLOSE).is_some()
+    }
+
+    /// See [`Self::closes`].
+    pub fn set_closing(&mut self) {
+        self.add(CLOSE, "");
+    }
+
     fn value(&self, name: &str) -> Option<&str> {
+        // The router asks this of every instance.
+        if self.0.is_empty() {
+            return None;
+        }
         let words = self.0.split(' ');
         let mut pairs = words.map(|word| word.split_once('=').unwrap_or((word, "")));
         Some(pairs.find(|(key, _)| *key == name)?.1)

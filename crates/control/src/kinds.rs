@@ -46,6 +46,7 @@ impl Share {
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
+                lasting: routes.lasting.clone(),
                 number: routes.number,
                 ..Routes::default()
             },

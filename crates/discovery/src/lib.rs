@@ -1,5 +1,6 @@
 //! Sources of this host's instances. All send the same events; none depends on another.
 
+mod balancing;
 pub mod binding;
 mod containers;
 pub mod containers_file;

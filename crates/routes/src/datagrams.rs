@@ -7,6 +7,7 @@ use catalog::{Protocol, Service, Snapshot};
 use super::{
     Endpoint,
     address::{is_host_address, is_loopback},
+    balancing::stands_by,
 };
 
 /// Returns the UDP ports of alive instances, ordered and by service, each with its ServicePort or 0. With
@@ -17,6 +18,9 @@ pub fn udp_endpoints(
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
     for service in snapshot.services().filter(|service| service.is_alive()) {
+        if stands_by(service, snapshot.services().map(AsRef::as_ref)) {
+            continue;
+        }
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
         let is_reachable =
             |ip: &IpAddr| is_host_address(ip) && (shares_loopback || !is_loopback(ip));

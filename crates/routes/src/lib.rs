@@ -20,9 +20,10 @@
 //! And each host decides the [`placement`] of a port. The real port may differ between instances, and an instance may offer one
 //! ServicePort at several addresses.
 //!
-//! The services of projects have [`named`] routes.
+//! The services of projects have [`named`] routes. Labels can change the [`balancing`] of a route.
 
 mod address;
+mod balancing;
 mod datagrams;
 mod locality;
 mod named;
@@ -37,6 +38,7 @@ mod tunnels;
 mod view;
 
 pub use address::is_loopback;
+pub use balancing::{Balancing, instance_token};
 pub use datagrams::udp_endpoints;
 pub use named::{Availability, NamedService, NamedServices};
 pub use offer::addresses_of;
@@ -48,7 +50,7 @@ pub use tunnels::{Destination, Target, Tunneled, Tunnels};
 pub use view::{RouteDeriver, View, routing_begins};
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -66,6 +68,9 @@ pub struct Routes {
     pub udp: PortMap<Route>,
     /// Routes of the services of projects.
     pub named: Arc<NamedServices>,
+    /// Tokens of the instances that may keep their connections, of the services with `OnUnhealthy=close`. It is no part of a
+    /// route, since connections outlast routes.
+    pub lasting: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
     /// at the number.
     pub vacant: Arc<BTreeMap<PortKey, Placement>>,
@@ -109,6 +114,12 @@ pub struct Route {
     /// See [`Placement::is_steered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_steered: bool,
+    /// See [`Placement::is_withheld`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_withheld: bool,
+    /// Present if an instance has `Sticky`, `Backup` or `OnUnhealthy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancing: Option<Box<Balancing>>,
 }
 
 impl Route {
@@ -118,6 +129,7 @@ impl Route {
             listen: self.listen,
             is_private: self.is_private,
             is_steered: self.is_steered,
+            is_withheld: self.is_withheld,
         }
     }
 
@@ -126,6 +138,7 @@ impl Route {
         self.listen = placement.listen;
         self.is_private = placement.is_private;
         self.is_steered = placement.is_steered;
+        self.is_withheld = placement.is_withheld;
     }
 
     /// Whether the built-in proxy serves it beside HAProxy or Envoy.
@@ -148,6 +161,13 @@ impl Route {
             route.endpoints.append(&mut route.reserve);
         }
         route
+    }
+
+    /// See [`Balancing::draining`].
+    pub fn draining(&self) -> &[Endpoint] {
+        self.balancing
+            .as_ref()
+            .map_or(&[], |balancing| &balancing.draining)
     }
 
     /// All alive instances: the endpoints, then the reserve.
@@ -176,6 +196,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// See [`instance_token`].
+    pub fn token(&self) -> u64 {
+        instance_token(&self.hostname, &self.id)
+    }
+
     /// Identity for connections and counters. Instances at one address of one container have the same.
     pub fn destination(&self) -> Destination {
         Destination {
@@ -288,6 +313,25 @@ impl Routes {
         tcp.chain(udp.map(|(port, route)| ((Protocol::Udp, port), route)))
     }
 
+    /// Returns the tokens of all instances that get traffic.
+    pub fn routed_tokens(&self) -> BTreeSet<u64> {
+        let numbered = self
+            .by_port
+            .values()
+            .chain(self.udp.values())
+            .map(AsRef::as_ref);
+        let named = self
+            .named
+            .values()
+            .flat_map(|service| &service.ports)
+            .map(|(_, route)| route);
+        numbered
+            .chain(named)
+            .flat_map(Route::instances)
+            .map(Endpoint::token)
+            .collect()
+    }
+
     /// Routes of one protocol.
     pub fn of_protocol(&self, protocol: Protocol) -> &PortMap<Route> {
         match protocol {
@@ -329,6 +373,7 @@ impl Routes {
             tunnels: self.tunnels.clone(),
             udp: self.udp.clone(),
             named: self.named.clone(),
+            lasting: self.lasting.clone(),
             host: self.host,
             number: self.number,
             ..Self::default()

@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Standing};
+use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Standing, Status, Sticky};
 
 use super::{
     Availability, Destination, Endpoint, Exclusion, ExclusionReason, NamedService, PortKey, Route,
     Target,
     address::target,
+    balancing::{Balancing, instance_token, keeps_connections, stands_by},
     ownership::{self, Rank},
 };
 
@@ -18,6 +19,8 @@ pub(super) struct ServiceInstances {
     /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
     pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
     pub(super) excluded: Vec<Exclusion>,
+    /// Its part of [`Routes::lasting`](super::Routes::lasting).
+    pub(super) lasting: Vec<u64>,
 }
 
 /// The offered ports of one existing instance.
@@ -49,6 +52,59 @@ pub(super) struct OfferedPort {
 }
 
 impl ServiceInstances {
+    /// All instances, including those that this host cannot reach.
+    fn records(&self) -> impl Iterator<Item = &Service> + Clone {
+        self.offers.iter().map(|offer| &*offer.service)
+    }
+
+    /// Returns the route of a port with these claims of the service.
+    pub(super) fn route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
+        let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
+        let first = modes.next().filter(|_| protocol == Protocol::Tcp);
+        // Only the claims of a named port can differ. Mode tcp carries every protocol, so none has to be left out.
+        let mode = first
+            .filter(|first| modes.all(|mode| mode == *first))
+            .unwrap_or(ProxyMode::Tcp);
+        let is_standby = |instance: &Service| stands_by(instance, self.records());
+        let mut balancing = Balancing::of(self.records());
+        if let Some(balancing) = &mut balancing {
+            balancing
+                .sticky
+                .take_if(|sticky| sticky.needs_http() && mode == ProxyMode::Tcp);
+            balancing.standby = endpoints(claims, |instance| {
+                instance.is_alive() && is_standby(instance)
+            });
+            if balancing.sticky == Some(Sticky::OwnCookie) {
+                balancing.draining = endpoints(claims, |instance| {
+                    instance.status == Status::Draining && !is_standby(instance)
+                });
+            }
+        }
+        Route {
+            service: name.to_owned(),
+            mode,
+            endpoints: endpoints(claims, |instance| {
+                instance.is_alive() && !is_standby(instance)
+            }),
+            balancing: balancing.map(Box::new),
+            ..Route::default()
+        }
+    }
+
+    /// Decides which instances may keep their connections. Returns whether that has changed.
+    pub(super) fn update_lasting(&mut self) -> bool {
+        let closes = self.records().any(|instance| instance.traits.closes());
+        let lasting = self.records().filter(|instance| {
+            closes && keeps_connections(instance) && !stands_by(instance, self.records())
+        });
+        let lasting = Vec::from_iter(
+            lasting.map(|instance| instance_token(&instance.hostname, &instance.id)),
+        );
+        let is_changed = self.lasting != lasting;
+        self.lasting = lasting;
+        is_changed
+    }
+
     /// Returns the named routes, if an instance is part of a project. `arrange` applies the preferences of this host to each.
     pub(super) fn named(
         &self,
@@ -84,14 +140,7 @@ impl ServiceInstances {
             }
         }
         for (port, claims) in ports {
-            let mut route = route(name, port.0, &claims);
-            // This mode carries every protocol, so a deploy that changes the mode leaves out no instance.
-            if claims
-                .iter()
-                .any(|claim| claim.service.mode() != Some(route.mode))
-            {
-                route.mode = ProxyMode::Tcp;
-            }
+            let mut route = self.route(name, port.0, &claims);
             arrange(port, &mut route, &claims);
             named.ports.push((port, route));
         }
@@ -192,29 +241,20 @@ pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
         .collect()
 }
 
-pub(super) fn route(service: &str, protocol: Protocol, claims: &[Claim]) -> Route {
-    let alive = claims.iter().filter(|claim| claim.service.is_alive());
-    let endpoints = alive.map(|claim| Endpoint {
+/// Returns the sorted endpoints of some claims.
+fn endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endpoint> {
+    let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
+    let mut endpoints = Vec::from_iter(wanted.map(|claim| Endpoint {
         hostname: claim.service.hostname.clone(),
         id: claim.service.id.clone(),
         address: claim.offered.destination.address,
         tunnel: claim.offered.destination.tunnel,
         residence: claim.offered.destination.residence,
         weight: claim.service.weight(),
-    });
-    let mut endpoints: Vec<_> = endpoints.collect();
+    }));
     endpoints.sort();
     endpoints.dedup();
-    let mode = match protocol {
-        Protocol::Tcp => claims.first().and_then(|claim| claim.service.mode()),
-        Protocol::Udp => Some(ProxyMode::Tcp),
-    };
-    Route {
-        service: service.to_owned(),
-        mode: mode.unwrap_or_default(),
-        endpoints,
-        ..Route::default()
-    }
+    endpoints
 }
 
 /// The host that has the data of a service: that of its oldest instance with any. Health does not count, since a failed

@@ -7,7 +7,7 @@
 //! | a container of this host publishes its number, and packets cannot be redirected | `Never` | none |
 //! | a container of this host publishes its number, or an instance has it as its real port | `Redirected` | built-in |
 //! | was redirected, and its route has lasted since | `Redirected` | built-in |
-//! | TCP with a private instance, beside HAProxy or Envoy | `Redirected` | built-in |
+//! | TCP with a private instance or a `Balancing`, beside HAProxy or Envoy | `Redirected` | built-in |
 //! | UDP | `Direct` | built-in |
 //! | any other | `Direct` | HAProxy or Envoy |
 //!
@@ -21,7 +21,7 @@
 use catalog::{LocalHost, Protocol, Service};
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, PortKey, is_loopback};
+use super::{Balancing, Destination, PortKey, is_loopback};
 
 /// Port number at which the proxy of this host listens for a ServicePort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -57,12 +57,14 @@ pub struct Placement {
     pub is_private: bool,
     /// Whether the built-in proxy steers the port, in place of the way that `listen` names.
     pub is_steered: bool,
+    /// Whether its [`Balancing`] keeps it from HAProxy or Envoy. `haproxy-api` has no other proxy for it.
+    pub is_withheld: bool,
 }
 
 impl Placement {
     /// Whether the built-in proxy serves a TCP port beside HAProxy or Envoy.
     pub fn is_relayed(&self) -> bool {
-        self.is_private || !self.listen.is_direct()
+        self.is_private || self.is_withheld || !self.listen.is_direct()
     }
 }
 
@@ -96,13 +98,16 @@ pub(super) fn placement(
     previous: Option<Placement>,
 ) -> Placement {
     let is_private = host.is_private || claimants.iter().any(|claimant| claimant.makes_private);
+    let is_withheld = host.has_other_proxy
+        && Balancing::of(claimants.iter().map(|claimant| claimant.service)).is_some();
     let uses = claimants.iter();
     let uses = uses.map(|claimant| number_use(port.1, claimant, host));
     let number_use = uses.max().unwrap_or(NumberUse::None);
     // A container that publishes the number must be able to start again at any time.
     let is_published = host.published.contains(&port) && number_use != NumberUse::AtBindAddress;
     // The other proxy may listen at the number until it has these routes, or longer.
-    let is_held_by_other_proxy = is_private && host.has_other_proxy && port.0 == Protocol::Tcp;
+    let is_held_by_other_proxy =
+        (is_private || is_withheld) && host.has_other_proxy && port.0 == Protocol::Tcp;
     // The container that needed the number has probably stopped for a moment.
     let was_redirected = previous.is_some_and(|previous| previous.listen == Listen::Redirected);
     let is_needed =
@@ -119,6 +124,7 @@ pub(super) fn placement(
         listen,
         is_private,
         is_steered,
+        is_withheld,
     }
 }
 

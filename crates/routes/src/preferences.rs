@@ -38,7 +38,11 @@ impl Preferences {
     ) -> Option<Route> {
         let unreachable = take_unreachable(route, host);
         let mut after_return = None;
-        match policy {
+        let is_hashed = route
+            .balancing
+            .iter()
+            .any(|balancing| balancing.is_hashed());
+        match policy.filter(|_| !is_hashed) {
             Some(policy) => after_return = self.prefer_near(key, policy, route, snapshot, now),
             None => self.forget(&key),
         }

@@ -13,7 +13,7 @@ use catalog::{LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_joi
 use super::{
     Destination, Exclusion, ExclusionReason, PortKey, Routes, Target, Tunnels,
     address::{is_host_only, is_loopback, target},
-    offer::{Claim, Offer, ServiceInstances, exclusion, locality, route},
+    offer::{Claim, Offer, ServiceInstances, exclusion, locality},
     ownership,
     placement::{Claimant, Placement, placement},
     preferences::{Preferences, RouteKey},
@@ -37,6 +37,8 @@ pub struct Router {
     is_all_due: bool,
     /// Whether [`Routes::tunnels`] depends on changed facts.
     are_tunnels_due: bool,
+    /// The same for [`Routes::lasting`].
+    is_lasting_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
     /// Services with an instance that offers a ServicePort, or is part of a project.
@@ -129,6 +131,14 @@ impl Router {
         }
         for &port in &ports {
             exclusions_change |= self.update_port(port, snapshot, now);
+        }
+        if self.is_lasting_due {
+            let lasting = self
+                .services
+                .values()
+                .flat_map(|instances| &instances.lasting);
+            self.routes.lasting = Arc::new(lasting.copied().collect());
+            self.is_lasting_due = false;
         }
         if exclusions_change {
             self.collect_exclusions();
@@ -277,6 +287,7 @@ impl Router {
         let old_claims = std::mem::take(&mut instances.claims);
         let had_exclusions = !instances.excluded.is_empty();
         instances.select_mode();
+        self.is_lasting_due |= instances.update_lasting();
         let has_exclusions = !instances.excluded.is_empty();
         for port in old_claims.keys() {
             if let Some(names) = self.claimants.get_mut(port) {
@@ -362,7 +373,7 @@ impl Router {
             return had_exclusions || has_exclusions;
         };
         let (protocol, number) = port;
-        let mut route = route(owner, protocol, owned);
+        let mut route = self.services[owner].route(owner, protocol, owned);
         route.place(self.placement(port, Some(owner), &claims, snapshot));
         let key = RouteKey::ServicePort(port);
         let after_return =

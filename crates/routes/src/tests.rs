@@ -1,3 +1,4 @@
+mod balancing;
 mod data_planes;
 mod direct_clients;
 mod named;

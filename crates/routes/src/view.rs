@@ -98,6 +98,7 @@ impl RouteDeriver {
             && current.after_return == newest.after_return
             && current.udp == newest.udp
             && current.named == newest.named
+            && current.lasting == newest.lasting
             && current.vacant == newest.vacant
             && current.tunnels == newest.tunnels
             && current.excluded == newest.excluded;

@@ -7,6 +7,7 @@ use blackbox::{Lab, sidecar};
 use crate::{
     counting, idle,
     rounds::{self, CONNECTIONS, Figures, LARGE, LARGE_MB, Rounds, SMALL, medians},
+    sticky,
     ways::{self, Way},
 };
 
@@ -17,11 +18,11 @@ const REDIRECTING: usize = 1;
 
 pub(crate) fn run() {
     let parts = std::env::var("PROXIES_PARTS")
-        .unwrap_or_else(|_| "small,connections,large,memory,counting".to_owned());
+        .unwrap_or_else(|_| "small,connections,large,memory,sticky,counting".to_owned());
     let parts: Vec<&str> = parts.split(',').collect();
     if parts
         .iter()
-        .any(|part| !["memory", "counting"].contains(part))
+        .any(|part| !["memory", "sticky", "counting"].contains(part))
     {
         let lab = Lab::alone(&["plain", "redirecting"]);
         // The kernel accounts for the processor time of each group, so all hosts have one.
@@ -52,6 +53,9 @@ pub(crate) fn run() {
     }
     if parts.contains(&"memory") {
         idle::run();
+    }
+    if parts.contains(&"sticky") {
+        sticky::run();
     }
     if parts.contains(&"counting") {
         counting::run();

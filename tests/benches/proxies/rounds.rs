@@ -36,9 +36,9 @@ const START: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
     pub(crate) title: &'static str,
-    path: &'static str,
-    connections: u32,
-    header: Option<&'static str>,
+    pub(crate) path: &'static str,
+    pub(crate) connections: u32,
+    pub(crate) header: Option<&'static str>,
 }
 
 /// Figures of one data path in one round, and later their medians.

@@ -5,7 +5,7 @@ use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{
-    DOCTOR, World, has_failed, part,
+    DOCTOR, World, balancing, has_failed, part,
     plane::{self, way},
     port::{rivals, title},
     project, refusals, unknown,
@@ -37,6 +37,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
     } else {
         steps.extend(exclusions(instance, world));
     }
+    steps.extend(balancing::of_instance(instance, world));
     part(title(instance), steps)
 }
 
@@ -323,6 +324,9 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
             steps.extend(refusals::refused(route, world));
             steps.extend(rivals(claim, world));
             return steps;
+        }
+        if let Some(standby) = balancing::standby(route, instance) {
+            return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{port} leads to nearer instances; this one is in reserve");

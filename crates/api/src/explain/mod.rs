@@ -4,6 +4,7 @@
 //! Records, routes and listeners decide whether a step has failed. The texts of a fault are those of the register of
 //! problems; an agent without one provides a plain cause.
 
+mod balancing;
 mod instance;
 mod plane;
 mod port;

@@ -15,7 +15,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves to it.
-    let other = other_trouble(name, world).filter(|_| route.mode != "udp" && !route.private);
+    let other = other_trouble(name, world).filter(|_| route.mode != "udp" && !needs_builtin(route));
     let mut steps = match (listener(route, world), other) {
         _ if name == "none" => {
             let absent = Problem::warning("proxy", "this host has no data plane")
@@ -53,10 +53,14 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             world.fault("proxy", "", plain.run(DOCTOR))
         }
     };
-    if ["tcp", "udp"].contains(&&*route.mode) && !route.private {
+    if ["tcp", "udp"].contains(&&*route.mode) && !needs_builtin(route) {
         steps.extend(kernel_fault(world));
     }
     steps
+}
+
+fn needs_builtin(route: &Route) -> bool {
+    route.private || route.balancing.is_some()
 }
 
 /// Returns the trouble of a data plane other than the built-in proxy; `None` if it serves nothing.
@@ -116,7 +120,7 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
         }
         steps.push(Finding::ok("kernel", what));
     }
-    let relayed = listener(route, world).filter(|_| !route.private);
+    let relayed = listener(route, world).filter(|_| !needs_builtin(route));
     if let (Some(Some(trouble)), Some(_)) = (other_trouble("haproxy", world), relayed) {
         let what = format!("HAProxy fails, and must leave {port} to the containers of this host");
         let conflict = Problem::warning("haproxy", what).because(trouble);

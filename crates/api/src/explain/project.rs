@@ -3,7 +3,7 @@
 use host::text::{counted, some_of};
 use problem::{Finding, Mark, Problem};
 
-use super::{DOCTOR, LISTED_MAX, World, plane::way};
+use super::{DOCTOR, LISTED_MAX, World, balancing, plane::way};
 use crate::schema::{Endpoint, Instance, Port};
 
 /// Reports the ports at which the other services of its project reach an instance, and split data.
@@ -75,6 +75,9 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
                 route.mode
             );
             return vec![Finding::ok("route", what)];
+        }
+        if let Some(standby) = balancing::standby(route, instance) {
+            return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{address} leads to nearer instances; this one is in reserve");

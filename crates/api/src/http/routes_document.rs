@@ -37,6 +37,12 @@ fn route(service_port: u16, route: &Route, mode: &str) -> schema::Route {
         endpoints: route.endpoints.iter().map(endpoint).collect(),
         reserve: route.reserve.iter().map(endpoint).collect(),
         private: route.is_private,
+        balancing: route.balancing.as_ref().map(|balancing| schema::Balancing {
+            sticky: balancing.sticky.as_ref().map(ToString::to_string),
+            closes: balancing.closes,
+            draining: balancing.draining.iter().map(endpoint).collect(),
+            standby: balancing.standby.iter().map(endpoint).collect(),
+        }),
     }
 }
 

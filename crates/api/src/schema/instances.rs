@@ -156,6 +156,15 @@ pub struct Instance {
     #[schemars(range(min = 1))]
     pub weight: u8,
     pub ports: Vec<Port>,
+    /// Its label `Sticky`; missing without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sticky: Option<String>,
+    /// True with the label `Backup`; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
+    /// True with the label `OnUnhealthy=close`; otherwise missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub closes: bool,
     /// Only for an instance of `sidecar compose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<ProjectPart>,
@@ -216,6 +225,9 @@ impl From<&Service> for Instance {
             mode: mode_of(service),
             weight: service.weight(),
             ports: ports.collect(),
+            sticky: service.traits.sticky().map(|sticky| sticky.to_string()),
+            backup: service.traits.is_backup(),
+            closes: service.traits.closes(),
             project: service.project().map(|name| ProjectPart {
                 name: name.to_owned(),
                 services: service
@@ -312,7 +324,7 @@ pub struct InstanceDetail {
 pub struct InstanceRoute {
     pub service_port: u16,
     pub routed: bool,
-    /// `not-alive`, `reserve`, `pending`, or the reason of an exclusion; null if the instance is routed.
+    /// `not-alive`, `reserve`, `standby`, `pending`, or the reason of an exclusion; null if the instance is routed.
     pub reason: Option<String>,
     /// The same reason as a sentence.
     pub explanation: Option<String>,

@@ -28,7 +28,7 @@ use super::{
     types::{Container, PublishedPort, SERVICE_PORT, short_id},
 };
 use crate::{
-    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark,
+    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark, balancing,
     find_forbidden_char, listener_url, parse_switch,
 };
 
@@ -47,8 +47,9 @@ const DISCOVER: &str = "SidecarDiscover";
 const LISTENER: &str = "SidecarListener";
 pub(super) const NETWORK: &str = "SidecarNetwork";
 
-/// Labels with a meaning of their own, except for the label with the name and those of ports.
-const LABELS: [&str; 16] = [
+/// Labels with a meaning of their own, except for the label with the name and those of ports. `Backup` is missing,
+/// because labels of backup tools would look like its misspellings.
+const LABELS: [&str; 18] = [
     CHECK_KIND,
     CHECK_ARGS,
     CHECK_INTERVAL,
@@ -65,6 +66,8 @@ const LABELS: [&str; 16] = [
     project::NAME,
     project::SERVICES,
     project::DATA,
+    balancing::STICKY,
+    balancing::ON_UNHEALTHY,
 ];
 
 /// The kind of check that the engine runs.
@@ -208,7 +211,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     }
     ports.add_private(container, context);
     warnings.extend(remedy::port_labels(container, context).take(WARNINGS_MAX));
-    let service = Service {
+    let mut service = Service {
         id: short_id(&container.id).to_owned(),
         name: name.to_owned(),
         image: container.image().to_owned(),
@@ -222,6 +225,9 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         locality: locality(container, &mut warnings),
         traits: project::traits(container),
     };
+    warnings.extend(balancing::apply(&mut service, |label| {
+        container.label(label)
+    }));
     if project::exposed_ports(container).len() > project::PORTS_MAX {
         let limit = project::PORTS_MAX;
         warnings.push(Remark::new(format!(

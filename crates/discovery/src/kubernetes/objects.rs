@@ -60,6 +60,8 @@ pub(super) struct Pod {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) labels: Labels,
+    /// Those of its annotations that are settings of its instance.
+    pub(super) settings: Labels,
     /// Image of its main container.
     pub(super) image: String,
     pub(super) created: Timestamp,
@@ -89,7 +91,10 @@ impl KubernetesObject for Pod {
         let main = &meta["annotations"][CONTAINER_ANNOTATION];
         let mut containers = spec["containers"].as_array().into_iter().flatten();
         let container = containers.find(|container| container["name"] == *main);
+        let mut settings = labels(&meta["annotations"]);
+        settings.retain(|name, _| crate::balancing::SETTINGS.contains(&name.as_str()));
         let pod = Self {
+            settings,
             namespace: text(&meta["namespace"]),
             name: text(&meta["name"]),
             labels: labels(&meta["labels"]),

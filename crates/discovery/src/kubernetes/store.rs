@@ -206,7 +206,7 @@ impl KubernetesStore {
                 pod.label(MODE_LABEL)
             ));
         }
-        let service = Service {
+        let mut service = Service {
             id: key.to_owned(),
             name: name.to_owned(),
             image: pod.image.clone(),
@@ -221,6 +221,14 @@ impl KubernetesStore {
             locality: None,
             traits: catalog::Traits::default(),
         };
+        let mistakes = crate::balancing::apply(&mut service, |name| {
+            pod.settings.get(name).map(String::as_str)
+        });
+        remarks.extend(
+            mistakes
+                .iter()
+                .map(|mistake| format!("annotation {}", mistake.text)),
+        );
         if let Err(reason) = service.validate() {
             remarks.push(format!("it is ignored: {reason}"));
             return (None, remarks);

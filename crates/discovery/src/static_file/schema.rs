@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
+use crate::{Remark, balancing};
 use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
 use serde::de::{
     Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
@@ -36,6 +37,9 @@ pub(super) struct RawService {
     pub(super) proxy_mode: String,
     pub(super) weight: Weight,
     pub(super) locality: Preference,
+    sticky: Setting,
+    backup: Setting,
+    on_unhealthy: Setting,
     pub(super) ports: Option<List<RawPort>>,
 }
 
@@ -114,6 +118,21 @@ impl StaticTarget {
 impl RawService {
     /// The instance's record; `hostname` and `ip` are the defaults for missing values.
     pub(super) fn record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
+        let mut record = self.plain_record(hostname, ip, created);
+        // `check` has found no mistake.
+        self.add_balancing(&mut record);
+        record
+    }
+
+    fn add_balancing(&self, record: &mut Service) -> Vec<Remark> {
+        balancing::apply(record, |name| match name {
+            balancing::STICKY => Some(&self.sticky.0),
+            balancing::BACKUP => Some(&self.backup.0),
+            _ => Some(&self.on_unhealthy.0),
+        })
+    }
+
+    fn plain_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
         let or = |text: &str, default: &str| {
             let text = text.trim_matches(is_invisible);
             if text.is_empty() {
@@ -154,8 +173,11 @@ impl RawService {
     }
 
     fn check(&self) -> Result<(), String> {
-        let mut record = self.record("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
+        let mut record = self.plain_record("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
         record.id.push_str("any");
+        if let Some(mistake) = self.add_balancing(&mut record).pop() {
+            return Err(mistake.text);
+        }
         record.validate().map_err(|error| error.to_string())?;
         for (key, text) in [
             ("Name", &record.name),
@@ -206,6 +228,9 @@ object!(RawService, "a service such as {\"Name\": \"db\", \"Ports\": […]}", {
     "ProxyMode" => proxy_mode,
     "Weight" => weight,
     "Locality" => locality,
+    "Sticky" => sticky,
+    "Backup" => backup,
+    "OnUnhealthy" => on_unhealthy,
     "Ports" => ports,
 });
 object!(RawPort, "a port such as {\"Type\": \"tcp\", \"Port\": 5432, \"ServicePort\": 10432}", {
@@ -286,6 +311,15 @@ impl<'de> Deserialize<'de> for Headers {
         deserializer.deserialize_any(Fields)
     }
 }
+
+/// The value of a label, written as text or as a boolean; empty when not given.
+#[derive(Debug, Default)]
+struct Setting(String);
+
+scalar!(Setting, "a text, true or false",
+    visit_bool(Bool: bool) => |value| Some(Setting(value.to_string())),
+    visit_str(Str: &str) => |text| Some(Setting(text.to_owned()))
+);
 
 /// A share of the traffic; `None` when not given.
 #[derive(Debug, Default)]

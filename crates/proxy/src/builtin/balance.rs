@@ -14,6 +14,9 @@
 //! This is passive and local: health is decided by the owner's checks, which remove an endpoint from the routes. The
 //! ejection only bridges the time until they do.
 //!
+//! A client with an [`Affinity`] gets its instance even during an ejection: one broken connection must not end the sessions of
+//! all other clients.
+//!
 //! Two random choices balance as well, but guarantee shares only on average. Fewest connections by weight alone would
 //! starve a light endpoint while connections are short and few.
 
@@ -26,7 +29,11 @@ use std::{
 
 use routes::Destination;
 
-use super::{limits::Limits, upstream::Upstream};
+use super::{
+    affinity::{Affinity, Score},
+    limits::Limits,
+    upstream::Upstream,
+};
 use crate::lock;
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with each failed trial.
@@ -49,6 +56,8 @@ pub(super) struct EndpointPool {
 #[derive(Debug, Default)]
 struct Inner {
     entries: Vec<Entry>,
+    /// Endpoints that are selected only by their tokens.
+    draining: Vec<Entry>,
     /// Start of the search: the index after the last selected endpoint.
     next: usize,
     /// Progress of the last selected endpoint. New and returning endpoints start from it.
@@ -58,6 +67,8 @@ struct Inner {
 #[derive(Debug)]
 struct Entry {
     endpoint: Arc<Upstream>,
+    /// A copy of [`Upstream::token`], so that a search reads no other memory.
+    token: u64,
     weight: u8,
     /// Whether it is selected only when no other endpoint answers.
     is_reserve: bool,
@@ -73,6 +84,14 @@ struct Ejection {
     length: Duration,
 }
 
+/// The instance at an endpoint of a route with a [`routes::Balancing`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Identity {
+    pub(super) token: u64,
+    pub(super) closes: bool,
+    pub(super) is_draining: bool,
+}
+
 /// Status of one endpoint in a pool.
 #[derive(Debug)]
 pub(super) struct EndpointView {
@@ -86,16 +105,26 @@ pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     /// Whether this is the single connection that tests the endpoint after an ejection.
     trial: bool,
-    /// Whether the pool had no other endpoint left to offer.
+    /// Whether no other endpoint could serve as well.
     last: bool,
 }
 
 impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0 are the reserve.
     pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
+        self.replace_identified(weights, &|_| Identity::default());
+    }
+
+    /// The same with the instance at each endpoint.
+    pub(super) fn replace_identified(
+        &self,
+        weights: &BTreeMap<Destination, u8>,
+        identity: &dyn Fn(Destination) -> Identity,
+    ) {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
         let mut old = std::mem::take(&mut inner.entries);
+        old.append(&mut inner.draining);
         inner.entries.reserve(weights.len());
         for (&destination, &weight) in weights {
             let existing = old
@@ -113,12 +142,55 @@ impl EndpointPool {
                 // Progress made with the former weight does not count.
                 entry.progress = progress;
             }
-            inner.entries.push(entry);
+            let identity = identity(destination);
+            entry.token = identity.token;
+            entry.endpoint.identify(identity.token, identity.closes);
+            match identity.is_draining {
+                true => inner.draining.push(entry),
+                false => inner.entries.push(entry),
+            }
         }
         drop(inner);
         for gone in old {
             gone.endpoint.retire();
         }
+    }
+
+    /// Selects the endpoint that a client belongs to, except those in `tried`; `None` if the client can have any.
+    pub(super) fn pick_sticky(
+        &self,
+        affinity: Option<Affinity>,
+        tried: &[Destination],
+    ) -> Option<SelectedEndpoint> {
+        let affinity = affinity?;
+        let inner = lock(&self.inner);
+        let is_untried =
+            |entry: &&Entry| tried.is_empty() || !tried.contains(&entry.endpoint.destination);
+        let entry = match affinity {
+            Affinity::Instance(token) => {
+                let mut all = inner.entries.iter().chain(&inner.draining);
+                all.find(|entry| entry.token == token).filter(is_untried)?
+            }
+            Affinity::Key(key) => {
+                let candidates = inner
+                    .entries
+                    .iter()
+                    .filter(|entry| !entry.is_reserve)
+                    .filter(is_untried);
+                let scored =
+                    candidates.map(|entry| (entry, Score::new(key, entry.token, entry.weight)));
+                scored
+                    .reduce(|best, next| if next.1.exceeds(best.1) { next } else { best })?
+                    .0
+            }
+        };
+        entry.endpoint.open.fetch_add(1, Relaxed);
+        Some(SelectedEndpoint {
+            endpoint: entry.endpoint.clone(),
+            trial: false,
+            // A lost packet must not cost the session, so the endpoint has the longer time unless it has failed before.
+            last: entry.ejection.is_none() || inner.entries.len() == 1,
+        })
     }
 
     /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no other.
@@ -250,7 +322,13 @@ impl EndpointPool {
 
     pub(super) fn upstreams(&self) -> Vec<Arc<Upstream>> {
         let inner = lock(&self.inner);
-        Vec::from_iter(inner.entries.iter().map(|entry| entry.endpoint.clone()))
+        Vec::from_iter(
+            inner
+                .entries
+                .iter()
+                .chain(&inner.draining)
+                .map(|entry| entry.endpoint.clone()),
+        )
     }
 
     /// The reserve, if another endpoint is available.
@@ -340,6 +418,7 @@ impl Entry {
     fn new(destination: Destination, progress: u64) -> Self {
         Self {
             endpoint: Arc::new(Upstream::new(destination)),
+            token: 0,
             weight: 1,
             is_reserve: false,
             progress,

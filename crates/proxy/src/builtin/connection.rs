@@ -136,6 +136,7 @@ pub(super) async fn relay(
 ) {
     let ended = tokio::select! {
         biased;
+        () = shared.lifelines.of(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
         ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
@@ -161,8 +162,9 @@ pub(super) async fn connect(
     let start = Instant::now();
     let mut tried = Vec::new();
     let mut last_tried = None;
+    let affinity = shared.affinity(caller.address.ip(), port);
     while start.elapsed() < limits.connect_deadline
-        && let Some(selected) = port.pool.pick(&tried, Instant::now())
+        && let Some(selected) = port.pick(affinity, &tried)
     {
         // After each selection, so that no retry reaches an instance that has become private.
         if !caller.may_proceed(port, shared) {

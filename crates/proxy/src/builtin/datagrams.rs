@@ -309,6 +309,7 @@ impl Relay {
     ) -> Option<Arc<Session>> {
         let target = Target {
             association: Arc::new(Association::open(
+                client,
                 &self.port,
                 &self.shared,
                 &mut Vec::new(),
@@ -421,9 +422,10 @@ impl Session {
         tried: &mut Vec<Destination>,
     ) -> bool {
         let mut target = lock(&self.target);
-        let (Some(target), Some(association)) =
-            (target.as_mut(), Association::open(port, shared, tried))
-        else {
+        let (Some(target), Some(association)) = (
+            target.as_mut(),
+            Association::open(self.client, port, shared, tried),
+        ) else {
             return false;
         };
         if !self.may_proceed(port, shared) {
@@ -456,9 +458,15 @@ enum DatagramTransport {
 
 impl Association {
     /// Opens an association with the next endpoint that is not in `tried`, and adds those without a route.
-    fn open(port: &ServedPort, shared: &Arc<Shared>, tried: &mut Vec<Destination>) -> Option<Self> {
+    fn open(
+        client: UdpClient,
+        port: &ServedPort,
+        shared: &Arc<Shared>,
+        tried: &mut Vec<Destination>,
+    ) -> Option<Self> {
+        let affinity = shared.affinity(client.address.ip(), port);
         loop {
-            let endpoint = port.pool.pick(tried, Instant::now())?;
+            let endpoint = port.pick(affinity, tried)?;
             let destination = endpoint.destination();
             let refused = CancellationToken::new();
             let transport = match destination.tunnel {

@@ -23,6 +23,7 @@
 //! of `stand_ins`.
 
 mod access_log;
+mod affinity;
 mod balance;
 mod call;
 mod capacity;
@@ -36,6 +37,7 @@ pub mod fuzz;
 mod fuzz_support;
 mod http;
 mod latch;
+mod lifelines;
 mod limits;
 mod link;
 mod listener;

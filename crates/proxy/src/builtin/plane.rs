@@ -80,8 +80,10 @@ impl Plane for BuiltinPlane {
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.follow(&tunnels.namespaces);
         self.shared.tunnels.follow(tunnels);
+        self.shared.lifelines.extend(&view.routes);
         self.stand_ins.follow(&view.routes);
         let changed = self.ports.follow(&before, &view.routes).await;
+        self.shared.lifelines.cut(&view.routes);
         self.fit_capacity();
         self.publish_some(&changed);
         self.next_retry()
@@ -295,6 +297,7 @@ impl BuiltinPlane {
                 () = handover.stop.cancelled() => break,
                 () = &mut outdated, if !self.shared.closing.is_cancelled() => {
                     self.shared.closing.cancel();
+                    self.shared.lifelines.cut_all();
                 }
                 _ = checks.tick() => self.ports.close_unused(),
             }

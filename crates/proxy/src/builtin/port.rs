@@ -5,7 +5,7 @@ use std::{
     fmt::Display,
     net::SocketAddr,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{
             AtomicBool,
             Ordering::{Acquire, Relaxed},
@@ -20,7 +20,8 @@ use routes::{Destination, Route};
 
 use super::{
     EndpointStatus, PortStatus,
-    balance::EndpointPool,
+    affinity::{Affinity, Stickiness},
+    balance::{EndpointPool, Identity, SelectedEndpoint},
     counters::{GENERATED_STATUSES, PortCounters},
     patience::{Outlook, Patience},
     protocol::ObservedProtocol,
@@ -37,6 +38,8 @@ pub(super) struct ServedPort {
     pub(super) protocol: ObservedProtocol,
     pub(super) patience: Patience,
     owner: Mutex<RouteInfo>,
+    /// Whether the owner has a stickiness. It spares the requests of other routes the lock.
+    is_sticky: AtomicBool,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
     is_closed: AtomicBool,
     /// Responses that were not relayed because of a limit, for the log.
@@ -47,6 +50,7 @@ pub(super) struct ServedPort {
 struct RouteInfo {
     service: String,
     mode: ProxyMode,
+    stickiness: Option<Arc<Stickiness>>,
     /// Endpoints that are this very listener, left out.
     own: BTreeSet<SocketAddr>,
     /// Time since which there is no route.
@@ -63,6 +67,7 @@ impl ServedPort {
             protocol: ObservedProtocol::default(),
             patience: Patience::default(),
             owner: Mutex::default(),
+            is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             large_responses: Mutex::default(),
         }
@@ -125,8 +130,26 @@ impl ServedPort {
                 }
             }
         }
-        self.gate
-            .follow(route.is_private, || self.pool.replace(&weights));
+        let mut draining = Vec::new();
+        for endpoint in route.draining() {
+            let destination = endpoint.destination();
+            if !is_listener(self.address, endpoint.address) && !holders.contains_key(&destination) {
+                weights.insert(destination, endpoint.weight);
+                holders.insert(destination, endpoint);
+                draining.push(destination);
+            }
+        }
+        let balancing = route.balancing.as_deref();
+        let identity = |destination| {
+            balancing.map_or_else(Identity::default, |balancing| Identity {
+                token: holders[&destination].token(),
+                closes: balancing.closes,
+                is_draining: draining.contains(&destination),
+            })
+        };
+        self.gate.follow(route.is_private, || {
+            self.pool.replace_identified(&weights, &identity);
+        });
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_holder(InstanceName::of(route, endpoint));
@@ -142,7 +165,10 @@ impl ServedPort {
         if owner.service != route.service {
             self.protocol.forget();
         }
+        let sticky = balancing.and_then(|balancing| balancing.sticky.clone());
+        self.is_sticky.store(sticky.is_some(), Relaxed);
         *owner = RouteInfo {
+            stickiness: sticky.map(|kind| Arc::new(Stickiness::new(kind, &route.service))),
             service: route.service.clone(),
             mode: route.mode,
             own,
@@ -163,6 +189,22 @@ impl ServedPort {
 
     pub(super) fn mode(&self) -> ProxyMode {
         lock(&self.owner).mode
+    }
+
+    pub(super) fn stickiness(&self) -> Option<Arc<Stickiness>> {
+        self.is_sticky
+            .load(Relaxed)
+            .then(|| lock(&self.owner).stickiness.clone())?
+    }
+
+    /// Selects an endpoint for a connection or a UDP session, except those in `tried`.
+    pub(super) fn pick(
+        &self,
+        affinity: Option<Affinity>,
+        tried: &[Destination],
+    ) -> Option<SelectedEndpoint> {
+        let sticky = self.pool.pick_sticky(affinity, tried);
+        sticky.or_else(|| self.pool.pick(tried, Instant::now()))
     }
 
     pub(super) fn service(&self) -> String {

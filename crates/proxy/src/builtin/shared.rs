@@ -16,9 +16,11 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     access_log::AccessLog,
+    affinity::Affinity,
     capacity::Capacity,
     counters::Tally,
     latch::Latch,
+    lifelines::Lifelines,
     limits::{Limits, Options},
     local_ports::LocalPorts,
     meters::Meters,
@@ -44,6 +46,7 @@ pub(super) struct Shared {
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: Meters,
+    pub(super) lifelines: Lifelines,
     /// Ends established connections.
     pub(super) cut_off: Latch,
     /// Asks clients in http and ws mode to reconnect: another plane serves the ports.
@@ -89,6 +92,7 @@ impl Shared {
             tunnels: Arc::new(Tunnels::new(options, descriptors)),
             namespaces: ContainerNamespaces::new(),
             meters: Meters::default(),
+            lifelines: Lifelines::default(),
             cut_off: Latch::default(),
             host: Mutex::default(),
             news: Notify::new(),
@@ -110,6 +114,12 @@ impl Shared {
         } else {
             client
         }
+    }
+
+    /// Returns the affinity of a connection or a UDP session.
+    pub(super) fn affinity(&self, client: IpAddr, port: &ServedPort) -> Option<Affinity> {
+        port.stickiness()?
+            .of_connection(self.client_address(client, port))
     }
 
     /// Returns whether a client's connection ends with the current response: because another plane serves the port,

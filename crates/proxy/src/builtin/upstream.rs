@@ -7,7 +7,7 @@ pub(super) mod h2_pool;
 use std::{
     sync::{
         Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -51,6 +51,10 @@ pub(super) struct Upstream {
     /// Stream for UDP sessions, if it is behind a tunnel.
     pub(super) carrier: CarrierSlot,
     pub(super) source_ports: SourcePorts,
+    /// Token of its instance, if its route has a [`routes::Balancing`].
+    token: AtomicU64,
+    /// See [`routes::Balancing::closes`].
+    closes: AtomicBool,
     latency: Latency,
     created: Instant,
     /// Time of the last sign of life, in milliseconds after the creation.
@@ -78,6 +82,8 @@ impl Upstream {
             h2_pool: H2Pool::default(),
             carrier: CarrierSlot::default(),
             source_ports: SourcePorts::default(),
+            token: AtomicU64::new(0),
+            closes: AtomicBool::new(false),
             latency: Latency::new(created),
             created,
             heard_millis: AtomicU64::new(0),
@@ -121,6 +127,20 @@ impl Upstream {
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
             *holder = Some(Holder { name, meter: None });
         }
+    }
+
+    pub(super) fn identify(&self, token: u64, closes: bool) {
+        self.token.store(token, Relaxed);
+        self.closes.store(closes, Relaxed);
+    }
+
+    pub(super) fn token(&self) -> u64 {
+        self.token.load(Relaxed)
+    }
+
+    /// The key of its signal in [`super::lifelines`], if it has one.
+    pub(super) fn lifeline(&self) -> Option<u64> {
+        Some(self.token()).filter(|token| *token != 0 && self.closes.load(Relaxed))
     }
 
     pub(super) fn is_retired(&self) -> bool {

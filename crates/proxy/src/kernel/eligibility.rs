@@ -23,6 +23,9 @@ pub(super) enum IneligibleReason {
     /// The kernel has no tunnels, and Docker separates containers of different networks.
     #[error("an instance has no published port, or is reached through a tunnel")]
     Private,
+    /// The kernel knows neither clients nor their open connections.
+    #[error("the service has the label Sticky, Backup or OnUnhealthy")]
+    Balancing,
     /// The agent's own ports must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
@@ -63,6 +66,9 @@ pub(super) fn endpoints(
     }
     if route.is_private {
         return Err(IneligibleReason::Private);
+    }
+    if route.balancing.is_some() {
+        return Err(IneligibleReason::Balancing);
     }
     let mut weights = BTreeMap::<_, u8>::new();
     for endpoint in &route.endpoints {

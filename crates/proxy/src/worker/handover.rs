@@ -125,6 +125,7 @@ pub(super) fn wait_for_relief(mut stream: &UnixStream) {
 pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
+        || !inherited.lasting.is_subset(&current.lasting)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service

@@ -94,6 +94,7 @@ pub(super) struct HandoverState {
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,
+    pub(super) lasting: Arc<BTreeSet<u64>>,
 }
 
 impl HandoverState {
@@ -114,6 +115,7 @@ impl HandoverState {
             host: routes.host,
             tunnels: routes.tunnels.clone(),
             named: routes.named.clone(),
+            lasting: routes.lasting.clone(),
             vacant: vacant(routes),
             ..Self::default()
         }
@@ -127,6 +129,7 @@ impl HandoverState {
             host: self.host,
             tunnels: self.tunnels,
             named: self.named,
+            lasting: self.lasting,
             vacant: Arc::new(self.vacant.into_iter().collect()),
             ..Routes::default()
         }
@@ -151,6 +154,8 @@ pub(super) struct RoutesChange {
     /// Services of projects that are new or changed, and those that are gone.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
+    /// `None` if they are unchanged.
+    pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
 }
 
 /// Difference between two statuses; `set` and `remove` are those of TCP ports.
@@ -180,6 +185,7 @@ impl RoutesChange {
             .filter(|name| !new.named.contains_key(*name));
         Self {
             all: old.is_none(),
+            lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
             named: named
                 .map(|(name, service)| (name.clone(), service.clone()))
                 .collect(),
@@ -213,6 +219,9 @@ impl RoutesChange {
         routes.number = self.number;
         if let Some(tunnels) = self.tunnels {
             routes.tunnels = tunnels;
+        }
+        if let Some(lasting) = self.lasting {
+            routes.lasting = lasting;
         }
         if let Some(vacant) = self.vacant {
             routes.vacant = Arc::new(vacant.into_iter().collect());

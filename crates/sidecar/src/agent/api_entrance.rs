@@ -68,9 +68,17 @@ fn divert_endpoints(
 ) {
     let is_api = |endpoint: &Endpoint| endpoint.tunnel.is_none() && is_api(endpoint.address);
     for (port, route) in &by_port.clone() {
-        if route.instances().any(is_api) {
+        if route.instances().chain(route.draining()).any(is_api) {
             let mut route = Route::clone(route);
-            let endpoints = route.endpoints.iter_mut().chain(&mut route.reserve);
+            let draining = route
+                .balancing
+                .iter_mut()
+                .flat_map(|balancing| &mut balancing.draining);
+            let endpoints = route
+                .endpoints
+                .iter_mut()
+                .chain(&mut route.reserve)
+                .chain(draining);
             for endpoint in endpoints.filter(|endpoint| is_api(endpoint)) {
                 endpoint.address = entrance;
             }

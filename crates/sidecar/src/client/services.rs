@@ -221,7 +221,9 @@ fn instances(matching: &[&Instance], now: &str, failures: &Failures, failing: &F
             status.to_owned(),
             age(&instance.created, now),
             ports(&instance.ports),
-            reason.unwrap_or_default(),
+            reason
+                .or_else(|| instance.backup.then(|| "backup".to_owned()))
+                .unwrap_or_default(),
         ]);
     }
     table

@@ -68,6 +68,13 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(&'stat
         let message = "the clients of this host use nearer instances; this one is in reserve";
         return Some(("reserve", message.to_owned()));
     }
+    let balancing = route.and_then(|route| route.balancing.as_ref());
+    if balancing.is_some_and(|balancing| balancing.standby.iter().any(is_endpoint)) {
+        return Some((
+            "standby",
+            "it is a backup, and another instance is healthy".to_owned(),
+        ));
+    }
     let Some(Exclusion { reason, .. }) = routes.excluded.iter().find(|exclusion| {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) else {

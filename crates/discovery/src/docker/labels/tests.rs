@@ -461,3 +461,43 @@ fn container_is_unlabelled_without_any_of_our_labels() {
         assert_eq!(instance.is_unlabelled, expected, "{labels}");
     }
 }
+
+#[test]
+fn mistakes_in_the_balancing_are_named_but_labels_of_backup_tools_are_not() {
+    let described = [
+        json!({"ServicePort_80": "9000", "Sticky": "true", "Backup": "daily", "OnUnhealthy": "kill"}),
+        json!({"ServicePort_80": "9000", "Sticky": "cookie", "ProxyMode": "tcp", "backup": "true"}),
+        json!({"Backup": "daily"}),
+    ];
+    expect![[r#"
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 9000
+        ! Sticky="true" is not one of cookie, cookie:NAME, header:NAME, client
+        ! Backup="daily" is not one of true, false
+        ! OnUnhealthy="kill" is not one of close, keep
+        a1b2c3d4e5f6 "acme/web:1.8.2" tcp
+        10.20.0.11:32768/tcp <- 9000
+        ! Sticky=cookie has no effect in mode tcp; set ProxyMode=http, or Sticky=client
+        a1b2c3d4e5f6 "acme/web:1.8.2" http
+        10.20.0.11:32768/tcp <- 0
+    "#]].assert_eq(
+        &described
+            .map(|labels| describe(&container(labels, &[("0.0.0.0", 80, 32768, "tcp")])))
+            .concat(),
+    );
+}
+
+#[test]
+fn all_ports_of_a_project_are_named_whatever_else_leads_to_them() {
+    let labels =
+        json!({"SidecarCompose": "shop/web", "ServiceName": "other", "ServicePort_80": "9000"});
+    expect![[r#"
+        a1b2c3d4e5f6 "shop/web" tcp
+        10.20.0.11:8080/tcp <- 9000
+        0.0.0.0:53/udp <- 0 private
+        0.0.0.0:80/tcp <- 0 private
+    "#]].assert_eq(&describe(&container(
+        labels,
+        &[("0.0.0.0", 80, 8080, "tcp"), ("", 53, 0, "udp")],
+    )));
+}

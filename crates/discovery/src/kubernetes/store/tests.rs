@@ -307,3 +307,15 @@ fn unknown_node_name_has_a_remark() {
     let remark = &update.remarks[0].1[0];
     assert!(remark.contains("SIDECAR_NODE_NAME"), "{remark}");
 }
+
+#[test]
+fn annotations_set_the_balancing() {
+    let annotated = pod("5b5e", |pod| {
+        pod["metadata"]["annotations"] =
+            json!({ "Sticky": "header:X-User", "Backup": "true", "OnUnhealthy": "close" });
+    });
+    let (_, update) = store(None, vec![annotated]);
+    let traits = &announced(&update)[0].service.traits;
+    assert_eq!(traits.sticky().unwrap().to_string(), "header:x-user");
+    assert!(traits.is_backup() && traits.closes());
+}

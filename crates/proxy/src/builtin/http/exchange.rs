@@ -123,7 +123,16 @@ impl Exchange<'_> {
             self.call.send_to(instance);
             let mut links_tried = 1;
             let failure = loop {
-                match client.attempt(request, self, &attempt).await {
+                let outcome = tokio::select! {
+                    biased;
+                    () = attempt.shared.lifelines.of(attempt.upstream()) => None,
+                    outcome = client.attempt(request, self, &attempt) => Some(outcome),
+                };
+                // A part of the response may have been sent, so the client gets a reset.
+                let Some(outcome) = outcome else {
+                    return self.call.fail();
+                };
+                match outcome {
                     Ok(()) => return,
                     // Only this connection has ended, so the same endpoint gets the request again.
                     Err(AttemptError::Stale) if links_tried < LINKS_TRIED_MAX => links_tried += 1,

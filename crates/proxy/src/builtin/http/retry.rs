@@ -15,7 +15,12 @@ use routes::Destination;
 
 use super::{error::ProxyError, head_error::HeadError};
 use crate::builtin::{
-    balance::SelectedEndpoint, connection, link::Link, port::ServedPort, shared::Shared,
+    affinity::{Affinity, RequestFields, Stickiness, cookie_attributes},
+    balance::SelectedEndpoint,
+    connection,
+    link::Link,
+    port::ServedPort,
+    shared::Shared,
     upstream::Upstream,
 };
 
@@ -95,6 +100,14 @@ impl Attempt<'_> {
     }
 }
 
+/// A request to a sticky route.
+#[derive(Debug)]
+struct StickyRequest {
+    stickiness: Arc<Stickiness>,
+    affinity: Option<Affinity>,
+    cookie_attributes: &'static str,
+}
+
 /// Attempts to send one request.
 #[derive(Debug)]
 pub(super) struct Attempts<'a> {
@@ -117,6 +130,7 @@ pub(super) struct Attempts<'a> {
     is_last_resort: bool,
     /// Whether it has waited for an instance, which it does once.
     has_waited: bool,
+    sticky: Option<StickyRequest>,
     /// Endpoint for the first attempt, at which the client has authenticated its connection.
     pub(super) bound: Option<Arc<Upstream>>,
 }
@@ -140,8 +154,27 @@ impl<'a> Attempts<'a> {
             was_repeated: false,
             is_last_resort: false,
             has_waited: false,
+            sticky: None,
             bound: None,
         }
+    }
+
+    /// Finds the instance that the client belongs to, if the route is sticky.
+    pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
+        self.sticky = self.port.stickiness().map(|stickiness| StickyRequest {
+            affinity: stickiness.of_request(fields),
+            cookie_attributes: cookie_attributes(fields),
+            stickiness,
+        });
+    }
+
+    /// Returns the value of a `Set-Cookie` field for the response to an attempt, if the client needs one.
+    pub(super) fn cookie(&self, attempt: &Attempt<'_>) -> Option<String> {
+        let sticky = self.sticky.as_ref()?;
+        let cookie = sticky
+            .stickiness
+            .cookie_for(attempt.upstream().token(), sticky.affinity)?;
+        Some(cookie + sticky.cookie_attributes)
     }
 
     /// Selects the endpoint for the next attempt.
@@ -152,7 +185,11 @@ impl<'a> Attempts<'a> {
         let pool = &self.port.pool;
         let but_lost = [self.tried.as_slice(), &self.lost].concat();
         let bound = self.bound.take().and_then(SelectedEndpoint::again);
-        let mut selected = bound.or_else(|| pool.pick_for_request(&but_lost, self.now));
+        // A lost connection is no reason to leave the instance that has the session.
+        let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
+        let mut selected = bound
+            .or_else(sticky)
+            .or_else(|| pool.pick_for_request(&but_lost, self.now));
         if selected.is_none() && !self.lost.is_empty() {
             // The connection was lost, not necessarily the endpoint: without an alternative it is tried again.
             self.lost.clear();

@@ -6,6 +6,7 @@ mod framing;
 pub(super) mod http2;
 mod leaving;
 mod logins;
+mod sessions;
 pub(super) mod streams;
 
 use tokio::{sync::mpsc, time::sleep};

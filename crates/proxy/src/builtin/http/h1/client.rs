@@ -65,6 +65,7 @@ impl ClientConnection<'_> {
             timer: Timer(self.timer.0.as_mut()),
             record: pending.record,
         };
+        exchange.attempts.read_affinity(&pending.out[..]);
         exchange.attempts.bound = self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split(
@@ -250,6 +251,9 @@ impl H1Client<'_> {
         // An upgrade needs a client that has asked for it, and whose request is complete.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
             return Err(ProxyError::ConnectionTerminated.into());
+        }
+        if let Some(cookie) = exchange.attempts.cookie(attempt) {
+            response::add_field(endpoint.out, "set-cookie", &cookie);
         }
         let mut body = BodyRelay::new(head.framing, head.form);
         if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {

@@ -192,6 +192,13 @@ fn write(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mu
     out.extend_from_slice(b"\r\n");
 }
 
+/// Adds a field to the head that [`read`] has written.
+pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
+    head.truncate(head.len() - b"\r\n".len());
+    write_field(head, name, value.as_bytes());
+    head.extend_from_slice(b"\r\n");
+}
+
 /// Informational response for the client, such as 103 Early Hints.
 fn interim(head: &ParsedHead<'_>) -> Vec<u8> {
     let mut out = Vec::new();

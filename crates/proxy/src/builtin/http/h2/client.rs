@@ -108,6 +108,7 @@ impl ClientConnection {
             timer: Timer(sleep),
             record,
         };
+        exchange.attempts.read_affinity(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
         let mut client = H2Client {
             respond,
@@ -195,13 +196,16 @@ impl H2Client<'_> {
     /// Relays the final response. Returns whether it is complete.
     pub(in super::super) async fn send_response(
         &mut self,
-        head: response::Parts,
+        mut head: response::Parts,
         body: &mut impl BodySource,
         upload: &mut Upload<'_>,
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> bool {
         exchange.record_head(attempt, head.status.as_u16());
+        if let Some(Ok(cookie)) = exchange.attempts.cookie(attempt).map(HeaderValue::try_from) {
+            head.headers.append(header::SET_COOKIE, cookie);
+        }
         // A response without a message may have its status in the head.
         if self.is_grpc && grpc::has_failed(&head.headers) {
             exchange.call.fail();

@@ -1,0 +1,145 @@
+//! Steps for a service with the labels `Sticky`, `Backup` or `OnUnhealthy`.
+
+use catalog::Sticky;
+use host::text::some_of;
+use problem::{Finding, Problem};
+
+use super::{LISTED_MAX, World};
+use crate::schema::{Endpoint, Host, Instance, Route};
+
+/// Releases that do not know the labels.
+const OLDER_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+
+/// Reports the effect of the labels on a route.
+pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
+    let Some(balancing) = &route.balancing else {
+        return Vec::new();
+    };
+    let mut steps = Vec::new();
+    if let Some(sticky) = balancing.sticky.as_deref().and_then(Sticky::parse) {
+        let means = match &sticky {
+            Sticky::OwnCookie => "a cookie of the proxy".to_owned(),
+            Sticky::Cookie(name) => format!("the cookie {name}"),
+            Sticky::Header(name) => format!("the header {name}"),
+            Sticky::Client => "its address".to_owned(),
+        };
+        steps.push(Finding::ok(
+            "sticky",
+            format!("{means} keeps a client with one instance, on every host"),
+        ));
+        let instances = world
+            .instances
+            .iter()
+            .filter(|instance| instance.name == route.service && !instance.is_gone());
+        let mut differing = instances
+            .filter(|instance| instance.sticky != balancing.sticky)
+            .peekable();
+        if differing.peek().is_some() {
+            let ids = some_of(differing.map(|instance| &instance.id), LISTED_MAX);
+            let mixed =
+                Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
+                    .because("the oldest instance with the label decides")
+                    .fix("give all instances the same label");
+            steps.push(mixed.into());
+        }
+    }
+    for (step, endpoints, effect) in [
+        (
+            "sticky",
+            &balancing.draining,
+            "draining, with their sessions",
+        ),
+        ("backup", &balancing.standby, "standing by, without traffic"),
+    ] {
+        if !endpoints.is_empty() {
+            steps.push(Finding::ok(step, format!("{effect}: {}", names(endpoints))));
+        }
+    }
+    if balancing.closes {
+        steps.push(Finding::ok(
+            "close",
+            "connections are closed when their instance fails, or becomes a standby",
+        ));
+    }
+    steps.extend(older_hosts(world));
+    steps
+}
+
+/// The same for all routes of an instance's service, with the role of the instance.
+pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
+    let all = &world.routes;
+    let routes = all
+        .routes
+        .iter()
+        .chain(&all.udp_routes)
+        .chain(&all.named_routes);
+    let mut steps = Vec::new();
+    for route in routes
+        .filter(|route| route.service == instance.name && !instance.is_gone())
+        .take(LISTED_MAX)
+    {
+        if instance.backup && has(&route.endpoints, instance) {
+            let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
+            steps.push(serving.because("no primary is healthy").into());
+        }
+        steps.extend(effects(route, world));
+    }
+    steps
+}
+
+/// Reports an instance that a route leaves out because it is a backup.
+pub(super) fn standby(route: &Route, instance: &Instance) -> Option<Finding> {
+    let is_standby = has(&route.balancing.as_ref()?.standby, instance);
+    is_standby.then(|| {
+        Finding::ok(
+            "route",
+            format!(
+                "it is a backup; {} leads to {} for now",
+                route.service_port,
+                names(&route.endpoints)
+            ),
+        )
+    })
+}
+
+fn older_hosts(world: &World) -> Option<Finding> {
+    let is_older = |host: &&Host| {
+        host.kind == "go-sidecar"
+            || OLDER_VERSIONS
+                .iter()
+                .any(|older| host.agent_version.starts_with(older))
+    };
+    let older = world
+        .hosts
+        .iter()
+        .filter(|host| host.state == "alive")
+        .filter(is_older);
+    let names = Vec::from_iter(older.map(|host| &host.name));
+    (!names.is_empty()).then(|| {
+        Problem::warning(
+            "hosts",
+            format!(
+                "Sticky, Backup and OnUnhealthy have no effect on {}",
+                some_of(names, LISTED_MAX)
+            ),
+        )
+        .because("agents before 0.4.0 send their clients to any healthy instance")
+        .fix("upgrade them")
+        .into()
+    })
+}
+
+fn has(endpoints: &[Endpoint], instance: &Instance) -> bool {
+    endpoints
+        .iter()
+        .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
+}
+
+fn names(endpoints: &[Endpoint]) -> String {
+    some_of(
+        endpoints
+            .iter()
+            .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),
+        LISTED_MAX,
+    )
+}

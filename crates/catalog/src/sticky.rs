@@ -1,0 +1,60 @@
+//! Ways to keep a client with one instance.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of the name of a cookie or header field, in bytes.
+const NAME_BYTES_MAX: usize = 128;
+
+/// The value of the label `Sticky`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Sticky {
+    /// The proxy sets a cookie that names the instance.
+    OwnCookie,
+    /// The value of this cookie decides.
+    Cookie(String),
+    /// The value of this header field decides. Its name is in lower case.
+    Header(String),
+    /// The address of the client decides.
+    Client,
+}
+
+impl Sticky {
+    /// Parses `cookie`, `cookie:NAME`, `header:NAME` or `client`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.splitn(2, ':').map(str::trim);
+        match (parts.next()?.to_ascii_lowercase().as_str(), parts.next()) {
+            ("cookie", None) => Some(Self::OwnCookie),
+            ("client", None) => Some(Self::Client),
+            ("cookie", Some(name)) if is_token(name) => Some(Self::Cookie(name.to_owned())),
+            ("header", Some(name)) if is_token(name) => {
+                Some(Self::Header(name.to_ascii_lowercase()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it has an effect only on HTTP requests.
+    pub fn needs_http(&self) -> bool {
+        *self != Self::Client
+    }
+}
+
+impl fmt::Display for Sticky {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OwnCookie => f.write_str("cookie"),
+            Self::Cookie(name) => write!(f, "cookie:{name}"),
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Client => f.write_str("client"),
+        }
+    }
+}
+
+/// RFC 9110, 5.6.2.
+fn is_token(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}

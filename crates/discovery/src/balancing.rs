@@ -1,0 +1,67 @@
+//! The settings `Sticky`, `Backup` and `OnUnhealthy`, which all sources have. Pure.
+
+use catalog::{Port, ProxyMode, Service, Sticky, Traits};
+
+use crate::{Remark, parse_switch};
+
+pub(crate) const STICKY: &str = "Sticky";
+pub(crate) const BACKUP: &str = "Backup";
+pub(crate) const ON_UNHEALTHY: &str = "OnUnhealthy";
+pub(crate) const SETTINGS: [&str; 3] = [STICKY, BACKUP, ON_UNHEALTHY];
+/// Maximum length of a value in messages, in characters.
+const VALUE_CHARS_MAX: usize = 80;
+
+/// Adds the settings to a record, and returns their mistakes. `value` looks a setting up.
+///
+/// A record without an offered port gets none. Other tools use a label `Backup` too.
+pub(crate) fn apply<'a>(
+    service: &mut Service,
+    value: impl Fn(&str) -> Option<&'a str>,
+) -> Vec<Remark> {
+    let mut mistakes = Vec::new();
+    if !service.port_list().iter().any(Port::is_offered) {
+        return mistakes;
+    }
+    for name in SETTINGS {
+        let value = value(name).unwrap_or_default().trim();
+        if let Err((expected, likely)) = set(&mut service.traits, name, value) {
+            let value = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
+            let remark = Remark::new(format!("{name}={value:?} is not one of {expected}"));
+            mistakes.push(match likely {
+                Some(likely) => remark.set(name, likely),
+                None => remark.remove(name),
+            });
+        }
+    }
+    if let Some(sticky) = service.traits.sticky().filter(Sticky::needs_http)
+        && service.mode() == Some(ProxyMode::Tcp)
+    {
+        let text = format!(
+            "{STICKY}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY}=client"
+        );
+        mistakes.push(Remark::new(text).set("ProxyMode", "http"));
+    }
+    mistakes
+}
+
+/// The error has the valid values, and the one that was probably meant.
+fn set(
+    traits: &mut Traits,
+    name: &str,
+    value: &str,
+) -> Result<(), (&'static str, Option<&'static str>)> {
+    let is = |word: &str| value.eq_ignore_ascii_case(word);
+    match name {
+        _ if value.is_empty() || parse_switch(value) == Some(false) => {}
+        STICKY => traits.set_sticky(
+            &Sticky::parse(value)
+                .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
+        ),
+        BACKUP if parse_switch(value) == Some(true) => traits.set_backup(),
+        BACKUP => return Err(("true, false", None)),
+        _ if is("close") => traits.set_closing(),
+        _ if is("keep") => {}
+        _ => return Err(("close, keep", Some("close"))),
+    }
+    Ok(())
+}

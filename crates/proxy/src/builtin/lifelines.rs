@@ -1,0 +1,76 @@
+//! The end of open connections to the instances of services with `OnUnhealthy=close`.
+//!
+//! A connection outlasts its endpoint's place in the route, and in mode tcp even its port. So the signal belongs to the
+//! instance.
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::Mutex,
+    task::{Context, Poll},
+};
+
+use routes::Routes;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::upstream::Upstream;
+use crate::lock;
+
+/// A signal for each instance in [`Routes::lasting`].
+#[derive(Debug, Default)]
+pub(super) struct Lifelines(Mutex<BTreeMap<u64, CancellationToken>>);
+
+/// Completes when a connection has to close; never for a service without the label.
+pub(super) struct Cut(Option<Pin<Box<WaitForCancellationFutureOwned>>>);
+
+impl Lifelines {
+    /// Adds the new instances. It precedes their first connection.
+    pub(super) fn extend(&self, routes: &Routes) {
+        let mut lines = lock(&self.0);
+        for token in routes.lasting.iter() {
+            lines.entry(*token).or_default();
+        }
+    }
+
+    /// Closes the connections that these routes no longer allow. The routes are in force, so the clients reach another instance.
+    pub(super) fn cut(&self, routes: &Routes) {
+        let ended = Vec::from_iter(
+            lock(&self.0).extract_if(.., |token, _| !routes.lasting.contains(token)),
+        );
+        if ended.is_empty() {
+            return;
+        }
+        // An instance that is still routed has only lost the label.
+        let routed = routes.routed_tokens();
+        for (_, line) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
+            line.cancel();
+        }
+    }
+
+    /// Closes the connections of all these services, for a proxy that would not learn of a failure.
+    pub(super) fn cut_all(&self) {
+        self.cut(&Routes::default());
+    }
+
+    pub(super) fn of(&self, upstream: &Upstream) -> Cut {
+        Cut(upstream.lifeline().map(|token| {
+            let line = lock(&self.0).get(&token).cloned().unwrap_or_else(|| {
+                // The instance has failed since it was selected.
+                let ended = CancellationToken::new();
+                ended.cancel();
+                ended
+            });
+            Box::pin(line.cancelled_owned())
+        }))
+    }
+}
+
+impl Future for Cut {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0
+            .as_mut()
+            .map_or(Poll::Pending, |line| line.as_mut().poll(cx))
+    }
+}

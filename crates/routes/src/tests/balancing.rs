@@ -1,0 +1,102 @@
+//! Routes of services with `Sticky`, `Backup` or `OnUnhealthy`.
+
+use catalog::{LocalityPolicy, Sticky, Traits};
+
+use super::*;
+
+/// An instance on the host with its name.
+fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Traits)) -> Service {
+    let mut service = in_mode("http", instance(id, id, "db", created, &[(9000, 80)]));
+    label(&mut service.traits);
+    service
+}
+
+fn routes_here(services: &[Service], host: &LocalHost) -> Routes {
+    derive(&mut Router::default(), &state("here", services), host)
+}
+
+fn ids(endpoints: &[Endpoint]) -> Vec<&str> {
+    endpoints.iter().map(|endpoint| &*endpoint.id).collect()
+}
+
+#[test]
+fn oldest_backup_serves_only_without_a_healthy_primary() {
+    let primary = || labelled("primary", 3, Traits::set_closing);
+    let host = LocalHost {
+        unreachable: ["primary".to_owned()].into(),
+        ..LocalHost::default()
+    };
+    for (primary, serving, lasting) in [
+        (primary(), &["primary"][..], &["primary"][..]),
+        // This host has no tunnel to it.
+        (with_access(Access::Tunnel, primary()), &[], &["primary"]),
+        (
+            with_status(Status::Unhealthy, primary()),
+            &["old"],
+            &["old"],
+        ),
+        (
+            with_status(Status::Draining, primary()),
+            &["old"],
+            &["old", "primary"],
+        ),
+    ] {
+        let routes = routes_here(
+            &[
+                primary,
+                labelled("old", 1, Traits::set_backup),
+                labelled("here", 2, Traits::set_backup),
+            ],
+            &host,
+        );
+        assert_eq!(ids(&routes.by_port[&9000].endpoints), serving);
+        assert!(routes.by_port[&9000].reserve.is_empty());
+        assert_eq!(
+            *routes.lasting,
+            lasting.iter().map(|id| instance_token(id, id)).collect()
+        );
+    }
+}
+
+#[test]
+fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_one() {
+    for (older, newer, draining) in [
+        (Sticky::OwnCookie, Sticky::Client, 1),
+        (Sticky::Client, Sticky::OwnCookie, 0),
+    ] {
+        let services = [
+            with_status(Status::Draining, labelled("plain", 1, |_| {})),
+            labelled("older", 2, |traits| traits.set_sticky(&older)),
+            labelled("newer", 3, |traits| traits.set_sticky(&newer)),
+        ];
+        let route = &routes_here(&services, &LocalHost::default()).by_port[&9000];
+        assert_eq!(route.balancing.as_ref().unwrap().sticky, Some(older));
+        assert_eq!(
+            (route.draining().len(), route.endpoints.len()),
+            (draining, 2)
+        );
+    }
+}
+
+#[test]
+fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
+    let near = ["here", "there"].map(|id| Service {
+        locality: Some(LocalityPolicy::Host),
+        ..labelled(id, 1, |traits| traits.set_sticky(&Sticky::Client))
+    });
+    for has_other_proxy in [false, true] {
+        let route = &routes_here(
+            &near,
+            &LocalHost {
+                has_other_proxy,
+                ..LocalHost::default()
+            },
+        )
+        .by_port[&9000];
+        assert_eq!(ids(&route.endpoints), ["here", "there"]);
+        assert_eq!(
+            (route.is_relayed(), route.is_private),
+            (has_other_proxy, false)
+        );
+    }
+}
