@@ -89,9 +89,12 @@ fn all_data_planes_agree_on_sessions_and_backups() {
         Vec::from_iter(answers(WITH_BACKUPS, "--http1.1")),
         ["builtin"]
     );
+    let explained = succeeds(&hosts[2], "explain single");
     assert_eq!(
-        contains(succeeds(&hosts[2], "explain single"), "it is a backup"),
-        Ok(())
+        ["it is a backup", ": not routed on", ": routed on"]
+            .map(|text| explained.matches(text).count()),
+        [4, 4, 1],
+        "{explained}"
     );
     succeeds(&hosts[0], "drain single --wait");
     let backup = answers(WITH_BACKUPS, "--http1.1");

@@ -89,6 +89,11 @@ impl Traits {
         self.add(CLOSE, "");
     }
 
+    /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.
+    pub fn fails_despite_drain(&self) -> bool {
+        self.closes() || self.sticky() == Some(Sticky::OwnCookie)
+    }
+
     fn value(&self, name: &str) -> Option<&str> {
         // The router asks this of every instance.
         if self.0.is_empty() {

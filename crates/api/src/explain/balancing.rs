@@ -67,17 +67,8 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
 
 /// The same for all routes of an instance's service, with the role of the instance.
 pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
-    let all = &world.routes;
-    let routes = all
-        .routes
-        .iter()
-        .chain(&all.udp_routes)
-        .chain(&all.named_routes);
     let mut steps = Vec::new();
-    for route in routes
-        .filter(|route| route.service == instance.name && !instance.is_gone())
-        .take(LISTED_MAX)
-    {
+    for route in routes_of(instance, world).take(LISTED_MAX) {
         if instance.backup && has(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.because("no primary is healthy").into());
@@ -85,6 +76,21 @@ pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
         steps.extend(effects(route, world));
     }
     steps
+}
+
+/// Whether the instance is a backup without traffic.
+pub(super) fn stands_by(instance: &Instance, world: &World) -> bool {
+    routes_of(instance, world).any(|route| standby(route, instance).is_some())
+}
+
+fn routes_of<'a>(instance: &Instance, world: &'a World) -> impl Iterator<Item = &'a Route> {
+    let all = &world.routes;
+    let routes = all
+        .routes
+        .iter()
+        .chain(&all.udp_routes)
+        .chain(&all.named_routes);
+    routes.filter(|route| route.service == instance.name && !instance.is_gone())
 }
 
 /// Reports an instance that a route leaves out because it is a backup.

@@ -38,7 +38,10 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         steps.extend(exclusions(instance, world));
     }
     steps.extend(balancing::of_instance(instance, world));
-    part(title(instance), steps)
+    let mut part = part(title(instance), steps);
+    // Otherwise an idle backup would hide that this host cannot reach the primary.
+    part.routed &= !balancing::stands_by(instance, world);
+    part
 }
 
 /// Reports whether a discovery source of this host lists the instance.

@@ -128,6 +128,17 @@ fn private_port_without_a_key_names_the_command() {
 }
 
 #[test]
+fn live_hosts_that_ignore_the_balancing_are_named() {
+    let mut world = world();
+    for (host, version) in world.hosts.iter_mut().zip(["0.4.0", "0.1.0", "0.1.0"]) {
+        host.agent_version = version.into();
+    }
+    assert!(!explained("web", &world).contains("no effect"));
+    world.routes.routes[0].balancing = read(json!({ "closes": true }));
+    assert!(explained("web", &world).contains("have no effect on db-01: agents before 0.4.0"));
+}
+
+#[test]
 fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
     let mut world = world();
     world.overview.proxy.plane = "haproxy".into();

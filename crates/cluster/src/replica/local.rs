@@ -420,10 +420,10 @@ impl Replica {
         let was_draining = stored
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
-        // Other hosts close connections only when they see the failure, as after a drained primary was demoted.
-        let has_to_close = own.service.traits.closes() && own.service.status == Status::Unhealthy;
+        let shows_failure =
+            own.service.traits.fails_despite_drain() && own.service.status == Status::Unhealthy;
         let status = match (&stored, own.checked) {
-            (_, true) if has_to_close && self.is_drained(key) => Status::Unhealthy,
+            (_, true) if shows_failure && self.is_drained(key) => Status::Unhealthy,
             _ if self.is_drained(key) => Status::Draining,
             (_, true) if own.serves_as_last() => Status::Alive,
             (_, true) => own.service.status,

@@ -136,7 +136,7 @@ pub(super) async fn relay(
 ) {
     let ended = tokio::select! {
         biased;
-        () = shared.lifelines.of(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
+        () = shared.lifelines.of_connection(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
         ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };

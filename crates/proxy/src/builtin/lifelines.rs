@@ -52,6 +52,12 @@ impl Lifelines {
         self.cut(&Routes::default());
     }
 
+    /// Completes when a relayed connection has to close, even if it is older than the label.
+    pub(super) async fn of_connection(&self, upstream: &Upstream) {
+        upstream.got_lifeline.cancelled().await;
+        self.of(upstream).await;
+    }
+
     pub(super) fn of(&self, upstream: &Upstream) -> Cut {
         Cut(upstream.lifeline().map(|token| {
             let line = lock(&self.0).get(&token).cloned().unwrap_or_else(|| {

@@ -55,6 +55,8 @@ pub(super) struct Upstream {
     token: AtomicU64,
     /// See [`routes::Balancing::closes`].
     closes: AtomicBool,
+    /// Cancelled when it first has a [`Self::lifeline`].
+    pub(super) got_lifeline: Latch,
     latency: Latency,
     created: Instant,
     /// Time of the last sign of life, in milliseconds after the creation.
@@ -84,6 +86,7 @@ impl Upstream {
             source_ports: SourcePorts::default(),
             token: AtomicU64::new(0),
             closes: AtomicBool::new(false),
+            got_lifeline: Latch::default(),
             latency: Latency::new(created),
             created,
             heard_millis: AtomicU64::new(0),
@@ -132,6 +135,9 @@ impl Upstream {
     pub(super) fn identify(&self, token: u64, closes: bool) {
         self.token.store(token, Relaxed);
         self.closes.store(closes, Relaxed);
+        if closes {
+            self.got_lifeline.cancel();
+        }
     }
 
     pub(super) fn token(&self) -> u64 {

@@ -11,7 +11,7 @@ use super::{
     Exit, Failure,
     address::Connection,
     api::{Agent, with_query},
-    output::{Colour, Output},
+    output::{Colour, Output, tell},
     subject::{ONLY_LOCAL_NAMES, Subject},
     text::printable,
 };
@@ -128,6 +128,9 @@ impl Options {
         } else {
             output.lines(&self.lines(&commanded, output))?;
         }
+        if commanded.status == "Draining" {
+            tell_of_sessions(instance);
+        }
         let is_confirmed = match commanded.applied {
             Some(applied) => is_complete(&applied),
             // Without a report of the agent, no host counts as confirmed.
@@ -159,6 +162,16 @@ impl Options {
             ));
         }
         lines
+    }
+}
+
+/// Says so if a draining instance still gets requests.
+pub(super) fn tell_of_sessions(instance: &Instance) {
+    if instance.sticky.as_deref() == Some("cookie") {
+        tell(&format!(
+            "{} has Sticky=cookie, and serves its existing sessions until it stops",
+            instance.id
+        ));
     }
 }
 

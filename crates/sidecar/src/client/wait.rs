@@ -8,7 +8,7 @@ use super::{
     Exit, Failure,
     address::Connection,
     api::{Agent, Document, with_query},
-    drain::duration_up_to,
+    drain::{duration_up_to, tell_of_sessions},
     output::{Colour, Output, tell},
     subject::{ONLY_LOCAL_NAMES, Subject},
     text::{millis, printable},
@@ -66,6 +66,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.json(&document.text)?;
     } else {
         output.lines(&options.lines(&waited, output))?;
+    }
+    for WaitedInstance { instance, .. } in &waited.instances {
+        if options.gone && instance.status == "Draining" {
+            tell_of_sessions(instance);
+        }
     }
     Ok(match waited.outcome.as_str() {
         "confirmed" => Exit::Ok,

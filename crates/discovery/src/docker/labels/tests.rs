@@ -480,7 +480,8 @@ fn mistakes_in_the_balancing_are_named_but_labels_of_backup_tools_are_not() {
         ! Sticky=cookie has no effect in mode tcp; set ProxyMode=http, or Sticky=client
         a1b2c3d4e5f6 "acme/web:1.8.2" http
         10.20.0.11:32768/tcp <- 0
-    "#]].assert_eq(
+    "#]]
+    .assert_eq(
         &described
             .map(|labels| describe(&container(labels, &[("0.0.0.0", 80, 32768, "tcp")])))
             .concat(),
@@ -496,7 +497,8 @@ fn all_ports_of_a_project_are_named_whatever_else_leads_to_them() {
         10.20.0.11:8080/tcp <- 9000
         0.0.0.0:53/udp <- 0 private
         0.0.0.0:80/tcp <- 0 private
-    "#]].assert_eq(&describe(&container(
+    "#]]
+    .assert_eq(&describe(&container(
         labels,
         &[("0.0.0.0", 80, 8080, "tcp"), ("", 53, 0, "udp")],
     )));

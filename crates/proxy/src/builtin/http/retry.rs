@@ -168,13 +168,20 @@ impl<'a> Attempts<'a> {
         });
     }
 
-    /// Returns the value of a `Set-Cookie` field for the response to an attempt, if the client needs one.
-    pub(super) fn cookie(&self, attempt: &Attempt<'_>) -> Option<String> {
+    /// Returns the fields that set a cookie in the response to an attempt, if the client needs one.
+    pub(super) fn cookie_fields(
+        &self,
+        attempt: &Attempt<'_>,
+    ) -> Option<[(&'static str, String); 2]> {
         let sticky = self.sticky.as_ref()?;
         let cookie = sticky
             .stickiness
             .cookie_for(attempt.upstream().token(), sticky.affinity)?;
-        Some(cookie + sticky.cookie_attributes)
+        Some([
+            // A shared cache would give all its users the same instance.
+            ("cache-control", r#"private="set-cookie""#.to_owned()),
+            ("set-cookie", cookie + sticky.cookie_attributes),
+        ])
     }
 
     /// Selects the endpoint for the next attempt.

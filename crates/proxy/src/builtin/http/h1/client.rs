@@ -252,8 +252,8 @@ impl H1Client<'_> {
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
             return Err(ProxyError::ConnectionTerminated.into());
         }
-        if let Some(cookie) = exchange.attempts.cookie(attempt) {
-            response::add_field(endpoint.out, "set-cookie", &cookie);
+        for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
+            response::add_field(endpoint.out, name, value);
         }
         let mut body = BodyRelay::new(head.framing, head.form);
         if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {

@@ -203,8 +203,10 @@ impl H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> bool {
         exchange.record_head(attempt, head.status.as_u16());
-        if let Some(Ok(cookie)) = exchange.attempts.cookie(attempt).map(HeaderValue::try_from) {
-            head.headers.append(header::SET_COOKIE, cookie);
+        for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
+            if let Ok(value) = HeaderValue::try_from(value) {
+                head.headers.append(*name, value);
+            }
         }
         // A response without a message may have its status in the head.
         if self.is_grpc && grpc::has_failed(&head.headers) {

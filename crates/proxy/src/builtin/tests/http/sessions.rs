@@ -83,7 +83,10 @@ fn clients_divide_by_weight_and_only_those_of_a_leaving_instance_move() {
 
 #[test]
 fn hash_is_the_same_in_all_versions() {
-    assert_eq!(users(&[100, 30, 70, 100])[..12], [1, 3, 4, 1, 1, 1, 4, 1, 2, 1, 1, 2]);
+    assert_eq!(
+        users(&[100, 30, 70, 100])[..12],
+        [1, 3, 4, 1, 1, 1, 4, 1, 2, 1, 1, 2]
+    );
 }
 
 #[test]
@@ -136,6 +139,7 @@ async fn cookie_keeps_a_draining_instance_and_is_replaced_after_its_end() {
     apply(&mut rig, sticky("cookie", &old, &[])).await;
     let mut client = rig.connect().await;
     let first = get(&mut client, "old.").await;
+    assert_contains(&first, "cache-control: private=\"set-cookie\"\r\n");
     let cookie = first
         .split_once("set-cookie: ")
         .unwrap()
@@ -194,4 +198,23 @@ async fn connection_outlasts_its_route_and_ends_with_its_instance() {
         assert_eq!(read_to_end(&mut client).await, RESET);
         assert!(read_to_end(&mut server).await.0.is_empty());
     }
+}
+
+#[tokio::test]
+async fn connection_from_before_the_label_is_closed_too() {
+    let (mut rig, mut peer) = Rig::scripted(quick()).await;
+    let mut route = route("db", ProxyMode::Tcp, &[peer.address]);
+    apply(&mut rig, route.clone()).await;
+    let mut client = rig.send(GET).await;
+    let mut server = peer.request().await;
+
+    route.balancing.get_or_insert_default().closes = true;
+    rig.change(|routes| routes.lasting = Arc::new([route.endpoints[0].token()].into()))
+        .await;
+    apply(&mut rig, route).await;
+    send(&mut server, "labelled").await;
+    read_until(&mut client, "labelled").await;
+    rig.unroute().await;
+    rig.change(|routes| routes.lasting = Arc::default()).await;
+    assert_eq!(read_to_end(&mut client).await, RESET);
 }
