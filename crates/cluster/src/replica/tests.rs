@@ -438,7 +438,7 @@ fn check_results_do_not_end_a_drain() {
 fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
     let mut replica = serving();
     replica.drain("1", None, now(102));
-    for (result, shown) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
+    for (result, announced) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
         let mut service = service("me", "1", 0, result);
         service.traits.set_sticky(&catalog::Sticky::OwnCookie);
         let update = LocalUpdate::Present {
@@ -447,7 +447,7 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
             can_serve: false,
         };
         replica.local(update, now(103));
-        assert_eq!(status_of(&replica, "me", "1"), Some(shown));
+        assert_eq!(status_of(&replica, "me", "1"), Some(announced));
     }
 }
 
