@@ -56,6 +56,9 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
 
     let started = || engines[1].inspect("shop-web-1")["State"]["StartedAt"].clone();
     let before = started();
+    let addresses =
+        || shop[1].types("docker exec shop-web-1 nslookup -type=a api. | grep '^Address: '");
+    let addresses_before = addresses();
     let probe = || drop(order(one, PRODUCTION).unwrap());
     // Its server does not finish requests when it is stopped.
     let drain = "sidecar drain shop-api-1 --wait; while docker top shop-api-1 | tail -n +3 | grep -q .; do :; done";
@@ -73,6 +76,7 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
         ));
     });
     assert_eq!(started(), before, "the caller keeps running");
+    assert_eq!(addresses(), addresses_before, "it keeps its stand-in");
 
     lab.cut_power(2);
     engines[2].kill();
@@ -111,6 +115,7 @@ fn engines(lab: &Lab) -> [Engine; 3] {
         "bin/httpd",
         "bin/wget",
         "bin/nc",
+        "bin/nslookup",
         "bin/grep",
         "bin/hostname",
     ];

@@ -38,7 +38,7 @@ pub(super) fn render(plan: &Plan<'_>, directory: &str) -> String {
             }
         } else {
             let settings = match plan.choice.stand_ins.get(name) {
-                Some(choice) => replacement(base(name), plan.project, name, choice),
+                Some(choice) => replacement(base(name), plan, name, choice),
                 None => absent(base(name)),
             };
             text += &entry(name, " !override", &settings);
@@ -192,13 +192,10 @@ fn stand_in(project: &Project, name: &str, directory: &str) -> Value {
 }
 
 /// A stand-in in the place of its service, for all containers and reverse proxies of this host.
-fn replacement(
-    mut settings: Value,
-    project: &Project,
-    name: &str,
-    choice: &StandInChoice,
-) -> Value {
-    let service = &project.services[name];
+fn replacement(mut settings: Value, plan: &Plan<'_>, name: &str, choice: &StandInChoice) -> Value {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    // Linked callers stay with the double. Docker resolves a new container's names before its program listens.
+    let link_target = (!plan.choice.doubled.contains(name)).then(|| alias(name));
     for (label, value) in &service.labels {
         if settings["labels"][label].is_null() {
             settings["labels"][label] = value.clone();
@@ -217,7 +214,7 @@ fn replacement(
         }
         own["aliases"] = aliases(attachment)
             .map(str::to_owned)
-            .chain([alias(name)])
+            .chain(link_target.clone())
             .collect();
     }
     if service.networks.is_empty() {
