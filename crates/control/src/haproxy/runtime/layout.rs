@@ -266,7 +266,10 @@ pub(super) mod tests {
             ]
         );
         assert!(layout.covers(24_002) && !layout.covers(24_003) && !layout.covers(24_007));
-        drop(foreign);
+        // Closing would not be enough: the child of a parallel test has a copy of the socket until it executes its program.
+        socket2::SockRef::from(&foreign)
+            .shutdown(std::net::Shutdown::Read)
+            .unwrap();
         // The next layout finds this port free, and does not probe the ports of the old layout.
         let _own = TcpListener::bind((bind, 24_005)).unwrap();
         let next = decide(Some(&layout), &[24_003]);
