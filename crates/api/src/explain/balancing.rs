@@ -27,6 +27,17 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
             "sticky",
             format!("{means} keeps a client with one instance, on every host"),
         ));
+        if let Sticky::Cookie(name) = &sticky
+            && names_a_session(name)
+        {
+            let lost = Problem::warning(
+                "sticky",
+                format!("sessions are lost if the instances set the cookie {name} themselves"),
+            )
+            .because("its hash does not lead back to the instance that has set it")
+            .fix("use Sticky=cookie");
+            steps.push(lost.into());
+        }
         let instances = world
             .instances
             .iter()
@@ -106,6 +117,13 @@ pub(super) fn standby(route: &Route, instance: &Instance) -> Option<Finding> {
             ),
         )
     })
+}
+
+/// Whether a cookie is named like those of web frameworks: `JSESSIONID`, `PHPSESSID`, `connect.sid`, or Socket.IO's `io`.
+fn names_a_session(cookie: &str) -> bool {
+    let cookie = cookie.to_ascii_lowercase();
+    let last_word = cookie.rsplit(['.', '_', '-']).next();
+    cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
 fn older_hosts(world: &World) -> Option<Finding> {

@@ -128,6 +128,24 @@ fn private_port_without_a_key_names_the_command() {
 }
 
 #[test]
+fn hash_of_a_session_cookie_has_a_warning() {
+    for (sticky, has_warning) in [
+        ("cookie:JSESSIONID", true),
+        ("cookie:PHPSESSID", true),
+        ("cookie:connect.sid", true),
+        ("cookie:io", true),
+        ("cookie:tenant", false),
+        ("cookie:region", false),
+        ("cookie", false),
+    ] {
+        let mut world = world();
+        world.routes.routes[0].balancing = Some(read(json!({ "sticky": sticky })));
+        let text = explained("aaaa1111", &world);
+        assert_eq!(text.contains("→ use Sticky=cookie"), has_warning, "{text}");
+    }
+}
+
+#[test]
 fn live_hosts_that_ignore_the_balancing_are_named() {
     let mut world = world();
     for (host, version) in world.hosts.iter_mut().zip(["0.4.0", "0.1.0", "0.1.0"]) {
