@@ -96,6 +96,18 @@ fn all_data_planes_agree_on_sessions_and_backups() {
         [4, 4, 1],
         "{explained}"
     );
+    let waited = succeeds(&hosts[2], "wait single --count 5");
+    assert_eq!(waited.matches(" (standby)").count(), 4, "{waited}");
+    assert!(waited.contains("routed by"), "{waited}");
+    let (before, _) = waited
+        .split_once(&format!(" on {} (standby)", hosts[2].name))
+        .unwrap();
+    let (_, id) = before.rsplit_once(' ').unwrap();
+    let waited = succeeds(&hosts[2], &format!("wait {id}"));
+    assert!(
+        waited.contains("known as a standby by") && !waited.contains("routed"),
+        "{waited}"
+    );
     succeeds(&hosts[0], "drain single --wait");
     let backup = answers(WITH_BACKUPS, "--http1.1");
     assert!(

@@ -88,6 +88,9 @@ pub struct WaitedInstance {
     pub instance: Instance,
     /// Evidence of its failed check, or the reason why it is not routed.
     pub reason: Option<String>,
+    /// True for a healthy backup that gets no traffic; otherwise missing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// A host that has confirmed.

@@ -135,18 +135,16 @@ impl Options {
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
         let (subject, timeout) = (printable(&subject), print_duration(self.timeout));
         let mut lines = Vec::new();
+        let instances = waited.instances.iter();
+        let mut alive = instances.filter(|waited| waited.instance.status == "Alive");
         match waited.outcome.as_str() {
             "confirmed" | "unconfirmed" if self.gone => {
                 lines.push(format!("{subject}: no instance is healthy"));
             }
             "confirmed" | "unconfirmed" => {
-                let instances = waited.instances.iter().map(|waited| &waited.instance);
-                let alive = instances.filter(|instance| instance.status == "Alive");
-                let alive: Vec<String> = alive
-                    .map(|instance| format!("{} on {}", instance.id, instance.hostname))
-                    .collect();
-                let alive = printable(&alive.join(", "));
-                lines.push(format!("{subject}: healthy instances: {alive}"));
+                let names = Vec::from_iter(alive.clone().map(name_and_role));
+                let names = printable(&names.join(", "));
+                lines.push(format!("{subject}: healthy instances: {names}"));
             }
             _ => {
                 let wanted = match (self.gone, self.count.unwrap_or(1)) {
@@ -164,6 +162,8 @@ impl Options {
         }
         let (routed, not_routed) = if self.gone {
             ("out of traffic on", "not confirmed to be out of traffic by")
+        } else if alive.all(|waited| waited.standby) {
+            ("known as a standby by", "not confirmed as a standby by")
         } else {
             ("routed by", "not confirmed to be routed by")
         };
@@ -178,6 +178,12 @@ impl Options {
         lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &waited.not_asked));
         lines
     }
+}
+
+fn name_and_role(waited: &WaitedInstance) -> String {
+    let (id, host) = (&waited.instance.id, &waited.instance.hostname);
+    let role = if waited.standby { " (standby)" } else { "" };
+    format!("{id} on {host}{role}")
 }
 
 fn line(waited: &WaitedInstance) -> String {

@@ -135,6 +135,18 @@ fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion>
     excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
 
+/// Returns the host and ID of each backup that gets no traffic. It meets a condition, so that it can be deployed.
+fn standby(routes: &Routes) -> Vec<(&String, &String)> {
+    let numbered = routes.by_port.iter().chain(routes.udp.iter());
+    let named = routes.named.values().flat_map(|service| &service.ports);
+    let all = numbered
+        .map(|(_, route)| &**route)
+        .chain(named.map(|(_, route)| route));
+    let balancings = all.filter_map(|route| route.balancing.as_ref());
+    let endpoints = balancings.flat_map(|balancing| &balancing.standby);
+    Vec::from_iter(endpoints.map(|endpoint| (&endpoint.hostname, &endpoint.id)))
+}
+
 /// Answers a request to wait.
 pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome {
     let query = Query::of(head, &["version", "count", "gone", "timeout"])?;
@@ -203,6 +215,7 @@ async fn document(
         None => "missing",
     };
     let mut failures = api.failures(&view.catalog, instances.clone()).await;
+    let standby = standby(&view.routes);
     let waited = instances.iter().map(|service| {
         let excluded =
             exclusion(&view.routes, service).map(|exclusion| exclusion.reason.to_string());
@@ -210,6 +223,7 @@ async fn document(
         WaitedInstance {
             instance: (&***service).into(),
             reason: evidence.or(excluded),
+            standby: standby.contains(&(&service.hostname, &service.id)),
         }
     });
     let applied = applied.unwrap_or_default();
