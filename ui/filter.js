@@ -67,7 +67,7 @@ export function routeSearch(item) {
   const fields = {
     name: item.service.toLowerCase(), host: all.map(it => it.hostname).join("\n").toLowerCase(),
     id: all.map(it => it.id).join("\n").toLowerCase(), version: "", status: [...statuses],
-    port: new Set([String(item.port), ...item.endpoints.map(it => it.address.slice(it.address.lastIndexOf(":") + 1))]),
+    port: new Set([String(parseInt(item.port)), ...item.endpoints.map(it => it.address.slice(it.address.lastIndexOf(":") + 1))]),
   };
   const words = [fields.name, fields.host, fields.id, item.mode, ...fields.status, ...fields.port,
     ...item.endpoints.map(destination), ...item.excluded.map(it => it.reason)];
@@ -106,6 +106,9 @@ const REASONS = {
 
 // Lists of a route with instances that get no new clients, each with their status and the reason.
 const RESTING = [["standby", "Standby", "it is a backup, and another instance is healthy"], ["draining", "Draining", "draining; it keeps its sessions"]];
+
+// A port of a project's service, to which stand-ins lead. It is text, since a service port may have the same number.
+const namedPort = (number, mode) => mode === "udp" ? `${number}/udp` : String(number);
 
 // The matching rows. Views draw them and tabs show their number, so both agree.
 export class Selection {
@@ -207,7 +210,8 @@ export class Selection {
   }
 
   // One row for each service port of a service, also without a route: then the service is down, or another service
-  // owns the port. Services without an endpoint come first, then those with instances left out.
+  // owns the port. Named ports have rows too. Services without an endpoint come first, then those with instances
+  // left out.
   allRoutes() {
     const { store } = this;
     return this.memo("all routes", this.routesStamp(), () => {
@@ -215,20 +219,23 @@ export class Selection {
       const rows = new Map();
       const row = (port, service, mode) => {
         const name = JSON.stringify([port, service]);
-        if (!rows.has(name)) rows.set(name, { port, service, mode, endpoints: [], excluded: [], isOwner: false });
+        if (!rows.has(name)) rows.set(name, { port, service, mode, endpoints: [], excluded: [], isOwner: false, isNamed: typeof port === "string" });
         return rows.get(name);
       };
       const routed = new Set();
-      for (const it of store.routes) {
-        Object.assign(row(it.service_port, it.service, it.mode), { endpoints: it.endpoints, isOwner: true });
-        for (const endpoint of it.endpoints) routed.add(`${it.service_port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
+      const add = (port, it) => {
+        const item = row(port, it.service, it.mode);
+        Object.assign(item, { endpoints: it.endpoints, isOwner: !item.isNamed });
+        for (const endpoint of it.endpoints) routed.add(`${port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
         for (const [list, status, explanation] of RESTING) {
           for (const endpoint of it.balancing?.[list] || []) {
-            row(it.service_port, it.service, it.mode).excluded.push({ ...endpoint, service: it.service, status, reason: list, explanation });
-            routed.add(`${it.service_port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
+            item.excluded.push({ ...endpoint, service: it.service, status, reason: list, explanation });
+            routed.add(`${port} ${instanceKey(endpoint.hostname, endpoint.id)}`);
           }
         }
-      }
+      };
+      for (const it of store.routes) add(it.service_port, it);
+      for (const it of store.namedRoutes) add(namedPort(it.service_port, it.mode), it);
       for (const it of store.excluded) {
         const mode = store.instances.get(instanceKey(it.hostname, it.id))?.mode || "–";
         row(it.service_port, it.service, mode).excluded.push({ ...it, status: "Alive" });
@@ -241,10 +248,10 @@ export class Selection {
       }
       const owned = new Set(store.routes.map(it => it.service_port));
       const items = [...rows.values()].sort((a, b) =>
-        severity(a) - severity(b) || compare(a.service.toLowerCase(), b.service.toLowerCase()) || a.port - b.port);
+        severity(a) - severity(b) || compare(a.service.toLowerCase(), b.service.toLowerCase()) || parseInt(a.port) - parseInt(b.port));
       for (const item of items) {
         // Traffic figures are per port: only one row of a port shows them.
-        if (!owned.has(item.port)) item.isOwner = true;
+        if (!item.isNamed && !owned.has(item.port)) item.isOwner = true;
         owned.add(item.port);
         const key = item.isOwner ? String(item.port) : `${item.port} ${item.service}`;
         const head = JSON.stringify([item.service, item.mode, item.endpoints.length, item.excluded.map(it => it.status),
@@ -259,10 +266,13 @@ export class Selection {
   addUnrouted(it, row, routed) {
     const explanation = REASONS[it.status];
     if (!explanation) return;
-    const ports = (it.ports || []).filter(port => port.service_port && port.type === "tcp").map(port => port.service_port);
-    for (const port of new Set(ports)) {
+    const ports = (it.ports || []).filter(port => port.service_port && port.type === "tcp").map(port => [port.service_port, it.mode]);
+    // An alive instance that a named route leaves out is in reserve, or has an exclusion for all its named ports.
+    const named = (it.ports || []).filter(port => !port.service_port && port.private && it.status !== "Alive");
+    ports.push(...named.map(port => [namedPort(port.port, port.type), port.type === "udp" ? "udp" : it.mode]));
+    for (const [port, mode] of new Map(ports)) {
       if (routed.has(`${port} ${it.key}`)) continue;
-      row(port, it.name, it.mode).excluded.push({
+      row(port, it.name, mode).excluded.push({
         service: it.name, hostname: it.hostname, id: it.id, status: it.status, reason: it.status.toLowerCase(), explanation,
       });
     }

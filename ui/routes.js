@@ -56,7 +56,7 @@ export class RoutesView {
     }
     const { parts } = fold;
     const plane = item.isOwner ? this.app.store.planePorts.get(item.port) : null;
-    write(parts.port, item.port ? `:${item.port}` : "no port");
+    write(parts.port, item.port ? `:${parseInt(item.port)}` : "no port");
     write(parts.mode, item.mode);
     const number = item.endpoints.length;
     const isDown = !number && !item.excluded.some(it => it.status === "Alive");
@@ -90,7 +90,7 @@ export class RoutesView {
       write(row.parts.weight, String(it.weight));
       this.figures(row, item.port);
     });
-    const parts = endpoints.length ? [fold.inner.table] : [make("p", { class: "why" }, icon("unhealthy"), item.isOwner ? "No endpoint: requests to this port fail." : "No endpoint: another service owns this port.")];
+    const parts = endpoints.length ? [fold.inner.table] : [make("p", { class: "why" }, icon("unhealthy"), item.isOwner || item.isNamed ? "No endpoint: requests to this port fail." : "No endpoint: another service owns this port.")];
     const plane = item.isOwner ? this.app.store.planePorts.get(item.port) : null;
     if (plane?.trouble) parts.unshift(make("p", { class: "why" }, icon("suspect"), `The proxy cannot listen on this port: ${plane.trouble}`));
     if (item.excluded.length) {

@@ -108,6 +108,7 @@ export class Store {
   services = new Map();
   instances = new Map();
   routes = [];
+  namedRoutes = [];
   excluded = [];
   excludedOf = new Map();
   bindIp = "";
@@ -168,6 +169,7 @@ export class Store {
 
   setRoutes(document) {
     this.routes = document.routes;
+    this.namedRoutes = document.named_routes || [];
     this.excluded = document.excluded;
     this.bindIp = document.bind_ip || "";
     this.excludedOf = new Map();

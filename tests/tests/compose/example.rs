@@ -52,7 +52,7 @@ fn shop_runs_twice_through_a_deploy_a_move_and_the_loss_of_a_host() {
     assert_eq!(report.lines().last(), Some("6"));
     let outsider = shop[1].attempts("docker compose exec -T web nc redis 6379");
     assert_says(&outsider.unwrap_err(), &["bad address"]);
-    page_groups_the_projects(&lab);
+    page_shows_the_projects(&lab);
 
     let started = || engines[1].inspect("shop-web-1")["State"]["StartedAt"].clone();
     let before = started();
@@ -97,12 +97,17 @@ fn order(host: &Host, port: u16) -> Check<String> {
     Ok(response.body)
 }
 
-fn page_groups_the_projects(lab: &Lab) {
+fn page_shows_the_projects(lab: &Lab) {
     let browser = Browser::start(lab, 1);
     browser.open("http://127.0.0.1:7777/ui/#services");
     let script = "const rows = [...document.querySelectorAll('.list > .group')];
         return rows.length == 2 && rows.every(row => row.textContent == 'Project ' + row.nextSibling.dataset.key.split('/')[0])";
     browser.wait("each project has a heading", SETTLED, script);
+    browser.open("http://127.0.0.1:7777/ui/#routes");
+    let script = "return ['5432 shop/db', '5432 staging/db'].every(key => {
+        const text = document.querySelector(`[data-key='${key}']`)?.textContent ?? '';
+        return text.includes(':5432') && text.includes('1 endpoint') })";
+    browser.wait("each database has a route", SETTLED, script);
     assert_eq!(browser.errors(), [""; 0]);
 }
 
