@@ -3,10 +3,14 @@
 //! No host remembers anything: a cookie names the instance, or weighted rendezvous hashing chooses it. Hosts of different
 //! versions must agree, and browsers keep cookies, so the hashes and the cookie's format must never change.
 
-use std::net::IpAddr;
+use std::{fmt::Write as _, net::IpAddr};
 
 use catalog::Sticky;
+use memchr::memchr_iter;
 use xxhash_rust::xxh3::xxh3_64;
+
+/// Length of a token in the proxy's cookie, in hexadecimal digits.
+const TOKEN_DIGITS: usize = 16;
 
 /// The wish of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,10 +38,7 @@ pub(super) trait RequestFields {
 /// The head of an HTTP/1.1 request as this proxy has written it. The body may follow.
 impl RequestFields for [u8] {
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        let lines = self
-            .split(|byte| *byte == b'\n')
-            .skip(1)
-            .take_while(|line| line.len() > 1);
+        let lines = split(self, b'\n').skip(1).take_while(|line| line.len() > 1);
         lines.filter_map(move |line| {
             Some(
                 line.strip_prefix(name.as_bytes())?
@@ -86,29 +87,49 @@ impl Stickiness {
         (!key.is_empty()).then(|| Affinity::Key(xxh3_64(key)))
     }
 
-    /// Returns the value of `Set-Cookie` for a response of the instance with this token, unless the client has it.
-    pub(super) fn cookie_for(&self, token: u64, affinity: Option<Affinity>) -> Option<String> {
-        let is_due = self.kind == Sticky::OwnCookie && affinity != Some(Affinity::Instance(token));
-        is_due.then(|| format!("{}={token:016x}; Path=/; HttpOnly", self.cookie))
+    /// Returns the attributes of the proxy's cookie for a request, or `None` if the route sets no cookie.
+    pub(super) fn cookie_attributes(
+        &self,
+        fields: &(impl RequestFields + ?Sized),
+    ) -> Option<&'static str> {
+        (self.kind == Sticky::OwnCookie).then(|| match fields.values("x-forwarded-proto").next() {
+            // Behind a reverse proxy with TLS, pages of other sites can keep a session too.
+            Some(b"https" | b"wss") => "; Path=/; HttpOnly; Secure; SameSite=None",
+            _ => "; Path=/; HttpOnly",
+        })
     }
-}
 
-/// Attributes of the cookie behind a reverse proxy with TLS. Pages of other sites can then keep a session too.
-pub(super) fn cookie_attributes(fields: &(impl RequestFields + ?Sized)) -> &'static str {
-    match fields.values("x-forwarded-proto").next() {
-        Some(b"https" | b"wss") => "; Secure; SameSite=None",
-        _ => "",
+    /// Returns the value of `Set-Cookie` for the instance with this token.
+    pub(super) fn cookie_for(&self, token: u64, attributes: &str) -> String {
+        // `format!` would grow the text several times.
+        let mut cookie =
+            String::with_capacity(self.cookie.len() + "=".len() + TOKEN_DIGITS + attributes.len());
+        let _ = write!(
+            cookie,
+            "{}={token:0TOKEN_DIGITS$x}{attributes}",
+            self.cookie
+        );
+        cookie
     }
 }
 
 fn cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&'a [u8]> {
-    let mut pairs = fields
-        .values("cookie")
-        .flat_map(|value| value.split(|byte| *byte == b';'));
+    let mut pairs = fields.values("cookie").flat_map(|value| split(value, b';'));
     pairs.find_map(|pair| {
         pair.trim_ascii()
             .strip_prefix(name.as_bytes())?
             .strip_prefix(b"=")
+    })
+}
+
+/// Splits like the method of slices, which compares one byte at a time and is too slow for the head of a browser.
+fn split(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let mut start = 0;
+    let ends = memchr_iter(separator, bytes).chain([bytes.len()]);
+    ends.map(move |end| {
+        let part = &bytes[start..end];
+        start = end + 1;
+        part
     })
 }
 

@@ -6,6 +6,7 @@
 //! can lose their power together.
 
 use std::{
+    borrow::Cow,
     io,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -15,7 +16,7 @@ use routes::Destination;
 
 use super::{error::ProxyError, head_error::HeadError};
 use crate::builtin::{
-    affinity::{Affinity, RequestFields, Stickiness, cookie_attributes},
+    affinity::{Affinity, RequestFields, Stickiness},
     balance::SelectedEndpoint,
     connection,
     link::Link,
@@ -105,7 +106,8 @@ impl Attempt<'_> {
 struct StickyRequest {
     stickiness: Arc<Stickiness>,
     affinity: Option<Affinity>,
-    cookie_attributes: &'static str,
+    /// Present if the route sets a cookie.
+    cookie_attributes: Option<&'static str>,
 }
 
 /// Attempts to send one request.
@@ -163,7 +165,7 @@ impl<'a> Attempts<'a> {
     pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
         self.sticky = self.port.stickiness().map(|stickiness| StickyRequest {
             affinity: stickiness.of_request(fields),
-            cookie_attributes: cookie_attributes(fields),
+            cookie_attributes: stickiness.cookie_attributes(fields),
             stickiness,
         });
     }
@@ -172,15 +174,17 @@ impl<'a> Attempts<'a> {
     pub(super) fn cookie_fields(
         &self,
         attempt: &Attempt<'_>,
-    ) -> Option<[(&'static str, String); 2]> {
+    ) -> Option<[(&'static str, Cow<'static, str>); 2]> {
         let sticky = self.sticky.as_ref()?;
-        let cookie = sticky
-            .stickiness
-            .cookie_for(attempt.upstream().token(), sticky.affinity)?;
+        let (attributes, token) = (sticky.cookie_attributes?, attempt.upstream().token());
+        if sticky.affinity == Some(Affinity::Instance(token)) {
+            return None;
+        }
+        let cookie = sticky.stickiness.cookie_for(token, attributes);
         Some([
             // A shared cache would give all its users the same instance.
-            ("cache-control", r#"private="set-cookie""#.to_owned()),
-            ("set-cookie", cookie + sticky.cookie_attributes),
+            ("cache-control", r#"private="set-cookie""#.into()),
+            ("set-cookie", cookie.into()),
         ])
     }
 

@@ -204,7 +204,7 @@ impl H2Client<'_> {
     ) -> bool {
         exchange.record_head(attempt, head.status.as_u16());
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
-            if let Ok(value) = HeaderValue::try_from(value) {
+            if let Ok(value) = HeaderValue::from_str(value) {
                 head.headers.append(*name, value);
             }
         }
