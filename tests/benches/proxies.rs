@@ -8,7 +8,7 @@
 //! - new connections per second;
 //! - bodies of 1 MiB: MB per second and per second of the proxy's CPU time;
 //! - memory of proxies with thousands of idle connections;
-//! - the cost of sticky routes;
+//! - the cost of sticky routes, and that of a route without the label against the build in `SIDECAR_BIN_BEFORE`;
 //! - the cost of counting calls, with the page open and closed, and against the build in `SIDECAR_BIN_BEFORE`.
 //!
 //! Client and backend share the machine's cores with the proxy. Therefore figures per second of CPU time are more

@@ -2,6 +2,7 @@
 
 use std::{
     net::SocketAddr,
+    path::Path,
     thread,
     time::{Duration, Instant},
 };
@@ -82,6 +83,8 @@ pub(crate) struct Rounds<'lab> {
     seconds: u64,
     /// Address of the backend, if the start of each measurement is left out.
     counter: Option<SocketAddr>,
+    /// Lua script of the client, which replaces the path and the header of a load.
+    script: Option<&'lab Path>,
 }
 
 impl<'lab> Rounds<'lab> {
@@ -94,6 +97,7 @@ impl<'lab> Rounds<'lab> {
             count: variable("ROUNDS").map_or(5, |number| number.parse().unwrap()),
             seconds: variable("SECONDS").map_or(4, |number| number.parse().unwrap()),
             counter: None,
+            script: None,
         }
     }
 
@@ -103,6 +107,12 @@ impl<'lab> Rounds<'lab> {
     pub(crate) fn without_start(self, backend: SocketAddr) -> Self {
         let counter = Some(backend);
         Self { counter, ..self }
+    }
+
+    /// Takes the requests from a Lua script.
+    pub(crate) fn with_script(self, script: &'lab Path) -> Self {
+        let script = Some(script);
+        Self { script, ..self }
     }
 
     /// Returns the figures of each round for each data path. The paths take turns.
@@ -132,15 +142,16 @@ impl<'lab> Rounds<'lab> {
         let host = self.lab.host(way.host);
         let proxies = || -> Duration { way.proxies.iter().copied().map(usage::processor).sum() };
         let others = || usage::ended_children() + usage::processor(self.backends[way.host]);
-        let client = |seconds| {
-            wrk::run_with(
+        let client = |seconds| match self.script {
+            Some(script) => wrk::run_script(host, way.at, script, load.connections, seconds),
+            None => wrk::run_with(
                 host,
                 way.at,
                 load.path,
                 load.connections,
                 seconds,
                 load.header,
-            )
+            ),
         };
         let (mut proxies_before, others_before) = (proxies(), others());
         let (report, requests, per_second);

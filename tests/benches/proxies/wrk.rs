@@ -1,6 +1,6 @@
 //! HTTP client: runs `wrk` and parses its report.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::Path, time::Duration};
 
 use blackbox::Host;
 
@@ -28,9 +28,32 @@ pub(crate) fn run_with(
     secs: u64,
     header: Option<&str>,
 ) -> Report {
+    let option = header.map(|header| format!("--header={header}"));
+    execute(host, to, path, connections, secs, option.as_deref())
+}
+
+/// Sends the requests of a Lua script.
+pub(crate) fn run_script(
+    host: &Host,
+    to: SocketAddr,
+    script: &Path,
+    connections: u32,
+    secs: u64,
+) -> Report {
+    let option = format!("--script={}", script.display());
+    execute(host, to, "/", connections, secs, Some(&option))
+}
+
+fn execute(
+    host: &Host,
+    to: SocketAddr,
+    path: &str,
+    connections: u32,
+    secs: u64,
+    option: Option<&str>,
+) -> Report {
     // `wrk` expects kept connections, and counts their end as an error after the response.
-    let closes = header == Some("Connection: close");
-    let header = header.map(|header| format!("--header={header}"));
+    let closes = option == Some("--header=Connection: close");
     let (connections, secs) = (
         format!("--connections={connections}"),
         format!("--duration={secs}s"),
@@ -38,7 +61,7 @@ pub(crate) fn run_with(
     let url = format!("http://{to}{path}");
     let mut command = vec!["wrk", "--threads=1", "--latency", "--timeout=60s"];
     command.extend([connections.as_str(), secs.as_str()]);
-    command.extend(header.as_deref());
+    command.extend(option);
     command.push(&url);
     let output = host.run(&command);
     let report = String::from_utf8_lossy(&output.stdout);
