@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
+use host::compact::boxed;
 use routes::Routes;
 use tokio_util::task::TaskTracker;
 
@@ -134,7 +135,7 @@ impl Kind {
 
 impl Setup<'_> {
     fn drive(&self, plane: impl Plane) {
-        self.tasks.spawn(self.planes.drive(plane));
+        self.tasks.spawn(boxed(self.planes.drive(plane)));
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
     status::Board,
     zone::Zone,
 };
-use host::descriptors;
+use host::{compact::boxed, descriptors};
 
 /// Maximum number of concurrent connections, or a sixteenth of the file descriptors; more wait.
 const CONNECTIONS_MAX: usize = 128;
@@ -44,10 +44,10 @@ pub(super) async fn serve(
             continue;
         };
         let (zones_rx, board) = (zones_rx.clone(), board.clone());
-        connections.spawn(async move {
+        connections.spawn(boxed(async move {
             // A client that disconnects or is too slow needs no report.
             let _ = serve_connection(stream, &zones_rx, &board).await;
-        });
+        }));
     }
 }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
-use host::{repeated_failure::RepeatedFailure, task::until};
+use host::{compact::boxed, repeated_failure::RepeatedFailure, task::until};
 use problem::{Problem, Reporter};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
@@ -323,7 +323,7 @@ impl<P: Probe> HealthChecker<P> {
         let examination = match container {
             Some(container) if plan.crash().is_none() => {
                 let watch = container.watch(self.generation, self.examined_tx.clone());
-                Some(AbortOnDropHandle::new(tokio::spawn(watch)))
+                Some(AbortOnDropHandle::new(tokio::spawn(boxed(watch))))
             }
             _ => None,
         };
@@ -391,7 +391,7 @@ impl<P: Probe> HealthChecker<P> {
         let mut probe = self.probe.clone();
         let outcomes_tx = self.outcomes_tx.clone();
         let limit = plan.policy.timeout;
-        Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        Some(AbortOnDropHandle::new(tokio::spawn(boxed(async move {
             loop {
                 let started = Instant::now();
                 // Boxed, so that the tasks of a thousand instances do not hold this memory between two
@@ -422,7 +422,7 @@ impl<P: Probe> HealthChecker<P> {
                 }
                 sleep_until(due).await;
             }
-        })))
+        }))))
     }
 
     fn handle_outcome(&mut self, outcome: CheckOutcome) -> Option<LocalUpdate> {

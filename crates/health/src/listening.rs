@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use discovery::{Instance, docker::find_process};
-use host::{backoff::Backoff, text::some_of};
+use host::{backoff::Backoff, compact::CompactSort as _, text::some_of};
 use net::{half_open, port_owner};
 
 /// First and longest pause between two examinations. The kernel searches all its connections for each.
@@ -202,7 +202,7 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     }
     let others = others.iter().filter(|other| !is_local(other));
     let mut others: Vec<String> = others.map(|other| other.port().to_string()).collect();
-    others.sort_unstable();
+    others.compact_sort();
     others.dedup();
     others.truncate(PORTS_MAX);
     let Some(other) = others.first() else {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use catalog::{Service, Snapshot, Timestamp};
 use cluster::query::{self, Topic};
 use health::Checks;
+use host::compact::CompactSort as _;
 use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -119,7 +120,7 @@ impl ClusterHistory {
                 _ => collected.unanswered.push(from),
             }
         }
-        collected.unanswered.sort_unstable();
+        collected.unanswered.compact_sort();
         collected
     }
 

@@ -2,6 +2,7 @@
 
 pub mod backoff;
 pub mod command;
+pub mod compact;
 pub mod container;
 pub mod control_groups;
 pub mod descriptors;

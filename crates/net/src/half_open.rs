@@ -8,6 +8,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use catalog::Namespace;
+use host::compact::CompactSort as _;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::namespace::tcp_socket;
@@ -47,7 +48,7 @@ pub async fn test_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAd
         });
     }
     let mut open: Vec<SocketAddr> = tests.join_all().await.into_iter().flatten().collect();
-    open.sort_unstable();
+    open.compact_sort();
     open
 }
 

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use host::compact::boxed;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Request,
@@ -68,10 +69,10 @@ impl HttpConnection {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Self, hyper::Error> {
         let (sender, connection) = settings.handshake(TokioIo::new(stream)).await?;
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(boxed(async move {
             // The reader of the response receives the error.
             let _ = connection.await;
-        });
+        }));
         Ok(Self {
             sender,
             task: Arc::new(AbortOnDropHandle::new(task)),

@@ -2,6 +2,7 @@
 //! similar names.
 
 use discovery::docker::ContainerDiagnosis;
+use host::compact::CompactSort as _;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use super::{DOCTOR, LISTED_MAX, World, as_step, part};
@@ -25,7 +26,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
     let sources = sources.filter(|(_, source)| source.trouble.is_some());
     steps.extend(sources.flat_map(|(name, source)| world.source(name, source)));
     let mut names = Vec::from_iter(world.instances.iter().map(|instance| &*instance.name));
-    names.sort_unstable();
+    names.compact_sort();
     names.dedup();
     let record = Problem::failed("record", "no host in the cluster announces it");
     let record = match similar(subject, &names).as_slice() {

@@ -11,7 +11,7 @@ use cluster::{
     drains_file::Kept,
     registry::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use host::{task::blocking, text::some_of};
+use host::{compact::set_of, task::blocking, text::some_of};
 use net::connections::{Connection, InstancePort, Observer};
 use routes::View;
 use tokio::{
@@ -125,7 +125,7 @@ fn lacks_tunnel(record: &Service) -> bool {
 /// Returns the services of these instances with a ServicePort that no other host serves. A host to which this one cannot
 /// connect does not count.
 fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &'a View) -> BTreeSet<&'a str> {
-    let mut ports = BTreeSet::from_iter(instances.iter().flat_map(|record| service_ports(record)));
+    let mut ports = set_of(instances.iter().flat_map(|record| service_ports(record)));
     for other in view.catalog.services() {
         let is_reachable_peer = *other.hostname != *view.catalog.hostname
             && !view.host.unreachable.contains(&other.hostname);
@@ -284,8 +284,7 @@ async fn respond(
         down.remove(&*record.name);
     }
     let described = instances.iter().zip(connections).map(|(record, open)| {
-        let clients =
-            BTreeSet::from_iter(open.iter().flatten().map(|connection| connection.client));
+        let clients = set_of(open.iter().flatten().map(|connection| connection.client));
         HostInstance {
             id: record.id.clone(),
             name: record.name.clone(),

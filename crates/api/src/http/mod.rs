@@ -23,6 +23,7 @@ mod access;
 mod commands;
 mod connection;
 mod documents;
+mod embedded;
 mod encoded;
 mod envoy_v1;
 mod forget;
@@ -74,7 +75,7 @@ use crate::{
 pub use access::Access;
 use access::ClientAddresses;
 pub use envoy_v1::EnvoyV1;
-use host::repeated_failure::RepeatedFailure;
+use host::{compact::boxed, repeated_failure::RepeatedFailure};
 use limits::Limits;
 pub use profile::Profiler;
 use request_handler::RequestHandler;
@@ -219,7 +220,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
-        connections.spawn(async move {
+        connections.spawn(boxed(async move {
             match tls {
                 None => connection::serve(stream, client, handler, permit, shutdown).await,
                 Some(tls) => {
@@ -228,7 +229,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
                     }
                 }
             }
-        });
+        }));
     }
     drop(listeners);
     let finish = async { while connections.join_next().await.is_some() {} };

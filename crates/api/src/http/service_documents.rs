@@ -6,6 +6,7 @@ use std::{
 };
 
 use catalog::{Service, Snapshot};
+use host::compact::set_of;
 use serde::{Serialize, Serializer};
 
 use crate::schema::{Counts, Instance, Instances, ServiceSummary, Services, encode, mode_of};
@@ -23,7 +24,7 @@ impl Totals {
         let existing = snapshot
             .listed()
             .filter(|record| !is_removed(snapshot, record));
-        let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
+        let names: BTreeSet<&str> = set_of(existing.map(|service| service.name.as_str()));
         Self {
             instances: Counts::of(snapshot, snapshot.listed()),
             services: names.len(),
@@ -43,7 +44,7 @@ pub(super) fn summaries(snapshot: &Snapshot) -> String {
     }
     let services = by_name.into_iter().map(|(name, instances)| {
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
-        let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
+        let hosts: BTreeSet<&str> = set_of(existing().map(|record| record.hostname.as_str()));
         let down = || instances.iter().filter(|record| snapshot.is_down(record));
         let ports = existing()
             .chain(down())

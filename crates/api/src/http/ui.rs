@@ -14,6 +14,8 @@ use tracing::{info, warn};
 
 use host::fnv1a;
 
+use super::embedded::{Embedded, embed};
+
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -33,8 +35,13 @@ pub(super) struct File {
     pub name: &'static str,
     /// Its media type.
     pub kind: &'static str,
-    /// Its content.
-    pub text: &'static str,
+    content: &'static Embedded,
+}
+
+impl File {
+    fn text(&self) -> &'static str {
+        self.content.text()
+    }
 }
 
 /// The page as it is served.
@@ -65,7 +72,7 @@ impl Page {
     /// Returns the content of a file.
     pub(super) fn text(&self, file: &File) -> Bytes {
         let replacement = self.replacements.get(file.name).cloned();
-        replacement.unwrap_or_else(|| Bytes::from_static(file.text.as_bytes()))
+        replacement.unwrap_or_else(|| Bytes::from_static(file.text().as_bytes()))
     }
 
     /// Returns the entity tag of a file. It changes whenever any file of the page changes, and only then: a browser
@@ -111,7 +118,10 @@ macro_rules! files {
         pub(super) static FILES: &[File] = &[$(File {
             name: $name,
             kind: $kind,
-            text: include_str!(concat!("../../../../ui/", $name)),
+            content: {
+                static CONTENT: Embedded = embed!($name);
+                &CONTENT
+            },
         }),*];
     };
 }
@@ -167,7 +177,7 @@ mod tests {
 
     #[test]
     fn page_is_small_and_all_files_are_embedded() {
-        let bytes: usize = FILES.iter().map(|file| file.text.len()).sum();
+        let bytes: usize = FILES.iter().map(|file| file.text().len()).sum();
         assert!(bytes <= BYTES_MAX, "{bytes} bytes");
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
         let present: BTreeSet<_> = fs::read_dir(dir)
@@ -192,11 +202,11 @@ mod tests {
                 "//cdn",
                 "https://",
             ] {
-                assert!(!file.text.contains(foreign), "{foreign} in {}", file.name);
+                assert!(!file.text().contains(foreign), "{foreign} in {}", file.name);
             }
         }
         for attribute in ["src=\"", "href=\""] {
-            for place in page().text.split(attribute).skip(1) {
+            for place in page().text().split(attribute).skip(1) {
                 let inner = ["/ui/", "/api/v2/", "data:", "#"];
                 assert!(
                     inner.iter().any(|start| place.starts_with(start)),
@@ -223,7 +233,7 @@ mod tests {
         );
         for name in ["main.js", "index.html"] {
             let file = file(name).unwrap();
-            assert_eq!(changed.text(file), file.text);
+            assert_eq!(changed.text(file), file.text());
             assert_ne!(changed.tag(file), own.tag(file));
         }
     }
@@ -232,7 +242,7 @@ mod tests {
     fn scripts_import_only_embedded_files() {
         let mut imports = 0;
         for script in FILES.iter().filter(|file| file.kind == SCRIPT) {
-            for place in script.text.split(" from \"").skip(1) {
+            for place in script.text().split(" from \"").skip(1) {
                 let path = place.split('"').next().unwrap();
                 let imported = path.strip_prefix("./").and_then(file);
                 assert!(imported.is_some(), "{path} in {}", script.name);

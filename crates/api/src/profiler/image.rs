@@ -5,6 +5,7 @@ use std::{
     io::{self, Read as _},
 };
 
+use host::compact::CompactSort as _;
 use object::{Object as _, ObjectSegment as _, ObjectSymbol as _, SymbolKind};
 
 /// Largest executable that is read for its function names, in bytes.
@@ -79,7 +80,7 @@ impl Image {
                 Some((begin, begin + symbol.size(), symbol.name().ok()?.to_owned()))
             })
             .collect();
-        self.functions.sort_unstable();
+        self.functions.compact_sort();
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use self::delivery::Delivery;
 use discovery::Listeners;
-use host::journal::SharedJournal;
+use host::{compact::boxed, journal::SharedJournal};
 use net::http_client::{HttpClient, without_credentials};
 use routes::View;
 
@@ -129,7 +129,7 @@ impl Dispatcher {
                 continue;
             }
             let delivery = Delivery::new(&listener, &url, &self.settings);
-            let task = AbortOnDropHandle::new(tokio::spawn(delivery.run()));
+            let task = AbortOnDropHandle::new(tokio::spawn(boxed(delivery.run())));
             self.workers.insert(listener, (url, task));
         }
     }

@@ -17,6 +17,7 @@ use std::{
 };
 
 use catalog::{ProxyMode, Service, Snapshot};
+use host::compact::CompactSort as _;
 
 use routes::Routes;
 
@@ -139,7 +140,7 @@ impl TemplateCatalog {
                 catalog.services.insert(harmless, service);
             }
         }
-        catalog.omitted.sort();
+        catalog.omitted.compact_sort();
         catalog
     }
 

@@ -15,7 +15,7 @@ use super::{
     runtime::{RuntimeMode, needed_by_containers},
     syslog,
 };
-use host::backoff::Backoff;
+use host::{backoff::Backoff, compact::boxed};
 use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
 
 /// Interval between searches for a syslog receiver.
@@ -45,12 +45,14 @@ impl HaproxyPlane {
         let process = Process::new(config);
         let config = &process.config;
         let mut tasks = JoinSet::new();
-        tasks.spawn(process.orphans.clone().run(planes.shutdown.clone()));
+        tasks.spawn(boxed(process.orphans.clone().run(planes.shutdown.clone())));
         let (name, mode) = match config.mode {
             HaproxyMode::Classic => ("classic", Mode::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
-                tasks.spawn(mode.ports.clone().release(bind, planes.views_rx.clone()));
+                tasks.spawn(boxed(
+                    mode.ports.clone().release(bind, planes.views_rx.clone()),
+                ));
                 ("runtime", Mode::Runtime(Box::new(mode)))
             }
         };

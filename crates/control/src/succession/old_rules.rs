@@ -14,6 +14,7 @@ use std::{
 };
 
 use catalog::Protocol;
+use host::compact::set_of;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -122,7 +123,7 @@ fn stop_translating(table: &str) -> Result<(), NftError> {
 /// A direct connection gets another source port if a translated one, even a closed one, has its own. It then needs the
 /// table as well.
 fn sweep(all: &BTreeSet<ServiceEndpoint>, dead: &BTreeSet<ServiceEndpoint>) -> io::Result<bool> {
-    let addresses: BTreeSet<_> = all.iter().map(|(_, address)| *address).collect();
+    let addresses: BTreeSet<_> = set_of(all.iter().map(|(_, address)| *address));
     let mut is_needed = false;
     let is_translated = |connection: &Connection| {
         connection.protocol == TCP && connection.original != connection.translated

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
+use host::compact::CompactSort as _;
 use ipnet::Ipv4Net;
 
 use super::{
@@ -47,7 +48,7 @@ async fn list(
         .filter(|network| network.driver == BRIDGE && !network.is_internal);
     let subnets = bridges.flat_map(|network| network.subnets());
     let mut subnets: Vec<Ipv4Net> = subnets.filter_map(|subnet| subnet.parse().ok()).collect();
-    subnets.sort_unstable();
+    subnets.compact_sort();
     let listed = client.list().await?.containers;
     let containers = listed.iter().flat_map(Container::addresses).collect();
     Ok(BridgeNetworks {

@@ -35,8 +35,11 @@ use super::{
     types::{Container, EngineEvent, EventAction, Listing, Network, Unreadable, short_id},
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
-use host::backoff::{Backoff, jittered};
 use host::task::until;
+use host::{
+    backoff::{Backoff, jittered},
+    compact::map_of,
+};
 use net::resolver::Resolver;
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
@@ -455,10 +458,11 @@ impl DockerWatcher {
             // The container still exists, so its last known instance stays.
             instances.extend(self.skip_unreadable(skipped));
         }
-        let instances: BTreeMap<_, _> = instances
-            .into_iter()
-            .map(|instance| (instance.service.id.clone(), instance))
-            .collect();
+        let instances: BTreeMap<_, _> = map_of(
+            instances
+                .into_iter()
+                .map(|instance| (instance.service.id.clone(), instance)),
+        );
         if !self.is_summary_logged {
             self.is_summary_logged = true;
             let software = self.client.software();

@@ -46,7 +46,7 @@ use self::{
     watch::{Event, Selection},
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
-use host::task::until;
+use host::{compact::set_of, task::until};
 use net::{connector::Dialer, resolver::Resolver};
 
 pub use self::access::Access;
@@ -247,11 +247,8 @@ impl KubernetesSource {
 
     async fn send_update(&mut self, update: StoreUpdate) -> Result<(), ReceiverClosed> {
         if update.is_complete {
-            let subjects: BTreeSet<&str> = update
-                .remarks
-                .iter()
-                .map(|(subject, _)| &**subject)
-                .collect();
+            let subjects: BTreeSet<&str> =
+                set_of(update.remarks.iter().map(|(subject, _)| &**subject));
             self.report
                 .keep_remarks(|subject| subjects.contains(subject));
         }

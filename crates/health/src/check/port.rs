@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use catalog::{Port, Protocol, Service};
+use host::compact::CompactSort as _;
 
 use super::ARGS;
 use crate::arguments::PortCall;
@@ -134,7 +135,7 @@ fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u1
             (!is_meant, port.service_port)
         })
         .collect();
-    ranked.sort_unstable();
+    ranked.compact_sort();
     ranked.dedup();
     match ranked.first() {
         Some((false, meant)) => vec![*meant],

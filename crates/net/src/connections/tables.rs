@@ -1,11 +1,8 @@
 //! The tables `/proc/PID/net/tcp` and `tcp6`, which list the sockets in the network of a process.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    net::SocketAddr,
-    os::unix::fs::MetadataExt as _,
-};
+use std::{collections::BTreeMap, fs, net::SocketAddr, os::unix::fs::MetadataExt as _};
+
+use host::compact::{map_of, set_of};
 
 use super::{Connection, InstancePort};
 use crate::{
@@ -79,7 +76,7 @@ impl Survey {
 fn survey() -> Survey {
     let sockets = read("self").unwrap_or_default().into_iter();
     let listening = sockets.filter(|socket| socket.state == LISTEN);
-    let mut listening = BTreeMap::from_iter(listening.map(|socket| (socket.inode, socket.local)));
+    let mut listening = map_of(listening.map(|socket| (socket.inode, socket.local)));
     let own_network = network("self");
     let mut survey = Survey::default();
     for process in processes().take(PROCESSES_MAX) {
@@ -123,7 +120,7 @@ pub(super) fn connections(filters: &[Option<Filter>]) -> Vec<Option<Vec<Connecti
 impl Filter {
     fn select(self, sockets: &[Socket]) -> Vec<Connection> {
         let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
-        let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
+        let ports = set_of(listening.map(|socket| socket.local.port()));
         let connections = sockets.iter().filter_map(|socket| {
             let Socket {
                 local, peer, state, ..

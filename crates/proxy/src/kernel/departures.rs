@@ -10,6 +10,7 @@ use std::{
 };
 
 use catalog::{Service, Snapshot, Status};
+use host::compact::CompactSort as _;
 use routes::PortKey;
 
 /// Time for which an endpoint counts as dead, unless an instance is back at its address.
@@ -80,7 +81,7 @@ impl Departures {
             .retain(|_, since| now < *since + DEAD_ENDPOINT_TTL);
         if self.dead.len() > DEAD_ENDPOINTS_MAX {
             let mut dead = Vec::from_iter(std::mem::take(&mut self.dead));
-            dead.sort_unstable_by_key(|(_, since)| *since);
+            dead.compact_sort_by_key(|(_, since)| *since);
             self.dead = dead.into_iter().rev().take(DEAD_ENDPOINTS_MAX).collect();
         }
     }

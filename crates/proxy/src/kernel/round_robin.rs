@@ -7,6 +7,8 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
+use host::compact::CompactSort as _;
+
 /// Maximum number of turns per cycle, unless there are more endpoints. Weights that need more are
 /// rounded.
 const TURNS_MAX: u64 = 1024;
@@ -31,7 +33,7 @@ impl Turns {
                 (0..*weight).map(move |turn| (((2 * turn + 1) << 32) / weight, *address))
             })
             .collect();
-        order.sort_unstable();
+        order.compact_sort();
         Self {
             order: order.into_iter().map(|(_, address)| address).collect(),
             weights,

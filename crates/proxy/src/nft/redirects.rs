@@ -19,6 +19,7 @@ use std::{
 };
 
 use catalog::Protocol;
+use host::compact::boxed;
 use routes::PortKey;
 use tokio::{sync::watch, task::spawn_blocking};
 use tracing::debug;
@@ -222,7 +223,7 @@ impl Redirects {
     fn sweep(&mut self) {
         if self.sweeps_tx.is_none() && udp(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
-            tokio::spawn(sweep_flows(self.bind, sweeps_rx));
+            tokio::spawn(boxed(sweep_flows(self.bind, sweeps_rx)));
             self.sweeps_tx = Some(sweeps_tx);
         }
         if let Some(sweeps_tx) = &self.sweeps_tx {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, ValueEnum};
-use host::text::some_of;
+use host::{compact::set_of, text::some_of};
 
 use super::{
     Exit, Failure,
@@ -117,7 +117,7 @@ async fn down(agent: &Agent, services: &Services) -> Result<BTreeMap<String, Str
     let is_down = |counts: Counts| counts.alive == 0 && counts.unhealthy > 0;
     let down = services.services.iter();
     let down = down.filter(|service| is_down(service.instances));
-    let mut down: BTreeSet<&str> = down.map(|service| service.name.as_str()).collect();
+    let mut down: BTreeSet<&str> = set_of(down.map(|service| service.name.as_str()));
     if down.is_empty() {
         return Ok(BTreeMap::new());
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use ::traffic::WINDOWS;
 use api::schema::{ServiceState, ServiceSummary, ServiceTraffic, Services, TrafficSummary, Unit};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
-use host::text::counted;
+use host::{compact::CompactSort as _, text::counted};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -216,7 +216,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
     };
     let key = |service| key(service).unwrap_or(-1.0);
     let mut services = Vec::from_iter(&summary.services);
-    services.sort_by(|left, right| key(right).total_cmp(&key(left)));
+    services.compact_sort_by(|left, right| key(right).total_cmp(&key(left)));
     let mut table = Table::new([
         "SERVICE", "RATE", "ERRORS", "MEDIAN", "P99", "OPEN", "10MIN",
     ]);

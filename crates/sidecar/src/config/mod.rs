@@ -33,7 +33,7 @@ use discovery::{
     kubernetes::KubernetesConfig,
 };
 pub use host::log_format::LogFormat;
-use host::{invisible, suggest::Vocabulary};
+use host::{compact::CompactSort as _, invisible, suggest::Vocabulary};
 use keys::{key_file::GossipKeys, token::SEED_PORT};
 use net::http_client::without_credentials;
 use serde::Serialize;
@@ -334,7 +334,8 @@ impl Config {
         reader.setting(&LISTENERS_URLS).value = Vec::from_iter(urls).join(" ");
         let position = |name| VARIABLES.iter().position(|variable| variable.name == name);
         self.settings = reader.settings;
-        self.settings.sort_by_key(|setting| position(setting.name));
+        self.settings
+            .compact_sort_by_key(|setting| position(setting.name));
         self.warnings.extend(reader.warnings);
         self.warnings.extend(self.gossip_security.warnings());
         self.warnings.extend(self.unused_haproxy_settings());

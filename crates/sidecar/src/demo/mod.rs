@@ -11,6 +11,7 @@ mod visitors;
 
 use std::time::{Duration, Instant};
 
+use host::compact::boxed;
 use tokio::sync::mpsc;
 
 use self::{
@@ -38,7 +39,11 @@ pub async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     let (reports_tx, mut reports_rx) = mpsc::channel(1024);
     for (agent, host) in HOSTS.enumerate() {
-        tokio::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
+        tokio::spawn(boxed(follow::run(
+            agent,
+            api_address(host),
+            reports_tx.clone(),
+        )));
     }
     let mut observer = Observer::new(HOSTS.map(node_name).collect());
     let served = visitors::wait_until_served();

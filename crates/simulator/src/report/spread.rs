@@ -5,6 +5,8 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use host::compact::CompactSort as _;
+
 use super::{CurvePoint, Quantiles, SlowestChange, Spread};
 
 /// Maximum number of recorded changes, which limits memory to some 40 MB.
@@ -79,7 +81,7 @@ impl SpreadRecorder {
             .filter(|(_, delays)| delays.count == self.hosts_to_reach)
             .map(|(_, delays)| delays.max_ns)
             .collect();
-        everywhere_ns.sort_unstable();
+        everywhere_ns.compact_sort();
         Some(Spread {
             changes: self.changes.len(),
             hosts_to_reach: self.hosts_to_reach as usize,

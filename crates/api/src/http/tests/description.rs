@@ -12,7 +12,8 @@ use crate::http::{
     v2::{OPENAPI, V2Endpoint},
 };
 
-static DESCRIPTION: LazyLock<Value> = LazyLock::new(|| serde_json::from_str(OPENAPI).unwrap());
+static DESCRIPTION: LazyLock<Value> =
+    LazyLock::new(|| serde_json::from_str(OPENAPI.text()).unwrap());
 
 /// Defines the path of every target, and the list of all paths. A new target does not compile without a path, and the
 /// test fails if the description lacks it.

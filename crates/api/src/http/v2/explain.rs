@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{StatusCode, request::Parts};
-use host::task::blocking;
+use host::{compact::boxed, task::blocking};
 
 use super::{overview, uncached_json};
 use crate::{
@@ -35,7 +35,7 @@ impl RequestHandler {
         let client = head.extensions.get::<ClientAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
         // A task of its own keeps the permit until the work is done, even if the client disconnects.
-        let explaining = tokio::spawn(async move {
+        let explaining = tokio::spawn(boxed(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
             let mut world = blocking(move || world(&sources.0, &sources.1, api_port)).await;
             let snapshot = &documents.snapshot;
@@ -48,7 +48,7 @@ impl RequestHandler {
                 world.containers = engine.containers().await;
             }
             blocking(move || encode(&explain(&subject, &world))).await
-        });
+        }));
         match explaining.await {
             Ok(document) => Ok(uncached_json(document)),
             Err(error) => reject(StatusCode::INTERNAL_SERVER_ERROR, error),

@@ -9,6 +9,7 @@ use history::{
     collect::{EVENTS_MAX, Question},
     merge::merge,
 };
+use host::compact::CompactSort as _;
 
 use super::uncached_json;
 use crate::{
@@ -31,7 +32,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     let snapshot = api.views_rx.borrow().catalog.clone();
     let collected = api.history.collect(&snapshot, &question).await;
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
-    hosts.sort_unstable();
+    hosts.compact_sort();
     Ok(uncached_json(encode(&History {
         since: Timestamp::EPOCH.plus(Duration::from_secs(since)),
         hosts,

@@ -38,6 +38,7 @@ pub use self::{
 };
 use super::{
     documents::{CachedDocuments, DocumentKind, ServiceDocument},
+    embedded::{Embedded, embed},
     proxy_document,
     query::{Query, invalid},
     request_handler::RequestHandler,
@@ -49,7 +50,7 @@ use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// OpenAPI description of the whole API.
-pub(in crate::http) const OPENAPI: &str = include_str!("openapi.json");
+pub(in crate::http) static OPENAPI: Embedded = embed!("openapi.json");
 
 /// A request below `/api/v2/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,7 +130,7 @@ impl RequestHandler {
     /// Answers a read request below `/api/v2/`.
     pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> Outcome {
         match v2_endpoint {
-            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI, head)),
+            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI.text(), head)),
             V2Endpoint::Overview => Ok(self.overview()),
             V2Endpoint::Services => self.services(head).await,
             V2Endpoint::Service(name) => self.service(&name, head),

@@ -8,7 +8,7 @@ use std::{
 
 use super::{Protocol, Rejection, Request, WAIT_MAX, shortened};
 use crate::envoy::resources::{Kind, Resource, Resources};
-use host::backoff::Backoff;
+use host::{backoff::Backoff, compact::set_of};
 
 /// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
 /// use. It doubles from the first value up to the maximum.
@@ -135,7 +135,7 @@ impl KindState {
 
     /// Marks all names as possibly outdated.
     pub(super) fn mark_all_dirty(&mut self, resources: &Resources) {
-        let mut dirty: BTreeSet<_> = self.client.keys().chain(&self.names).cloned().collect();
+        let mut dirty: BTreeSet<_> = set_of(self.client.keys().chain(&self.names).cloned());
         if self.wildcard {
             let all = resources.all(self.kind);
             dirty.extend(all.map(|resource| resource.name.clone()));
@@ -169,11 +169,8 @@ impl KindState {
         let was_wildcard = self.wildcard;
         self.had_names |= !names.is_empty();
         self.wildcard = !self.had_names || names.iter().any(|name| name == "*");
-        let names: BTreeSet<Arc<str>> = names
-            .into_iter()
-            .filter(|name| name != "*")
-            .map(Arc::from)
-            .collect();
+        let names: BTreeSet<Arc<str>> =
+            set_of(names.into_iter().filter(|name| name != "*").map(Arc::from));
         if !is_first && names == self.names && was_wildcard == self.wildcard {
             return false;
         }
@@ -310,7 +307,7 @@ impl KindState {
             .partition(|name| mentions(message, name));
         if !named.is_empty() && !rest.is_empty() {
             if named.len() <= HINTS_MAX {
-                let singly = named.into_iter().map(|name| BTreeSet::from([name]));
+                let singly = named.into_iter().map(|name| set_of([name]));
                 singly.for_each(|name| self.trials.push_front(name));
             } else {
                 self.trials.push_front(named.into_iter().collect());
@@ -320,7 +317,7 @@ impl KindState {
         }
         let (first, second) = names.split_at(names.len() / 2);
         for half in [second, first] {
-            let half: BTreeSet<_> = half.iter().cloned().collect();
+            let half: BTreeSet<_> = set_of(half.iter().cloned());
             if !half.is_empty() {
                 self.trials.push_front(half);
             }
@@ -333,7 +330,7 @@ impl KindState {
             if refused.retry_at <= now {
                 refused.is_offered = true;
                 refused.retry_at = now + RETRY_MAX;
-                self.trials.push_back(BTreeSet::from([name.clone()]));
+                self.trials.push_back(set_of([name.clone()]));
             }
         }
     }

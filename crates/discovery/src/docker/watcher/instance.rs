@@ -3,6 +3,7 @@
 use std::{ops::ControlFlow, time::Duration};
 
 use catalog::Port;
+use host::compact::CompactSort as _;
 use problem::{Problem, shell_word};
 use tokio::time::Instant;
 
@@ -240,7 +241,7 @@ fn keep_port_order(instance: &mut Instance, previous: &Instance) {
 
 fn sorted_ports(instance: &Instance) -> Option<Vec<Port>> {
     let mut ports = instance.service.ports.clone()?;
-    ports.sort();
+    ports.compact_sort();
     Some(ports)
 }
 

@@ -32,7 +32,7 @@ use super::{
     DockerWatcher, problems,
 };
 use crate::{Edit, Remark};
-use host::task::until;
+use host::{compact::CompactSort as _, task::until};
 use net::{
     interfaces::{bridge_port, interfaces, source_towards},
     residence::has_ended,
@@ -277,7 +277,9 @@ impl DockerWatcher {
     ) -> PrivatePorts {
         let mut addresses: Vec<_> = container.subnets().collect();
         // A task's address in the routing mesh drops even the connections of the task itself.
-        addresses.sort_by_key(|(network, address)| (*network == INGRESS, address.addr().is_ipv6()));
+        addresses.compact_sort_by_key(|(network, address)| {
+            (*network == INGRESS, address.addr().is_ipv6())
+        });
         let ips: Vec<IpAddr> = addresses
             .iter()
             .map(|(_, address)| address.addr())

@@ -11,6 +11,7 @@ mod session;
 
 use std::{path::PathBuf, sync::Arc, time::Instant};
 
+use host::compact::boxed;
 use net::linux::stand_in::{self, SOCKET_NAME, StandInChannel};
 use routes::Routes;
 use tokio::net::UnixListener;
@@ -94,9 +95,9 @@ impl StandIns {
             return;
         };
         self.entrance = match stand_in::listen(directory) {
-            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(tokio::spawn(
+            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(tokio::spawn(boxed(
                 self.sessions.clone().accept(listener),
-            ))),
+            )))),
             Err(error) => Entrance::Failed(format!("{}: {error}", directory.display())),
         };
     }
@@ -142,12 +143,12 @@ impl Sessions {
                         stop,
                         tasks,
                     } = self.clone();
-                    tasks.spawn(session::serve(
+                    tasks.spawn(boxed(session::serve(
                         StandInChannel(stream),
                         services,
                         shared,
                         stop,
-                    ));
+                    )));
                 }
                 Err(_) => self.shared.wait_for_descriptor().await,
             }

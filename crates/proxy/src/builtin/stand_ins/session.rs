@@ -3,7 +3,7 @@
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use catalog::Protocol;
-use host::task::until;
+use host::{compact::boxed, task::until};
 use net::linux::{
     stand_in::{Message, PORTS_MAX, StandInChannel, VERSION},
     unix_socket::is_trusted,
@@ -68,10 +68,10 @@ pub(super) async fn serve(
     if outcome.is_none() {
         // The last replies of UDP sessions still need their sockets.
         let listeners = session.listeners;
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
             drop(listeners);
-        });
+        }));
     }
 }
 

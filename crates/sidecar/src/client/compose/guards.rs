@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use host::text::some_of;
+use host::{compact::set_of, text::some_of};
 use problem::{Problem, shell_word};
 
 use super::{plan::Plan, programs::LocalContainer, project::Mount};
@@ -91,7 +91,7 @@ fn second_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     }
     let (service, others) = (&plan.project.services[name], plan.other_copies(name));
     let mount = service.data_mount();
-    let hosts = BTreeSet::from_iter(others.iter().map(|other| &other.hostname));
+    let hosts = set_of(others.iter().map(|other| &other.hostname));
     let place = mount.map_or_else(|| "a volume".to_owned(), Mount::title);
     let problem = Problem::failed(
         PART,

@@ -1,6 +1,8 @@
 //! The image of stand-ins, made of this very program.
 
-use std::{collections::BTreeSet, fs, io};
+use std::{fs, io};
+
+use host::compact::set_of;
 
 use super::programs::{failure, run};
 use crate::client::Failure;
@@ -39,7 +41,7 @@ fn archive() -> io::Result<Vec<u8>> {
     let paths = mappings
         .lines()
         .filter_map(|line| line.split_whitespace().nth(5));
-    for path in BTreeSet::from_iter(paths) {
+    for path in set_of(paths) {
         let Some((_, name)) = path
             .rsplit_once('/')
             .filter(|(_, name)| name.contains(".so."))

@@ -12,6 +12,7 @@ use discovery::{
     docker::project::{DATA, PORTS_MAX},
     parse_switch,
 };
+use host::compact::set_of;
 use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -133,7 +134,7 @@ impl Project {
     /// All names that Docker's DNS has for a service.
     pub(super) fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
         let service = &self.services[name];
-        let mut names = BTreeSet::from_iter(service.networks.values().flat_map(aliases));
+        let mut names = set_of(service.networks.values().flat_map(aliases));
         names.insert(name);
         names.extend(service.container_name.as_deref());
         names.extend(service.hostname.as_deref());

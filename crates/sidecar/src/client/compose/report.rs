@@ -1,8 +1,6 @@
 //! The output of the command. Pure.
 
-use std::collections::BTreeSet;
-
-use host::text::some_of;
+use host::{compact::set_of, text::some_of};
 
 use super::{
     files::{Files, OverrideFile, Selection},
@@ -35,7 +33,7 @@ pub(super) fn table(plan: &Plan<'_>) -> Table {
                 "Alive" => instance.hostname.clone(),
                 status => format!("{} ({})", instance.hostname, status.to_lowercase()),
             });
-        let hosts = some_of(BTreeSet::from_iter(hosts), NAMED_MAX);
+        let hosts = some_of(set_of(hosts), NAMED_MAX);
         table.row([&*plan.project.qualified(name), role, &hosts]);
     }
     table

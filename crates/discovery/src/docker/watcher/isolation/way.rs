@@ -16,7 +16,7 @@ use catalog::Namespace;
 use ipnet::IpNet;
 use tokio::{task::JoinSet, time::timeout};
 
-use host::descriptors::is_shortage;
+use host::{compact::CompactSort as _, descriptors::is_shortage};
 use net::{
     half_open,
     interfaces::{interfaces, source_towards},
@@ -183,7 +183,7 @@ impl WayTarget {
             .filter(is_on_bridge)
             .map(IpNet::addr)
             .collect();
-        ips.sort_by_key(|ip| Some(*ip) != current);
+        ips.compact_sort_by_key(|ip| Some(*ip) != current);
         let faults = |answers: &[ConnectOutcome]| {
             [
                 ConnectOutcome::Silent,
@@ -228,7 +228,7 @@ impl WayTarget {
             });
         }
         let mut answers = tests.join_all().await;
-        answers.sort_unstable();
+        answers.compact_sort();
         answers.into_iter().map(|(_, answer)| answer).collect()
     }
 

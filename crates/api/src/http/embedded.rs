@@ -1,0 +1,43 @@
+//! Text files in the program, which `build.rs` has compressed.
+
+use std::{io, sync::OnceLock};
+
+use flate2::read::DeflateDecoder;
+
+/// A file that is unpacked at its first use, so an agent that never serves it does not hold it in memory.
+#[derive(Debug)]
+pub(super) struct Embedded {
+    compressed: &'static [u8],
+    text: OnceLock<String>,
+}
+
+impl Embedded {
+    pub(super) const fn new(compressed: &'static [u8]) -> Self {
+        Self {
+            compressed,
+            text: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn text(&self) -> &str {
+        let unpack = || io::read_to_string(DeflateDecoder::new(self.compressed));
+        self.text
+            .get_or_init(|| unpack().expect("the build has compressed a text"))
+    }
+}
+
+impl PartialEq for Embedded {
+    fn eq(&self, other: &Self) -> bool {
+        self.compressed == other.compressed
+    }
+}
+
+impl Eq for Embedded {}
+
+/// Embeds the file with this name.
+macro_rules! embed {
+    ($name:literal) => {
+        Embedded::new(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)))
+    };
+}
+pub(super) use embed;
