@@ -5,6 +5,7 @@ import { ask } from "./feed.js";
 
 const ROWS = 100;
 const HOST_STATES = { alive: "host joined", dead: "host died", left: "host left" };
+const ROSTER_ACTIONS = { invited: "invitation made", admitted: "host admitted", expelled: "host expelled" };
 
 export class ServiceHistory {
   revision = null;
@@ -45,8 +46,8 @@ export class ServiceHistory {
 function row(event) {
   const { reached } = event;
   const known = reached?.hosts > 1 ? `known to ${reached.hosts} hosts after ${lasting(reached.delay_us / 1000)}` : "";
-  const change = event.kind === "host"
-    ? [make("span", { text: HOST_STATES[event.state] || event.state })]
+  const change = event.kind !== "instance"
+    ? [make("span", { text: HOST_STATES[event.state] || ROSTER_ACTIONS[event.action] || event.state || event.kind })]
     : [make("span", { class: "faint", text: event.previous }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), statusWord(event.status)];
   return make("li", {},
     make("time", { datetime: event.at, title: event.at, text: clock(Date.parse(event.at)) }),

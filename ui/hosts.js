@@ -1,5 +1,6 @@
 // The section Hosts: all hosts, and a map of the instances on each host.
 
+import { AdmissionsView, shortFingerprint } from "./admissions.js";
 import { Keyed, bar, counts, icon, make, moment, place, plural, setMoment, write } from "./dom.js";
 import { exactly } from "./filter.js";
 
@@ -33,6 +34,7 @@ export class HostsView {
     this.mapBody = make("tbody");
     this.map.append(make("table", {}, make("thead", {}, this.mapHead), this.mapBody));
     root.append(make("div", { class: "view-head" }, make("h2", { text: "Hosts" })), make("div", { class: "table card" }, table), this.note,
+      new AdmissionsView().element,
       make("div", { class: "view-head" }, make("h2", { text: "Instances by host" }), this.mapNote), this.map);
   }
 
@@ -76,9 +78,10 @@ export class HostsView {
     parts.name.append(page && !host.own ? make("a", { href: page, rel: "noreferrer", text: host.name }) : make("b", { text: host.name }));
     if (host.own) parts.name.append(" ", make("span", { class: "tag", text: "this host" }));
     const zone = make("span", { class: "tag" });
-    parts.name.append(" ", zone);
+    const key = make("span", { class: "mono faint" });
+    parts.name.append(" ", zone, " ", key);
     const row = make("tr", { role: "row" }, ...Object.values(parts));
-    Object.assign(row, { parts, zone });
+    Object.assign(row, { parts, zone, key });
     return row;
   }
 
@@ -93,6 +96,8 @@ export class HostsView {
     row.classList.toggle("gone", host.state === "left");
     write(row.zone, host.zone || host.region || "");
     row.zone.hidden = !row.zone.textContent;
+    write(row.key, shortFingerprint(host.fingerprint || ""));
+    row.key.title = host.fingerprint ? `Fingerprint ${host.fingerprint}` : "";
     write(parts.address, host.address || "–");
     write(parts.kind, host.kind);
     write(parts.version, host.agent_commit ? `${host.agent_version} (${host.agent_commit})` : host.agent_version || "–");

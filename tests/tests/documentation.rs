@@ -117,7 +117,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/operation.md",
-        "sidecar join-token --rotate",
+        "sidecar expel web-02",
         "documentation.rs::reboot_and_retirement_work_as_shown",
     ),
     (
@@ -273,7 +273,7 @@ fn reboot_and_retirement_work_as_shown() {
     }
     await_output(&reader, 1, "sidecar services web", " Alive ", 2);
     let page = Page::read("docs/operation.md");
-    let [drain, undrain, change_key] = &page.part("## Rebooting or retiring a host")[..] else {
+    let [drain, undrain, expel] = &page.part("## Rebooting or retiring a host")[..] else {
         panic!("expected three blocks");
     };
     reader.follows_block(&page, drain);
@@ -282,7 +282,7 @@ fn reboot_and_retirement_work_as_shown() {
     reader.follows_block(&page, undrain);
     reader.follows_block(&page, drain);
     reader.stops(1);
-    reader.follows_block(&page, change_key);
+    reader.follows_block(&page, expel);
 }
 
 #[test]

@@ -54,6 +54,7 @@ mod health_many;
 mod host_dies_and_returns;
 mod host_profiles;
 mod images;
+mod invitations;
 mod join_token;
 mod kernel_plane;
 mod kubernetes;

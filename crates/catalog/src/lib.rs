@@ -15,6 +15,7 @@ mod claims;
 mod departed;
 mod digest;
 mod entry;
+mod fingerprint;
 mod host_digest;
 pub mod json;
 mod load;
@@ -41,6 +42,7 @@ pub use digest::{
     encode_buckets,
 };
 pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
+pub use fingerprint::Fingerprint;
 pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
 pub use local_host::LocalHost;
@@ -56,4 +58,4 @@ pub use state::{
 pub use sticky::Sticky;
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use traits::Traits;
-pub use tunnel::{TunnelHost, TunnelKey};
+pub use tunnel::{TunnelHost, TunnelKey, TunnelTrust};

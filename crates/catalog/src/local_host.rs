@@ -5,7 +5,9 @@ use std::{
     net::IpAddr,
 };
 
-use crate::{Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey};
+use crate::{
+    Namespace, Port, PrivateContainer, Protocol, Residence, Service, TunnelKey, TunnelTrust,
+};
 
 /// The host of this process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,6 +34,8 @@ pub struct LocalHost {
     pub has_other_proxy: bool,
     /// Keys for tunnels, one for each valid gossip key and in their order.
     pub tunnel_keys: Vec<TunnelKey>,
+    /// Its identity in tunnels, and the peers that it refuses.
+    pub tunnel_trust: TunnelTrust,
     /// Whether it connects to other hosts only through tunnels: `SIDECAR_PRIVATE`.
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.

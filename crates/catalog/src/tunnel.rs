@@ -1,8 +1,10 @@
 //! Facts about tunnels, the encrypted connections between the proxies of two hosts.
 
-use std::{fmt, net::SocketAddr};
+use std::{collections::BTreeSet, fmt, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
+
+use crate::Fingerprint;
 
 /// A member that accepts tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +15,25 @@ pub struct TunnelHost {
     pub is_private: bool,
 }
 
-/// Secret by which a proxy proves that its host has a gossip key. The gossip key cannot be calculated from it.
+/// Identity of this host in tunnels, and the peers that it refuses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TunnelTrust {
+    /// Seed of this host's key pair. Older agents have none.
+    pub host_key: Option<TunnelKey>,
+    /// Keys of the expelled hosts.
+    pub expelled: BTreeSet<Fingerprint>,
+}
+
+impl TunnelTrust {
+    /// Whether it has no content, as for a host without a gossip key.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Secret of a proxy: the seed of its host's key pair, or one by which it proves that its host has a gossip key. The gossip
+/// key cannot be calculated from it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey(pub [u8; 32]);
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use memberlist::{JoinOutcome, Member};
+use memberlist::{JoinError, JoinOutcome, Member};
 use problem::{Problem, Reporter};
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
@@ -43,8 +43,27 @@ pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> D
     }
 }
 
-/// Asks seeds that refuse this host for newer gossip keys. Returns whether there are any.
-pub type KeyRenewal = Box<dyn Fn(Vec<SocketAddr>) -> BoxFuture<'static, bool> + Send + Sync>;
+/// Source of gossip keys for a host that its seeds refuse.
+pub trait KeyRenewal: Send + Sync {
+    /// Whether this host has no key yet, so that every seed would refuse it. A renewal that fails then has a reason
+    /// for each seed.
+    fn is_due(&self) -> bool;
+
+    /// Whether this host was expelled. Its keys report that, and it explains why the host is alone.
+    fn is_expelled(&self) -> bool;
+
+    /// Asks these seeds for keys.
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal>;
+}
+
+/// Result of [`KeyRenewal::renew`].
+#[derive(Debug)]
+pub enum Renewal {
+    /// This host has newer keys, so the seeds may accept it now.
+    Renewed,
+    /// The keys are the same. The errors of these seeds say more than those of gossip.
+    Unchanged(BTreeMap<SocketAddr, JoinError>),
+}
 
 /// Joins the seeds, and joins them again when one is missing from the cluster.
 pub struct Joiner {
@@ -67,7 +86,7 @@ pub struct Joiner {
     /// Whether seeds were contacted before. The first attempt includes seeds that are members already: gossip may have
     /// announced them, but only an exchange brings their records.
     has_attempted: bool,
-    key_renewal: Option<KeyRenewal>,
+    key_renewal: Option<Box<dyn KeyRenewal>>,
 }
 
 impl fmt::Debug for Joiner {
@@ -129,7 +148,7 @@ impl Joiner {
 
     /// Adds a way to get newer gossip keys from seeds that refuse this host.
     #[must_use]
-    pub fn with_key_renewal(self, key_renewal: KeyRenewal) -> Self {
+    pub fn with_key_renewal(self, key_renewal: Box<dyn KeyRenewal>) -> Self {
         let key_renewal = Some(key_renewal);
         Self {
             key_renewal,
@@ -139,15 +158,28 @@ impl Joiner {
 
     /// Joins these seeds. If they refuse this host because its keys are old, it renews them and tries again.
     async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
-        let outcome = self.gossip.join(seeds).await;
-        let errors = outcome.errors.iter();
-        let refused = errors.filter(|(_, error)| error.suggests_other_keys());
-        let refused: Vec<SocketAddr> = refused.map(|(address, _)| *address).collect();
-        match &self.key_renewal {
-            Some(renew) if !refused.is_empty() && renew(refused).await => {
-                self.gossip.join(seeds).await
+        let Some(keys) = &self.key_renewal else {
+            return self.gossip.join(seeds).await;
+        };
+        let mut outcome = JoinOutcome::default();
+        let mut refused = seeds.to_vec();
+        if !keys.is_due() {
+            outcome = self.gossip.join(seeds).await;
+            let errors = outcome.errors.iter();
+            let errors = errors.filter(|(_, error)| error.suggests_other_keys());
+            refused = errors.map(|(address, _)| *address).collect();
+        }
+        if refused.is_empty() {
+            return outcome;
+        }
+        match keys.renew(refused).await {
+            Renewal::Renewed => self.gossip.join(seeds).await,
+            Renewal::Unchanged(reasons) => {
+                let errors = &mut outcome.errors;
+                errors.retain(|(seed, _)| !reasons.contains_key(seed));
+                errors.extend(reasons);
+                outcome
             }
-            _ => outcome,
         }
     }
 
@@ -320,7 +352,12 @@ impl Joiner {
                 problem
             }
         });
-        let is_alone = !has_peers && !self.own.is_empty() && self.has_only_own_seeds();
+        let is_expelled = self
+            .key_renewal
+            .as_ref()
+            .is_some_and(|keys| keys.is_expelled());
+        let is_alone =
+            !has_peers && !self.own.is_empty() && self.has_only_own_seeds() && !is_expelled;
         self.reporter
             .set(problems.chain(is_alone.then(|| self.seeds.alone())));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use catalog::MemberKind as Kind;
-use catalog::{Locality, Timestamp, TunnelHost, json};
+use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
 use host::version::Version;
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 
@@ -24,6 +24,9 @@ const TESTS_REACH: &str = ",\"TestsReach\":1";
 /// Marks a member that accepts tunnels, and one that wants all traffic to use them.
 const TUNNELS: &str = ",\"Tunnels\":1";
 const TUNNELS_ONLY: &str = ",\"Tunnels\":2";
+
+/// Start of the field with the fingerprint of the host's key. A member with it answers the calls of `keys::call`.
+const HOST_KEY: &str = ",\"HostKey\":\"";
 
 /// Start of the field with the time at which the agent started, in Unix seconds; see `replica::start`.
 const STARTED: &str = ",\"Started\":";
@@ -85,6 +88,23 @@ pub fn write(cluster_name: &str, locality: &Locality) -> Result<String, NameTooL
 /// Returns metadata from [`write`] for a host that accepts tunnels, if there is room for it.
 pub fn with_tunnels(meta: &str, is_private: bool) -> String {
     with_field(meta, if is_private { TUNNELS_ONLY } else { TUNNELS })
+}
+
+/// Returns metadata from [`write`] with the fingerprint of this host's key, if there is room for it.
+pub fn with_host_key(meta: &str, fingerprint: Fingerprint) -> String {
+    with_field(meta, &host_key_field(fingerprint))
+}
+
+/// Returns the part of the metadata by which a member announces this key.
+pub fn host_key_field(fingerprint: Fingerprint) -> String {
+    format!("{HOST_KEY}{fingerprint}\"")
+}
+
+/// Returns the fingerprint that a member announces. Only a connection proves it.
+pub fn host_key(meta: &[u8]) -> Option<Fingerprint> {
+    // Quotes inside other values are escaped, so the text is the key.
+    let (_, value) = str::from_utf8(meta).ok()?.split_once(HOST_KEY)?;
+    value.split_once('"')?.0.parse().ok()
 }
 
 /// Inserts a field before those whose place is fixed, if there is room for it.

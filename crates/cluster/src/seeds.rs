@@ -11,6 +11,12 @@ const API_PORT: u16 = 7777;
 pub const UNRESOLVED: &str = "resolve";
 /// Kind of the error of a seed that accepts no connection.
 pub const UNREACHABLE: &str = "stream_io";
+/// Kind of the error of a host that needs an invitation: its own is of no use, or it was expelled.
+pub const UNINVITED: &str = "uninvited";
+/// Kind of the error of a seed that was expelled.
+pub const EXPELLED: &str = "expelled";
+/// Kind of the error of a host that could not store the keys that it asks for.
+pub const NOT_STORED: &str = "not_stored";
 
 /// A host to join.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,6 +90,14 @@ impl Seeds {
                 "to move this host there, name only hosts of that cluster in {variable} and restart the agent; \
                  otherwise {correct}"
             )),
+            EXPELLED => problem
+                .fix("run this on a member, and restart this agent with the line that it prints")
+                .run("sudo sidecar join-token"),
+            NOT_STORED => problem
+                .fix("make that directory writable and persistent, or use the line of `sidecar join-token`"),
+            UNINVITED => problem
+                .fix("run this on a member, and restart this agent with the line that it prints")
+                .run("sudo sidecar invite"),
             _ if self.has_join_line => problem
                 .fix(format!("run this on {host}, and restart this agent with the line that it prints"))
                 .run("sudo sidecar join-token"),

@@ -48,6 +48,27 @@ pub enum Incident {
         /// Its state now.
         state: HostState,
     },
+    /// A host has made an invitation, has used one, or was expelled. The roster has these events, so no journal has them.
+    Roster {
+        /// The action.
+        action: RosterAction,
+        /// The host that has invited or expelled.
+        by: String,
+        /// Keys of the admitted or expelled host.
+        fingerprints: Vec<String>,
+    },
+}
+
+/// Change of the hosts that may have the gossip key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RosterAction {
+    /// The host has made an invitation.
+    Invited,
+    /// An invitation has admitted the host.
+    Admitted,
+    /// The host was expelled.
+    Expelled,
 }
 
 /// State of a member.
@@ -102,7 +123,7 @@ impl Event {
     pub fn instance(&self) -> Option<&str> {
         match &self.incident {
             Incident::Instance { id, .. } => Some(id),
-            Incident::Host { .. } => None,
+            Incident::Host { .. } | Incident::Roster { .. } => None,
         }
     }
 }

@@ -18,7 +18,7 @@ mod recorder;
 mod store;
 
 pub use self::{
-    event::{Event, HostState, Incident},
+    event::{Event, HostState, Incident, RosterAction},
     recorder::Recorder,
     store::{History, LIFESPAN},
 };

@@ -52,6 +52,7 @@ pub struct Report {
 enum EventKey {
     Instance(Timestamp, String, String, u8),
     Host(String, u8, usize),
+    Roster(Timestamp, String, u8),
 }
 
 /// Returns the events of all reports in the order of time, the newest `events_max`. With a service, events of hosts are
@@ -173,6 +174,10 @@ fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
             let key = EventKey::Host(event.host.clone(), *state as u8, number);
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
+        Incident::Roster { action, .. } => Some((
+            EventKey::Roster(event.at, event.host.clone(), *action as u8),
+            None,
+        )),
     }
 }
 

@@ -6,12 +6,14 @@
 //! | rotate | all accept a new key; all encrypt with it |
 //! | finish a rotation | the old key is no longer valid |
 //! | finish a conversion | all encrypt; nobody accepts plain text |
+//! | expel | as for a rotation and its end, but the expelled host gets no key, and no other host stops it |
 //! | open | all accept plain text; all send it |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
+    time::Duration,
 };
 
 use cluster::{
@@ -19,19 +21,23 @@ use cluster::{
     query::UNSUPPORTED,
 };
 use host::{suggest, task::blocking};
-use memberlist::{JoinError, Key, Member};
-use rand::{TryRng as _, rngs::SysRng};
+use memberlist::{Key, Member};
 use zeroize::Zeroizing;
 
-use super::{
+use crate::{
     document::{KeyDocument, Protection},
-    store::{KeyAnswer, KeyStore, absent},
+    exchange::{ExchangeError, Extent, Outcome},
+    random,
+    store::{Exclusion, KeyStore},
+    trust::Trust,
 };
 
 /// Length of a new key, in bytes.
 const KEY_BYTES: usize = 32;
-/// Maximum number of times that the keys are distributed for one change. Without others, it takes three.
-const ROUNDS_MAX: usize = 10;
+/// Pause before an expulsion retires a key. The proxies of all hosts get the new one meanwhile, and old datagrams arrive.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of times that the keys are distributed for one change. Without others, it takes four.
+const ROUNDS_MAX: usize = 16;
 
 /// A change of the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,11 +48,14 @@ pub enum KeyChange {
     Finish,
     /// Return to plain text.
     Open,
+    /// Replace the keys that expelled hosts have.
+    Expel,
 }
 
 impl KeyChange {
-    /// Returns the keys that follow once all hosts have `document`; `None` if the change is complete.
-    fn next(self, document: &KeyDocument) -> Result<Option<KeyDocument>, ChangeError> {
+    /// Returns the keys that follow once all hosts have those of `trust`; `None` if the change is complete.
+    fn next(self, trust: &Trust) -> Result<Option<KeyDocument>, ChangeError> {
+        let document = &trust.document;
         let protection = document.protection;
         let next = match self {
             Self::Rotate => document.has_next().then(|| document.with_next_in_use()),
@@ -58,6 +67,7 @@ impl KeyChange {
                 let document = document.without_old_keys();
                 document.protected(Protection::Private)
             }),
+            Self::Expel => trust.next_without_expelled(new_key()?),
             Self::Open => match protection {
                 Protection::Private => Some(document.protected(Protection::Mixed)),
                 Protection::Mixed => Some(document.protected(Protection::Open)),
@@ -73,6 +83,8 @@ impl KeyChange {
 pub enum KeyProblem {
     /// It has failed or left, and may return.
     Away,
+    /// It is away during an expulsion, and no member knows its key.
+    LockedOut,
     /// It does not answer.
     Silent(String),
     /// It has no common key.
@@ -130,6 +142,9 @@ impl fmt::Display for KeyProblem {
             Self::Away => f.write_str(
                 "is away: it takes over the change if it returns before --finish, and cannot return with an old key afterwards",
             ),
+            Self::LockedOut => f.write_str(
+                "is away, and has never shown a host key: it needs a new join line to return",
+            ),
             Self::Silent(reason) => write!(f, "does not answer: {reason}"),
             Self::NoKey => f.write_str(
                 "has no common key: set the line of `sidecar join-token` there and restart its agent",
@@ -157,8 +172,13 @@ impl KeyProblem {
             self,
             Self::Away | Self::NotStored | Self::Own(OwnKeysProblem::EncryptsWithOld)
         );
-        // Finishing retires the old keys, which cuts off every host that still depends on them.
-        change == KeyChange::Finish || loses_contact_now
+        match change {
+            // Finishing retires the old keys, which cuts off every host that still depends on them.
+            KeyChange::Finish => true,
+            // Hosts in the roster fetch the keys later.
+            KeyChange::Expel => false,
+            KeyChange::Rotate | KeyChange::Open => loses_contact_now,
+        }
     }
 }
 
@@ -166,10 +186,12 @@ impl KeyProblem {
 pub type KeyProblems = BTreeMap<String, KeyProblem>;
 
 /// Result of a change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeReport {
     /// Whether the change is complete.
     pub is_done: bool,
+    /// Hosts that have the keys, including this one.
+    pub confirmed: BTreeSet<String>,
     /// Hosts that do not follow it.
     pub problems: KeyProblems,
 }
@@ -190,6 +212,9 @@ pub enum ChangeError {
         "an earlier change of the keys is not finished: run `sidecar join-token --finish` first"
     )]
     Unfinished,
+    /// This host does not have the keys of the cluster.
+    #[error(transparent)]
+    NoMember(#[from] Exclusion),
     /// There is no change to finish.
     #[error("there is no change of the keys to finish")]
     Finished,
@@ -209,13 +234,13 @@ pub enum ChangeError {
 /// # Errors
 /// If the operating system provides no random numbers.
 pub fn new_key() -> Result<Key, ChangeError> {
-    let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-    let drawn = SysRng.try_fill_bytes(&mut *bytes);
-    drawn.map_err(|_| ChangeError::NoRandomness)?;
+    let bytes = random::<KEY_BYTES>().map(Zeroizing::new);
+    let bytes = bytes.map_err(|_| ChangeError::NoRandomness)?;
     Key::new(&*bytes).map_err(|_| ChangeError::NoRandomness)
 }
 
-/// Carries out a change, and continues one that was interrupted. Hosts in `without` may lose contact.
+/// Carries out a change, and continues one that was interrupted. Hosts in `without` may lose contact. An expulsion asks them only
+/// in its last round, so that they do not delay it.
 ///
 /// # Errors
 /// If the change is not possible in the current state, or `without` names an unknown host.
@@ -224,6 +249,7 @@ pub async fn change(
     change: KeyChange,
     without: &BTreeSet<String>,
 ) -> Result<ChangeReport, ChangeError> {
+    store.require_membership()?;
     let run = ChangeRun {
         store,
         change,
@@ -235,20 +261,22 @@ pub async fn change(
     // Each round follows a change, here or by another agent.
     for _ in 0..ROUNDS_MAX {
         let document = store.document();
-        let problems = run.distribute(&document).await;
+        let mut report = run.distribute(&document).await;
+        let trust = store.trust();
         // This agent has adopted a newer document meanwhile. All hosts need that one before the next step.
-        if store.document() != document {
+        if trust.document != document {
             continue;
         }
-        let next = change.next(&document)?;
-        let is_done = next.is_none();
+        let next = change.next(&trust)?;
+        report.is_done = next.is_none();
         // A rotation that ends with the key it began with has lost its new key to a concurrent change.
-        if is_done && change == KeyChange::Rotate && document.primary() == previous.primary() {
+        if report.is_done && change == KeyChange::Rotate && document.primary() == previous.primary()
+        {
             return Err(ChangeError::Overtaken);
         }
         match next {
-            Some(next) if !run.has_blocker(&problems) => run.replace(document, next).await,
-            _ => return Ok(ChangeReport { is_done, problems }),
+            Some(next) if !run.has_blocker(&report.problems) => run.replace(document, next).await,
+            _ => return Ok(report),
         }
     }
     Err(ChangeError::Overtaken)
@@ -264,18 +292,18 @@ struct ChangeRun<'a> {
 impl ChangeRun<'_> {
     /// Refuses a name in `without` that no host has: its operator would believe that the meant host is locked out.
     async fn check_names(&self) -> Result<(), ChangeError> {
-        let Some(gossip) = self.store.gossip().filter(|_| !self.without.is_empty()) else {
+        if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
-        };
+        }
         // Other members may miss a host that this one has never seen.
-        let problems = self.distribute(&self.store.document()).await;
+        let report = self.distribute(&self.store.document()).await;
         // Of equally near names, that of a host with a problem is the one meant.
-        let mut known = Vec::from_iter(problems.into_keys());
-        known.extend(gossip.members().into_iter().map(|member| member.name));
+        let mut known = Vec::from_iter(report.problems.into_keys());
+        known.extend(report.confirmed);
         let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
             return Ok(());
         };
-        let nearest = suggest::nearest(name, &known).unwrap_or_else(|| self.store.host());
+        let nearest = suggest::nearest(name, &known).unwrap_or(&self.store.own().name);
         Err(ChangeError::UnknownHost {
             name: name.clone(),
             nearest: nearest.to_owned(),
@@ -284,8 +312,8 @@ impl ChangeRun<'_> {
 
     /// Begins a change, unless an earlier one has to be continued.
     async fn begin(&self) -> Result<(), ChangeError> {
-        let document = self.store.document();
-        let next = self.change.next(&document)?;
+        let trust = self.store.trust();
+        let (document, next) = (trust.document.clone(), self.change.next(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
                 if document.protection != Protection::Private {
@@ -307,9 +335,17 @@ impl ChangeRun<'_> {
 
     /// Replaces the keys, unless they have changed in the meantime: all hosts must have the ones before.
     async fn replace(&self, before: KeyDocument, new: KeyDocument) {
-        let store = self.store.clone();
+        let retires_keys = new.keys().count() < before.keys().count();
+        if retires_keys && self.change == KeyChange::Expel {
+            tokio::time::sleep(SETTLE_TIME).await;
+        }
         // The next round sees whether another change was faster.
-        blocking(move || store.replace(&before, new)).await;
+        let replace = move |trust: &mut Trust| {
+            if trust.document == before {
+                trust.document = new;
+            }
+        };
+        self.store.update_async(replace).await;
     }
 
     /// Whether a host stops the change. `without` cannot excuse this host, if it would forget the keys.
@@ -320,41 +356,50 @@ impl ChangeRun<'_> {
         })
     }
 
-    /// Gives the document to all members. Returns the hosts that do not follow it.
-    async fn distribute(&self, document: &KeyDocument) -> KeyProblems {
-        let Some(gossip) = self.store.gossip() else {
-            return KeyProblems::new();
-        };
-        let mut problems = KeyProblems::new();
-        let mut away = absent(gossip).await;
-        let mut members = gossip.members();
+    /// Gives the keys to all members, and compares their answers with `document`.
+    async fn distribute(&self, document: &KeyDocument) -> ChangeReport {
+        let store = self.store;
+        let mut members = store.peers();
         let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
-        members.retain(|member| member.name != self.store.host());
-        for (member, answer) in self.store.exchange(gossip, members).await {
-            let problem = match answer {
-                Ok(answer) => {
-                    let problem = self.problem_of_answer(&answer, document);
-                    away.extend(answer.absent);
-                    problem
-                }
+        if self.change == KeyChange::Expel && store.trust().has_burned_key() {
+            members.retain(|member| !self.without.contains(&member.name));
+        }
+        let mut report = ChangeReport::default();
+        let mut away = store.absent().await;
+        for (member, outcome) in store.exchange_with_all(members, Extent::News).await {
+            let problem = match outcome {
+                Ok(outcome) => self.problem_of_outcome(outcome, document, &mut away),
                 Err(error) => Some(problem_of(&member, error)),
             };
-            problems.extend(problem.map(|problem| (member.name, problem)));
+            report.add(member.name, problem);
         }
+        let saving = store.clone();
+        let survives_restart = blocking(move || saving.survives_restart()).await;
+        let own = store.own().name.clone();
         // A host that another member misses is not away if it is a member here.
-        let away = away.difference(&present);
-        problems.extend(away.map(|name| (name.clone(), KeyProblem::Away)));
-        let store = self.store.clone();
-        let survives_restart = blocking(move || store.survives_restart()).await;
-        if !survives_restart {
-            problems.insert(self.store.host().to_owned(), KeyProblem::NotStoredHere);
+        for name in away.difference(&present).filter(|name| **name != own) {
+            report.add(name.clone(), Some(KeyProblem::Away));
         }
-        problems
+        report.add(
+            own,
+            (!survives_restart).then_some(KeyProblem::NotStoredHere),
+        );
+        report
     }
 
-    fn problem_of_answer(&self, answer: &KeyAnswer, document: &KeyDocument) -> Option<KeyProblem> {
-        let Some(own) = &answer.own_keys else {
-            return (!answer.survives_restart).then_some(KeyProblem::NotStored);
+    /// Returns the problem of a member that has answered, and adds the hosts that it misses to `away`.
+    fn problem_of_outcome(
+        &self,
+        outcome: Outcome,
+        document: &KeyDocument,
+        away: &mut BTreeSet<String>,
+    ) -> Option<KeyProblem> {
+        let own = match outcome {
+            Outcome::OwnKeys(own) => own,
+            Outcome::Shared(holding) => {
+                away.extend(holding.absent);
+                return (!holding.survives_restart).then_some(KeyProblem::NotStored);
+            }
         };
         let is_private = own.verify_incoming || own.verify_outgoing;
         let problem = match self.change {
@@ -371,12 +416,26 @@ impl ChangeRun<'_> {
     }
 }
 
-fn problem_of(member: &Member, error: JoinError) -> KeyProblem {
-    match metadata::kind(&member.meta) {
-        Kind::Ours if error.kind == UNSUPPORTED => KeyProblem::Older,
-        Kind::Ours if error.suggests_other_keys() => KeyProblem::NoKey,
-        Kind::Ours => KeyProblem::Silent(error.reason),
-        kind => KeyProblem::Foreign(kind),
+impl ChangeReport {
+    fn add(&mut self, host: String, problem: Option<KeyProblem>) {
+        match problem {
+            Some(problem) => self.problems.extend([(host, problem)]),
+            None => self.confirmed.extend([host]),
+        }
+    }
+}
+
+fn problem_of(member: &Member, error: ExchangeError) -> KeyProblem {
+    match (metadata::kind(&member.meta), error) {
+        (Kind::Ours, ExchangeError::Released(error)) if error.kind == UNSUPPORTED => {
+            KeyProblem::Older
+        }
+        (Kind::Ours, ExchangeError::Released(error)) if error.suggests_other_keys() => {
+            KeyProblem::NoKey
+        }
+        (Kind::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => KeyProblem::NoKey,
+        (Kind::Ours, error) => KeyProblem::Silent(error.to_string()),
+        (kind, _) => KeyProblem::Foreign(kind),
     }
 }
 

@@ -36,7 +36,7 @@ pub struct StoredKeys {
 
 impl StoredKeys {
     /// Returns the keys, unless `token` is of another cluster.
-    fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
+    pub(super) fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
         let mut keys = document.keys().chain(&document.retired).chain(&self.token);
         keys.any(|key| *key == token.key).then_some(document)
@@ -109,8 +109,13 @@ impl KeyDocument {
     }
 
     /// All valid keys, the one that encrypts first.
-    fn keys(&self) -> impl Iterator<Item = &Key> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
         [&self.key].into_iter().chain(&self.next).chain(&self.old)
+    }
+
+    /// Keys that are no longer valid, the oldest first.
+    pub(super) fn retired(&self) -> &[Key] {
+        &self.retired
     }
 
     /// The keys for gossip.
@@ -194,8 +199,16 @@ impl KeyDocument {
     /// The next revision without old keys.
     #[must_use]
     pub fn without_old_keys(&self) -> Self {
+        self.without_keys(|key| self.old.contains(key))
+    }
+
+    /// The next revision without the unwanted ones of the keys that do not encrypt.
+    pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
         let mut document = self.protected(self.protection);
-        document.retired.append(&mut document.old);
+        let old = document.old.extract_if(.., |key| is_unwanted(key));
+        document.retired.extend(old);
+        let next = document.next.take_if(|key| is_unwanted(key));
+        document.retired.extend(next);
         let surplus = document.retired.len().saturating_sub(RETIRED_MAX);
         document.retired.drain(..surplus);
         document
@@ -292,6 +305,7 @@ pub(crate) mod tests {
             key: Key::new(&[fill; 32]).unwrap(),
             is_open: false,
             is_private: false,
+            is_invitation: false,
             cluster_name: "lab".into(),
             seeds: Vec::new(),
         }

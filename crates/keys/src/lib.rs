@@ -1,17 +1,54 @@
-//! Gossip keys of an agent. No error and no log line contains any part of a key. `memberlist` implements the encryption.
+//! Gossip keys of an agent, and the hosts that may have them. No error and no log line contains any part of a key. `memberlist`
+//! implements the encryption.
 //!
 //! A host gets its keys in one of two ways:
 //!
 //! - `key_file`: from variables or a file of its operator, who changes them on every host;
-//! - `token`: from the join token, which is the same on every host. Then the agents keep and change the keys themselves.
-//!   `document` is what they agree on, `store` keeps it on disk and exchanges it with other agents, and `change` drives the
-//!   steps of a change.
+//! - `token`: from a join line, which has the key or an invitation. Then the agents keep and change the keys themselves.
 //!
-//! `unfinished` reports a change that was left half done, in either way.
+//! | module | job |
+//! |---|---|
+//! | `document`, `roster` | the keys; the hosts, invitations and expulsions |
+//! | `trust` | the rules for both: which host gets the keys, and how two states merge |
+//! | `store`, `files`, `host_key_file` | the state of this agent, in use and on disk |
+//! | `call`, `exchange`, `released`, `round` | its exchange with other agents, in TLS or, for older versions, in gossip |
+//! | `follow`, `seeds` | the exchanges that an agent begins by itself |
+//! | `change`, `commands`, `proof` | the steps of a change; `invite` and `expel`; the right to give these commands |
+//! | `problems` | faults that last, such as a change that was left half done |
 
+pub mod call;
 pub mod change;
+pub mod commands;
 pub mod document;
+pub mod exchange;
+pub mod files;
+pub mod follow;
+mod host_key_file;
 pub mod key_file;
+pub mod problems;
+pub mod proof;
+pub mod released;
+pub mod roster;
+mod round;
+pub mod seeds;
 pub mod store;
 pub mod token;
-pub mod unfinished;
+pub mod trust;
+
+use std::{io, time::SystemTime};
+
+use catalog::Timestamp;
+use rand::{TryRng as _, rngs::SysRng};
+
+/// Returns random bytes from the operating system.
+fn random<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SysRng
+        .try_fill_bytes(&mut bytes)
+        .map_err(io::Error::other)?;
+    Ok(bytes)
+}
+
+fn now() -> Timestamp {
+    SystemTime::now().into()
+}

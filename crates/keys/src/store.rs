@@ -1,464 +1,419 @@
-//! The keys of an agent that was started with a join token: in use, on disk, and exchanged with other agents.
-//!
-//! Agents send each other their documents, encrypted with a common key, and the newer one wins. An agent asks a random member
-//! from time to time and after each join, so a host that was away during a change follows it when it returns.
-//!
-//! A file that cannot be read counts as lost, and is kept with the suffix `.unreadable`.
+//! The keys and the roster of an agent that was started with a join token: in use, and on disk.
 
 use std::{
     collections::BTreeSet,
-    fmt,
-    fs::{self, DirBuilder, File},
     io,
-    net::SocketAddr,
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown},
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
-    time::Duration,
+    net::IpAddr,
+    sync::{Arc, Mutex, OnceLock},
 };
 
-use bytes::Bytes;
-use cluster::{
-    metadata,
-    query::{self, Question, Topic},
-};
-use data_encoding::HEXLOWER;
-use futures_util::future::join_all;
-use host::{
-    lock,
-    state_file::{Kind, StateDirectory, StateFile},
-    task::blocking,
-};
-use memberlist::{Handle, JoinError, Key, KeysInUse, Member};
-use rand::{TryRng as _, rngs::SysRng, seq::IndexedRandom as _};
-use serde::{Deserialize, Serialize};
-use tokio::{sync::Notify, time::timeout};
+use catalog::{Fingerprint, TunnelKey};
+use cluster::metadata;
+use host::{lock, state_file::StateDirectory, task::blocking};
+use memberlist::{Handle, Member};
+use net::host_key::fingerprint_of;
+use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
+use zeroize::Zeroizing;
 
-use super::{
+use crate::{
+    call::OwnHost,
     document::{KeyDocument, Protection, StoredKeys},
-    token::JoinToken,
+    files::{self, KEYS, KEYS_FILE, REPLACED},
+    host_key_file, now, proof,
+    roster::{Act, Roster},
+    token::{Invited, JoinToken},
+    trust::{Refusal, Trust},
 };
-
-/// Name of the file in the state directory.
-pub const FILE: &str = "gossip-keys.json";
-const KEYS: StateFile = StateFile {
-    name: FILE,
-    // Sixteen valid keys and as many retired ones.
-    bytes_max: 64 << 10,
-    kind: Kind::Secret,
-    loss: "the agent uses the key in SIDECAR_JOIN",
-};
-/// Suffix that the file gets when the keys of another cluster replace it.
-const REPLACED: &str = "replaced";
-/// Directory of proofs in the state directory. Only the agent's user and root can read their names.
-const PROOFS: &str = "key-changes";
-/// Length of a proof.
-const PROOF_BYTES: usize = 16;
-/// Time between two exchanges with random members.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
-/// Time after a change of the members until the next exchange, to collect changes.
-const EXCHANGE_DELAY: Duration = Duration::from_millis(200);
-/// Timeout for an answer. Before it answers, an agent saves the keys, and its disk may be busy.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The keys of this agent.
 #[derive(Debug)]
 pub struct KeyStore {
     directory: StateDirectory,
-    /// Key of the join token.
-    token: Key,
-    document: Mutex<KeyDocument>,
-    /// Notified after each change of the document.
-    pub(super) changed: Notify,
-    /// The document on disk. Locked while the file is written.
-    saved: Mutex<Option<KeyDocument>>,
-    /// Name of this host.
-    host: String,
+    token: JoinToken,
+    own: OwnHost,
+    trust_tx: watch::Sender<Arc<Trust>>,
+    /// Locked during a change of the trust.
+    changing: Mutex<()>,
+    /// Locked while the files are written.
+    saved: Mutex<Saved>,
+    /// Names of the members whose last call has failed.
+    missed: Mutex<BTreeSet<String>>,
+    /// Notified when one is added.
+    pub(crate) missed_call: Notify,
+    /// The expulsion of this host, while members refuse it for that.
+    pub(crate) expelled_tx: watch::Sender<Option<Act>>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
 }
 
-/// Question of one agent to another.
-#[derive(Serialize, Deserialize)]
-struct KeyQuestion {
-    /// Serialised document.
-    gossip_keys: String,
+/// The content of the files.
+#[derive(Debug, Default)]
+struct Saved {
+    document: Option<KeyDocument>,
+    roster: Option<Roster>,
 }
 
-/// Answer of an agent.
-#[derive(Serialize, Deserialize)]
-pub(super) struct KeyAnswer {
-    /// Its serialised document, after adopting a newer one; `None` if its operator manages its keys.
-    gossip_keys: Option<String>,
-    /// The use of its keys, if its operator manages them.
-    pub(super) own_keys: Option<OwnKeys>,
-    /// Whether it has the keys after a restart.
-    pub(super) survives_restart: bool,
-    /// Names of members that it misses, see [`absent`].
-    pub(super) absent: BTreeSet<String>,
+/// Reason why this host does not have the keys of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Exclusion {
+    /// It still waits for them.
+    #[error(
+        "this host is no member, since its invitation has not admitted it: run the command on a member"
+    )]
+    NotAdmitted,
+    /// They have changed without it.
+    #[error("this host is no member, since it was expelled: run the command on a member")]
+    Expelled,
 }
 
-/// Use of the keys that an operator manages, compared with the document of the question.
-#[derive(Serialize, Deserialize)]
-pub(super) struct OwnKeys {
-    /// Whether the next key is valid, if there is one.
-    pub(super) has_next: bool,
-    /// Whether the key that encrypts is the same.
-    pub(super) encrypts_with_key: bool,
-    /// Whether plain text is rejected.
-    pub(super) verify_incoming: bool,
-    /// Whether gossip is sent encrypted.
-    pub(super) verify_outgoing: bool,
+/// The settings by which other agents know a host.
+#[derive(Debug, Clone, Copy)]
+pub struct HostSettings<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its advertised address.
+    pub ip: IpAddr,
+    /// Name of its cluster.
+    pub cluster: &'a str,
+    /// Its gossip label.
+    pub label: &'a str,
 }
 
-/// Returns the names of the members that have failed or left within the last days, and may return.
-pub(super) async fn absent(gossip: &Handle) -> BTreeSet<String> {
-    let lost = gossip.lost().await.into_iter();
-    lost.map(|lost| lost.name).collect()
-}
-
-/// Reads the stored keys; `None` if there are none.
+/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the seed of its pair. Blocks.
 ///
 /// # Errors
-/// If the file exists but cannot be read, or is invalid.
-pub fn read(directory: &Path) -> io::Result<Option<StoredKeys>> {
-    KEYS.read(directory, parse)
+/// If the system has no random numbers.
+pub fn open_host(
+    directory: &StateDirectory,
+    host: HostSettings<'_>,
+) -> io::Result<(OwnHost, TunnelKey)> {
+    open_host_for(directory, host, None)
 }
 
-fn parse(content: &[u8]) -> io::Result<StoredKeys> {
-    let keys = str::from_utf8(content).ok().and_then(StoredKeys::decode);
-    keys.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not a key document"))
-}
-
-/// Proof that a process may change the keys of the agent with this state directory. Valid once, and until it is dropped.
-pub struct Proof {
-    file: PathBuf,
-    /// Text for the agent.
-    pub text: String,
-}
-
-impl Proof {
-    /// Creates a proof.
-    ///
-    /// # Errors
-    /// If the caller must not write to the state directory, or the system has no random numbers. `NotFound` if the agent
-    /// was started without a join token.
-    pub fn create(directory: &Path) -> io::Result<Self> {
-        let mut bytes = [0; PROOF_BYTES];
-        let drawn = SysRng.try_fill_bytes(&mut bytes);
-        drawn.map_err(io::Error::other)?;
-        let text = HEXLOWER.encode(&bytes);
-        let proofs = directory.join(PROOFS);
-        // The agent could not create the directory of proofs in a state directory that was repaired after its start. It
-        // has to own that directory to remove the proof.
-        if let Ok(keys) = fs::metadata(directory.join(FILE)) {
-            let created = DirBuilder::new().mode(0o700).create(&proofs);
-            if created.is_ok() {
-                chown(&proofs, Some(keys.uid()), None)?;
-            }
-        }
-        let file = proofs.join(&text);
-        File::create_new(&file)?;
-        Ok(Self { file, text })
-    }
-}
-
-/// Hides the text, which is also the name of the file.
-impl fmt::Debug for Proof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Proof(hidden)")
-    }
-}
-
-impl Drop for Proof {
-    fn drop(&mut self) {
-        // The agent has removed the file if it has accepted the proof.
-        let _ = fs::remove_file(&self.file);
-    }
-}
-
-/// Stores the keys of a new cluster. Keeps a copy of those of an earlier one.
-///
-/// # Errors
-/// If the file cannot be written.
-pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
-    fs::create_dir_all(directory)?;
-    let token = None;
-    let content = StoredKeys { document, token }.encode();
-    KEYS.write(directory, content.as_bytes(), Some(REPLACED))
+fn open_host_for(
+    directory: &StateDirectory,
+    host: HostSettings<'_>,
+    new_line: Option<Fingerprint>,
+) -> io::Result<(OwnHost, TunnelKey)> {
+    let seed = host_key_file::load_or_make(directory, host.name, host.ip, new_line)?;
+    Ok((
+        OwnHost::new(host.name, &seed, host.cluster, host.label)?,
+        seed,
+    ))
 }
 
 impl KeyStore {
-    /// Loads the keys for an agent that starts with `token`. Blocks. Without a usable directory, the keys of the token
-    /// apply again after each restart.
-    pub fn open(directory: StateDirectory, token: &JoinToken, host: &str) -> Self {
-        let stored = directory.load(KEYS, parse);
-        let document = KeyDocument::resumed(stored.as_ref(), token);
-        if stored.is_some_and(|stored| stored.document != document) {
+    /// Loads the keys for an agent that starts with `token`, and returns them with the seed of the host's pair. Blocks. Without a
+    /// usable directory, the keys of the token apply again after each restart.
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn open(
+        directory: StateDirectory,
+        token: &JoinToken,
+        host: HostSettings<'_>,
+    ) -> io::Result<(Self, TunnelKey)> {
+        let stored = files::load_keys(&directory);
+        let resumed = stored.as_ref().and_then(|stored| stored.resumed(token));
+        let new_line = resumed
+            .is_none()
+            .then(|| fingerprint_of(token.key.secret_bytes()));
+        let (own, seed) = open_host_for(&directory, host, new_line)?;
+        let roster = resumed.and_then(|_| files::load_roster(&directory));
+        let mut trust = Trust {
+            document: KeyDocument::resumed(stored.as_ref(), token),
+            roster: roster.unwrap_or_default(),
+        };
+        trust.roster.enrol(own.fingerprint, &own.name, now());
+        if stored.is_some() && resumed.is_none() {
             info!(
-                "SIDECAR_JOIN belongs to another cluster: the previous gossip keys are now in {FILE}.{REPLACED}"
+                "SIDECAR_JOIN is new to this host: the previous gossip keys are kept in {KEYS_FILE}.{REPLACED}"
             );
             directory.back_up(KEYS, REPLACED);
         }
         if let Some(path) = directory.path() {
-            // Commands that were killed have left their proofs.
-            let _ = fs::remove_dir_all(path.join(PROOFS));
+            proof::clear(path);
         }
         let store = Self {
             directory,
-            token: token.key.clone(),
-            document: Mutex::new(document),
-            changed: Notify::new(),
+            token: token.clone(),
+            own,
+            trust_tx: watch::Sender::new(Arc::new(trust)),
+            changing: Mutex::default(),
             saved: Mutex::default(),
-            host: host.to_owned(),
+            missed: Mutex::default(),
+            missed_call: Notify::new(),
+            expelled_tx: watch::Sender::default(),
             gossip: OnceLock::new(),
         };
-        store.save();
-        store
+        store.save_all();
+        Ok((store, seed))
     }
 
-    /// Checks a [`Proof`] that the caller may change the keys. Blocks.
-    pub fn accepts(&self, proof: &str) -> bool {
-        // The text becomes part of a path, so it must be nothing but a proof.
-        let bytes = HEXLOWER.decode(proof.as_bytes());
-        if !bytes.is_ok_and(|bytes| bytes.len() == PROOF_BYTES) {
-            return false;
-        }
-        let Some(directory) = self.directory.path() else {
-            return false;
-        };
-        // The removal both finds the proof and spends it.
-        fs::remove_file(directory.join(PROOFS).join(proof)).is_ok()
+    /// Spends a [`proof::Proof`] that the caller may change the keys, and returns its content; `None` if it is invalid. Blocks.
+    pub fn accept(&self, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+        proof::spend(self.directory.path()?, text)
+    }
+
+    /// Returns the current keys and roster.
+    pub fn trust(&self) -> Arc<Trust> {
+        self.trust_tx.borrow().clone()
+    }
+
+    /// Returns a receiver for changes of [`Self::trust`].
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
+        self.trust_tx.subscribe()
     }
 
     /// Returns the current document.
     pub fn document(&self) -> KeyDocument {
-        lock(&self.document).clone()
+        self.trust_tx.borrow().document.clone()
     }
 
     /// Uses these keys for gossip, now that it has started.
     pub fn attach(&self, gossip: Handle) {
+        ban_expelled(&gossip, &self.trust().roster);
         // Gossip starts once.
         let _ = self.gossip.set(gossip);
     }
 
-    /// Name of this host.
-    pub(super) fn host(&self) -> &str {
-        &self.host
+    /// This host.
+    pub fn own(&self) -> &OwnHost {
+        &self.own
     }
 
-    /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
-    pub(super) fn survives_restart(&self) -> bool {
-        let document = self.document();
-        let is_saved = self.save();
-        // Without the file, the agent starts with the key of its token alone.
-        is_saved || (self.token == *document.primary() && !document.has_next())
+    /// Returns an action of this host at the present time.
+    pub(crate) fn act(&self) -> Act {
+        Act {
+            at: now(),
+            host: self.own.name.clone(),
+            fingerprint: self.own.fingerprint,
+        }
     }
 
-    pub(super) fn gossip(&self) -> Option<&Handle> {
+    pub(crate) fn gossip(&self) -> Option<&Handle> {
         self.gossip.get()
     }
 
-    /// Writes the newest document, unless it is on disk. Returns whether it is on disk now.
-    fn save(&self) -> bool {
-        let mut saved = lock(&self.saved);
-        // Read under the lock of the file, so that a slow save cannot overwrite a newer document.
-        let document = self.document();
-        if saved.as_ref() != Some(&document) {
-            let token = Some(self.token.clone());
-            let keys = StoredKeys { document, token };
-            let is_saved = self.directory.save(KEYS, keys.encode().as_bytes().into());
-            *saved = is_saved.then_some(keys.document);
+    /// Returns the invitation in the join token, until it has brought the keys. Meanwhile gossip has the token as its key.
+    pub(crate) fn unused_invitation(&self) -> Option<Invited> {
+        let is_waiting = *self.document().primary() == self.token.key;
+        self.token.invited().filter(|_| is_waiting)
+    }
+
+    /// Checks that this host may act for its cluster.
+    ///
+    /// # Errors
+    /// If it knows that it does not have the keys.
+    pub fn require_membership(&self) -> Result<(), Exclusion> {
+        if self.unused_invitation().is_some() {
+            return Err(Exclusion::NotAdmitted);
         }
+        match *self.expelled_tx.borrow() {
+            Some(_) => Err(Exclusion::Expelled),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the other members, without expelled ones that gossip is about to remove.
+    pub(crate) fn peers(&self) -> Vec<Member> {
+        let expelled = self.trust().roster.expelled();
+        let mut members = self.gossip().map(Handle::members).unwrap_or_default();
+        members.retain(|member| {
+            let fingerprint = metadata::host_key(&member.meta);
+            member.name != self.own.name && fingerprint.is_none_or(|key| !expelled.contains(&key))
+        });
+        members
+    }
+
+    /// Whether a member of this name announces this key.
+    pub(crate) fn announces(&self, name: &str, fingerprint: Fingerprint) -> bool {
+        let member = self.gossip().and_then(|gossip| gossip.member(name));
+        member.is_some_and(|member| metadata::host_key(&member.meta) == Some(fingerprint))
+    }
+
+    /// Returns the names of the members that have failed or left within the last days, and may return.
+    pub(crate) async fn absent(&self) -> BTreeSet<String> {
+        let Some(gossip) = self.gossip() else {
+            return BTreeSet::new();
+        };
+        let names = gossip.lost().await.into_iter().map(|lost| lost.name);
+        let trust = self.trust();
+        names
+            .filter(|name| !trust.roster.is_expelled_name(name))
+            .collect()
+    }
+
+    /// Records the result of a call to a member.
+    pub(crate) fn note_exchange(&self, name: &str, has_succeeded: bool) {
+        let mut missed = lock(&self.missed);
+        if has_succeeded {
+            missed.remove(name);
+            return;
+        }
+        let is_new = missed.insert(name.to_owned());
+        if is_new {
+            self.missed_call.notify_one();
+        }
+    }
+
+    /// Returns the names of those `members` whose last call has failed, and forgets all other hosts.
+    pub(crate) fn members_with_missed_calls(&self, members: &[Member]) -> BTreeSet<String> {
+        let mut missed = lock(&self.missed);
+        missed.retain(|name| members.iter().any(|member| member.name == *name));
+        missed.clone()
+    }
+
+    /// Records the reply of a trusted host to a greeting.
+    pub(crate) fn note_refusal(&self, refusal: Option<&Refusal>) {
+        // An expulsion is final. A host that still accepts this one has only missed it.
+        if let Some(Refusal::Expelled(command)) = refusal {
+            self.expelled_tx.send_replace(Some(command.clone()));
+        }
+    }
+
+    /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
+    pub(crate) fn survives_restart(&self) -> bool {
+        let document = self.document();
+        let is_saved = self.save(Roster::has_same_decisions);
+        // Without the file, the agent starts with the key of its token alone.
+        is_saved || (self.token.key == *document.primary() && !document.has_next())
+    }
+
+    /// Whether the state directory is writable. Blocks.
+    pub(crate) fn can_save(&self) -> bool {
+        files::save_roster(&self.directory, &self.trust().roster)
+    }
+
+    /// Writes all that has changed. Blocks.
+    pub(crate) fn save_all(&self) {
+        self.save(Roster::eq);
+    }
+
+    /// Writes the keys unless they are on disk, and the roster unless the stored one `is_current`. Returns whether the keys are
+    /// on disk now.
+    fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
+        let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
             // Repeated, as the state directory may have been repaired. Without proofs, a command reports this directory.
-            let _ = DirBuilder::new().mode(0o700).create(path.join(PROOFS));
+            proof::create_directory(path);
         }
-        saved.is_some()
-    }
-
-    /// Applies a document if it is newer. Blocks.
-    pub(super) fn adopt(&self, new: KeyDocument) -> bool {
-        let current = lock(&self.document);
-        if !new.supersedes(&current) {
+        if self.unused_invitation().is_some() {
             return false;
         }
-        self.apply(current, new)
+        // Read under the lock of the files, so that a slow save cannot overwrite newer content.
+        let Trust { document, roster } = &*self.trust();
+        // The roster comes first: after a crash, an agent must not have a key without the expulsion that it follows.
+        if !saved
+            .roster
+            .as_ref()
+            .is_some_and(|saved| is_current(saved, roster))
+        {
+            saved.roster = files::save_roster(&self.directory, roster).then(|| roster.clone());
+        }
+        if saved.document.as_ref() != Some(document) {
+            let (document, token) = (document.clone(), Some(self.token.key.clone()));
+            let keys = StoredKeys { document, token };
+            let is_saved = self.directory.save(KEYS, keys.encode().as_bytes().into());
+            saved.document = is_saved.then_some(keys.document);
+        }
+        saved.document.is_some()
     }
 
-    /// Applies a document if the current one is still `before`. Blocks.
-    pub(super) fn replace(&self, before: &KeyDocument, new: KeyDocument) -> bool {
-        let current = lock(&self.document);
-        if *current != *before {
-            return false;
+    /// Changes the trust, applies it to gossip, and saves all but new enrolments. Blocks.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Trust) -> T) -> T {
+        let changing = lock(&self.changing);
+        let before = self.trust();
+        let mut after = Trust::clone(&before);
+        let result = change(&mut after);
+        if after != *before {
+            self.apply(&before, &after);
+            self.trust_tx.send_replace(Arc::new(after));
+            drop(changing);
+            self.save(Roster::has_same_decisions);
         }
-        self.apply(current, new)
+        result
     }
 
-    /// Gives the keys to gossip, and saves them. Returns `false` if gossip refuses them; nothing has changed then.
-    fn apply(&self, mut current: MutexGuard<'_, KeyDocument>, new: KeyDocument) -> bool {
-        if let Some(gossip) = self.gossip.get() {
-            let (incoming, outgoing) = (new.verifies_incoming(), new.verifies_outgoing());
-            if let Err(error) = gossip.replace_encryption(new.keyring(), incoming, outgoing) {
-                warn!(%error, "gossip keys cannot be changed");
-                return false;
-            }
+    /// The same for asynchronous tasks.
+    pub(crate) async fn update_async<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut Trust) -> T + Send + 'static,
+    ) -> T {
+        let store = self.clone();
+        blocking(move || store.update(change)).await
+    }
+
+    /// Gives a change to gossip, and logs it.
+    fn apply(&self, before: &Trust, after: &Trust) {
+        let Some(gossip) = self.gossip() else { return };
+        let expulsions = after.roster.expulsions.iter();
+        let mut new = expulsions
+            .filter(|(id, _)| !before.roster.expulsions.contains_key(id))
+            .peekable();
+        if new.peek().is_some() {
+            // Before the keys: with them, this host would tell the others of a member that they have removed.
+            ban_expelled(gossip, &after.roster);
         }
-        let protection = match new.protection {
+        for (_, expulsion) in new {
+            info!(
+                host = expulsion.host,
+                by = expulsion.made.host,
+                "a host is expelled"
+            );
+        }
+        let document = &after.document;
+        if *document == before.document {
+            return;
+        }
+        let (incoming, outgoing) = (document.verifies_incoming(), document.verifies_outgoing());
+        if let Err(error) = gossip.replace_encryption(document.keyring(), incoming, outgoing) {
+            return warn!(%error, "gossip keys cannot be changed");
+        }
+        let protection = match document.protection {
             Protection::Open => "gossip is in plain text",
             Protection::Mixed => "gossip is encrypted, and plain text is accepted",
             Protection::Private => "gossip is encrypted",
         };
-        let keys = new.keyring().keys().len();
-        info!(
-            revision = new.revision,
-            keys, "gossip keys changed: {protection}"
-        );
-        *current = new;
-        // `save` takes this lock again.
-        drop(current);
-        self.changed.notify_one();
-        self.save();
-        true
-    }
-
-    /// Returns the answer to a question of another agent; `None` if it is not about keys. Blocks.
-    pub fn answer(&self, question: &Bytes) -> Option<Bytes> {
-        let theirs = parse_question(question)?;
-        // Adopt first: the driver of a change takes the answer as confirmation that this host has its document.
-        self.adopt(theirs);
-        let survives_restart = self.survives_restart();
-        let absent = self.gossip.get().map(|gossip| {
-            let runtime = tokio::runtime::Handle::current();
-            runtime.block_on(absent(gossip))
-        });
-        let answer = KeyAnswer {
-            gossip_keys: Some(self.document().encode().to_string()),
-            own_keys: None,
-            survives_restart,
-            absent: absent.unwrap_or_default(),
-        };
-        serde_json::to_vec(&answer).ok().map(Bytes::from)
-    }
-
-    /// Returns the content of a question with the current document.
-    fn question(&self) -> Vec<u8> {
-        let gossip_keys = self.document().encode().to_string();
-        serde_json::to_vec(&KeyQuestion { gossip_keys }).unwrap_or_default()
-    }
-
-    /// Applies the newest document in these answers, if it is newer than the current one.
-    async fn adopt_newest(self: &Arc<Self>, answers: Vec<&KeyAnswer>) {
-        let texts = answers
-            .iter()
-            .filter_map(|answer| answer.gossip_keys.as_deref());
-        let documents = texts.filter_map(KeyDocument::decode);
-        let newest = documents.reduce(|newest, other| {
-            if other.supersedes(&newest) {
-                other
-            } else {
-                newest
-            }
-        });
-        if let Some(newest) = newest {
-            let store = self.clone();
-            blocking(move || store.adopt(newest)).await;
-        }
-    }
-
-    /// Exchanges documents with these members. Both sides of an exchange have the newer one afterwards.
-    pub(super) async fn exchange(
-        self: &Arc<Self>,
-        gossip: &Handle,
-        members: Vec<Member>,
-    ) -> Vec<(Member, Result<KeyAnswer, JoinError>)> {
-        let body = self.question();
-        let question = Question {
-            from: &self.host,
-            topic: Topic::Keys,
-            body: &body,
-        };
-        let answers = query::ask(gossip, members, question, ANSWER_TIMEOUT).await;
-        let valid = answers.iter().flat_map(|(_, answer)| answer).collect();
-        self.adopt_newest(valid).await;
-        answers
-    }
-
-    /// Asks agents that refuse this one for newer keys. Returns whether there are any: then they may accept it.
-    pub async fn renew(self: Arc<Self>, seeds: Vec<SocketAddr>) -> bool {
-        let Some(gossip) = self.gossip() else {
-            return false;
-        };
-        let before = self.document().revision;
-        let body = self.question();
-        let question = Question {
-            from: &self.host,
-            topic: Topic::Keys,
-            body: &body,
-        };
-        let requests = seeds
-            .into_iter()
-            .map(|seed| query::ask_at(gossip, seed, question, ANSWER_TIMEOUT));
-        let answers = join_all(requests).await;
-        self.adopt_newest(answers.iter().flatten().collect()).await;
-        self.document().revision != before
-    }
-
-    /// Exchanges documents with random members.
-    pub async fn follow(self: Arc<Self>, gossip: Handle) {
-        let mut members_rx = gossip.members_changed();
-        loop {
-            // Both a change of the members and the timeout start an exchange.
-            let _ = timeout(EXCHANGE_INTERVAL, members_rx.changed()).await;
-            tokio::time::sleep(EXCHANGE_DELAY).await;
-            members_rx.mark_unchanged();
-            let mut members = gossip.members();
-            members.retain(|member| {
-                member.name != self.host && metadata::supports_queries(&member.meta)
-            });
-            let chosen = Vec::from_iter(members.choose(&mut rand::rng()).cloned());
-            self.exchange(&gossip, chosen).await;
-        }
+        let (revision, keys) = (document.revision, document.keys().count());
+        info!(revision, keys, "gossip keys changed: {protection}");
     }
 }
 
-/// Returns the answer of an agent whose operator manages its keys; `None` if the question is not about keys.
-pub fn answer_with_own_keys(keys: &KeysInUse, question: &Bytes) -> Option<Bytes> {
-    let theirs = parse_question(question)?;
-    let own_keys = OwnKeys {
-        has_next: theirs.next().is_none_or(|next| keys.contains(next)),
-        encrypts_with_key: keys.first() == Some(theirs.primary()),
-        verify_incoming: keys.verify_incoming,
-        verify_outgoing: keys.verify_outgoing,
-    };
-    let answer = KeyAnswer {
-        gossip_keys: None,
-        own_keys: Some(own_keys),
-        survives_restart: true,
-        absent: BTreeSet::new(),
-    };
-    serde_json::to_vec(&answer).ok().map(Bytes::from)
-}
-
-fn parse_question(question: &Bytes) -> Option<KeyDocument> {
-    // Other messages are binary.
-    if !question.starts_with(b"{") {
-        return None;
-    }
-    let question: KeyQuestion = serde_json::from_slice(question).ok()?;
-    KeyDocument::decode(&question.gossip_keys)
+fn ban_expelled(gossip: &Handle, roster: &Roster) {
+    let marks = roster.expelled().into_iter().map(metadata::host_key_field);
+    // If gossip is too busy for this, the host dies there as soon as its key is retired.
+    gossip.ban(marks.map(Into::into).collect());
 }
 
 #[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+pub(crate) mod tests {
+    use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
     use super::*;
-    use crate::document::tests::token;
+    use crate::{
+        document::tests::token,
+        files::{begin, read},
+        proof::Proof,
+    };
+
+    const FILE: &str = KEYS_FILE;
+
+    pub(crate) fn settings(name: &str) -> HostSettings<'_> {
+        HostSettings {
+            name,
+            ip: [127, 0, 0, 1].into(),
+            cluster: "lab",
+            label: "",
+        }
+    }
 
     fn open(directory: &Path, fill: u8) -> KeyStore {
-        KeyStore::open(StateDirectory::open(directory, true), &token(fill), "h1")
+        let directory = StateDirectory::open(directory, true);
+        KeyStore::open(directory, &token(fill), settings("h1"))
+            .unwrap()
+            .0
     }
 
     #[test]
@@ -490,22 +445,29 @@ mod tests {
     #[test]
     fn proof_is_secret_and_valid_once() {
         let directory = tempfile::tempdir().unwrap();
-        let missing = Proof::create(directory.path()).unwrap_err();
+        let missing = Proof::create(directory.path(), b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         let open = || open(directory.path(), 1);
         let store = open();
-        let proofs = directory.path().join(PROOFS);
+        let proofs = directory.path().join("key-changes");
         let mode = fs::metadata(&proofs).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700);
 
-        let proof = Proof::create(directory.path()).unwrap();
-        assert!(store.accepts(&proof.text) && !store.accepts(&proof.text));
-        let unused = Proof::create(directory.path()).unwrap().text.clone();
-        assert!(!store.accepts(&unused), "expires with its command");
+        let proof = Proof::create(directory.path(), b"order").unwrap();
+        assert_eq!(*store.accept(&proof.text).unwrap(), b"order");
+        assert!(store.accept(&proof.text).is_none());
+        let unused = Proof::create(directory.path(), b"order")
+            .unwrap()
+            .text
+            .clone();
+        assert!(store.accept(&unused).is_none(), "expires with its command");
         for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(!store.accepts(wrong), "{wrong}");
+            assert!(store.accept(wrong).is_none(), "{wrong}");
         }
-        let killed = Proof::create(directory.path()).unwrap();
-        assert!(!open().accepts(&killed.text), "expires with its agent");
+        let killed = Proof::create(directory.path(), b"order").unwrap();
+        assert!(
+            open().accept(&killed.text).is_none(),
+            "expires with its agent"
+        );
     }
 }

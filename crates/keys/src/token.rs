@@ -1,11 +1,19 @@
-//! The join token: one word with all that a host needs to join a private cluster. It contains the gossip key.
+//! The join token: one word with all that a host needs to join a private cluster. It contains the gossip key, or an invitation.
 //!
 //! ```text
 //! sidecar1-  base64url of:  flags  length  key  length  cluster name  seeds, separated by commas  CRC-32 of all before
 //! ```
+//!
+//! An invitation has a secret and the inviter's fingerprint in place of the key, and a comma before its seeds. Versions 0.2.0
+//! and 0.3.0 take it for a token whose key has been retired, and go on with the stored keys. So a downgrade keeps an invited
+//! host in its cluster.
 
+use std::{fmt, io};
+
+use catalog::Fingerprint;
 use data_encoding::BASE64URL_NOPAD;
 use memberlist::Key;
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 /// Variable that holds the token.
@@ -25,8 +33,10 @@ const CHARS_MIN: usize = 24;
 /// Content of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Key that encrypts gossip.
+    /// Key that encrypts gossip, or the invitation.
     pub key: Key,
+    /// Whether `key` is an invitation.
+    pub is_invitation: bool,
     /// Whether some hosts of the cluster have no key yet, so that gossip stays in plain text for now.
     pub is_open: bool,
     /// Whether hosts send all traffic through tunnels, as with `SIDECAR_PRIVATE`.
@@ -35,6 +45,44 @@ pub struct JoinToken {
     pub cluster_name: String,
     /// Hosts to join, as in `SIDECAR_SEEDS`, but with the default port [`SEED_PORT`] on every host.
     pub seeds: Vec<String>,
+}
+
+/// Secret of an invitation.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(pub [u8; 16]);
+
+impl Secret {
+    /// Returns a new secret.
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn new() -> io::Result<Self> {
+        crate::random().map(Self)
+    }
+}
+
+/// Hides the secret.
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(hidden)")
+    }
+}
+
+/// An invitation, as the invited host has it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Invited {
+    /// The secret that admits the host.
+    pub secret: Secret,
+    /// Key of the only host that may learn the secret.
+    pub inviter: Fingerprint,
+}
+
+impl Invited {
+    /// Returns the value for [`JoinToken::key`].
+    pub fn as_key(&self) -> Key {
+        let bytes = Zeroizing::new([self.secret.0, self.inviter.0].concat());
+        Key::new(&bytes).expect("invariant: a key may have 32 bytes")
+    }
 }
 
 /// Reason why a token is invalid. It does not contain the text.
@@ -63,6 +111,16 @@ pub fn is_in(text: &str) -> bool {
 }
 
 impl JoinToken {
+    /// Returns its invitation, if it is one.
+    pub fn invited(&self) -> Option<Invited> {
+        let (secret, inviter) = self.key.secret_bytes().split_first_chunk()?;
+        let invited = Invited {
+            secret: Secret(*secret),
+            inviter: Fingerprint(inviter.try_into().ok()?),
+        };
+        self.is_invitation.then_some(invited)
+    }
+
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
@@ -73,6 +131,7 @@ impl JoinToken {
             bytes.push(u8::try_from(part.len()).unwrap_or(u8::MAX));
             bytes.extend_from_slice(part);
         }
+        bytes.extend(self.is_invitation.then_some(b','));
         bytes.extend_from_slice(self.seeds.join(",").as_bytes());
         let checksum = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&checksum.to_be_bytes());
@@ -110,10 +169,12 @@ impl JoinToken {
         let (key, rest) = read_part(rest)?;
         let (cluster_name, seeds) = read_part(rest)?;
         let seeds = std::str::from_utf8(seeds).ok()?;
+        let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
         (flags & !(OPEN | PRIVATE) == 0).then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
+            is_invitation,
             is_open: flags & OPEN != 0,
             is_private: flags & PRIVATE != 0,
             cluster_name: String::from_utf8(cluster_name.to_vec()).ok()?,
@@ -137,6 +198,7 @@ mod tests {
     fn token(seeds: &[&str]) -> JoinToken {
         JoinToken {
             key: Key::new(&[7; 32]).unwrap(),
+            is_invitation: false,
             is_open: false,
             is_private: false,
             cluster_name: "default".into(),
@@ -165,6 +227,24 @@ mod tests {
             let line = format!(" SIDECAR_JOIN={}\n", *text);
             assert_eq!(JoinToken::parse(&line), Ok(token));
         }
+    }
+
+    #[test]
+    fn invitation_is_a_token_that_older_versions_can_read() {
+        let invited = Invited {
+            secret: Secret([1; 16]),
+            inviter: Fingerprint([2; 16]),
+        };
+        let invitation = JoinToken {
+            key: invited.as_key(),
+            is_invitation: true,
+            ..token(&["10.0.0.1"])
+        };
+        let content = [&[0, 32][..], &[1; 16], &[2; 16], b"\x07default,10.0.0.1"].concat();
+        assert_eq!(JoinToken::decode(&content).as_ref(), Some(&invitation));
+        let parsed = JoinToken::parse(&invitation.encode()).unwrap();
+        assert_eq!(parsed.invited(), Some(invited));
+        assert_eq!(token(&["10.0.0.1"]).invited(), None);
     }
 
     #[test]

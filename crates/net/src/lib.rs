@@ -7,6 +7,7 @@ mod certificate;
 pub mod connections;
 pub mod connector;
 pub mod half_open;
+pub mod host_key;
 pub mod http_client;
 pub mod http_connection;
 mod interface;

@@ -252,6 +252,7 @@ impl Router {
     fn update_tunnels(&mut self, snapshot: &Snapshot) {
         let mut tunnels = Tunnels {
             keys: self.host.tunnel_keys.clone(),
+            trust: self.host.tunnel_trust.clone(),
             namespaces: self.host.namespaces().collect(),
             ..Tunnels::default()
         };

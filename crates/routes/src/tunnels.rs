@@ -9,7 +9,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use catalog::{Access, LocalHost, Namespace, Protocol, Residence, Service, Snapshot, TunnelKey};
+use catalog::{
+    Access, LocalHost, Namespace, Protocol, Residence, Service, Snapshot, TunnelKey, TunnelTrust,
+};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -42,6 +44,9 @@ pub struct Tunneled {
 pub struct Tunnels {
     /// Valid keys, the preferred one first. Without one, this host has no tunnels.
     pub keys: Vec<TunnelKey>,
+    /// See [`LocalHost::tunnel_trust`].
+    #[serde(skip_serializing_if = "TunnelTrust::is_empty")]
+    pub trust: TunnelTrust,
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route to them.
     pub targets: BTreeMap<u64, Target>,
     /// Whether another host would use a tunnel for one of the targets.

@@ -11,6 +11,7 @@ mod data_plane;
 mod dns;
 mod gossip;
 mod history;
+mod host_keys;
 mod host_name;
 #[cfg(target_os = "linux")]
 mod instance_lock;

@@ -62,9 +62,13 @@ pub fn render(mut program: Command) -> String {
     }
     page.heading("SH", "EXIT STATUS");
     for line in EXIT_CODES_HELP.lines() {
-        match line.trim().split_once("  ") {
-            Some((code, meaning)) => page.item(code, meaning, &[]),
-            None => page.text(line),
+        let columns = line.split("  ").map(str::trim);
+        let columns = Vec::from_iter(columns.filter(|column| !column.is_empty()));
+        if let [text] = columns[..] {
+            page.text(text);
+        }
+        for [code, meaning] in columns.as_chunks().0 {
+            page.item(code, meaning, &[]);
         }
     }
     page.0

@@ -28,7 +28,7 @@ use discovery::{
 };
 use futures_util::future::join_all;
 use host::{command::SECRETS, lock};
-use keys::{key_file, store, token::JoinToken};
+use keys::{files, key_file, token::JoinToken};
 use memberlist::Key;
 use net::{connector::Address, resolver::Resolver};
 use proptest::{
@@ -279,8 +279,8 @@ async fn gossip_keys(dir: &Path, errors: &mut Errors) {
     for content in broken_documents(&stored) {
         fs::write(dir.join("keys"), &content).unwrap();
         errors.add(key_file::load_file(&dir.join("keys")).await);
-        fs::write(dir.join(store::FILE), &content).unwrap();
-        errors.add(store::read(dir));
+        fs::write(dir.join(files::KEYS_FILE), &content).unwrap();
+        errors.add(files::read(dir));
     }
 }
 
@@ -573,6 +573,7 @@ fn secret_settings(random: &mut Random, port: u16, is_first: bool) -> (Texts, Te
     if is_first {
         let join = JoinToken {
             key: Key::new(&random.bytes()).unwrap(),
+            is_invitation: false,
             is_open: false,
             is_private: false,
             cluster_name: "lab".to_owned(),

@@ -9,7 +9,7 @@ use super::{
     cluster::{Cluster, command, lock},
     docker::{Container, State},
     judge::Condition,
-    layout::{HOSTS, Plane, Ports, SERVICES},
+    layout::{HOSTS, Plane, Ports, SERVICES, STEADY_HOST},
     node::Node,
     now,
     schedule::{Change, Event, Fault, Kind},
@@ -145,6 +145,7 @@ impl Cluster<'_> {
             }
             Fault::FlushFirewall => self.flush_firewall(event),
             Fault::CutPower => self.cut_power(event),
+            Fault::ExpelAndInvite => self.expel_and_invite(event),
         }
     }
 }
@@ -200,6 +201,22 @@ impl<'lab> Cluster<'lab> {
             }
         });
         self.step(format!("  {what}"));
+    }
+
+    fn expel_and_invite(&self, event: &Event) {
+        let _keys = lock(&self.keys);
+        self.with_node(event, |node| {
+            self.insist(STEADY_HOST, &format!("expel {}", HOSTS[event.host]));
+            sleep(event.hold);
+            let line = eventually("an invitation", PATIENCE, || {
+                command(self.lab, STEADY_HOST, "invite")
+            });
+            node.stop(Signal::USR1);
+            node.token = line.trim().replace("SIDECAR_JOIN=", "");
+            node.start();
+            // The next expulsion would cancel an unused invitation.
+            node.await_peers();
+        });
     }
 
     fn drain(&self, container: &Container<'_>) {

@@ -21,7 +21,8 @@ use crate::{
 pub(super) struct Node<'lab> {
     lab: &'lab Lab,
     host: usize,
-    token: String,
+    /// Join line from the next start on.
+    pub(super) token: String,
     /// Control group for the kernel data plane. Unlike [`Host::control_group`](crate::Host::control_group), it can have the
     /// groups of containers.
     group: PathBuf,
@@ -105,6 +106,13 @@ impl<'lab> Node<'lab> {
 
     pub(super) fn await_ready(&mut self) {
         self.await_agent("is ready", Agent::expect_ready);
+    }
+
+    pub(super) fn await_peers(&mut self) {
+        self.await_agent("has joined", |agent| match agent.members()? {
+            members if members.len() > 1 => Ok(()),
+            members => Err(format!("{members:?}")),
+        });
     }
 
     fn await_agent(&mut self, what: &str, check: impl Fn(&Agent) -> Result<(), String>) {

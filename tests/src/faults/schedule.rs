@@ -67,6 +67,8 @@ kinds! {
         /// A reload of the firewall removes the tables of the proxy.
         FlushFirewall,
         CutPower,
+        /// A host is expelled, and returns by an invitation.
+        ExpelAndInvite,
     }
 }
 

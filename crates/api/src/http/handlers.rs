@@ -82,6 +82,8 @@ impl RequestHandler {
             ApiEndpoint::DrainHost => host_drain::drain(&self.api, head).await?,
             ApiEndpoint::UndrainHost => host_drain::undrain(&self.api, head).await?,
             ApiEndpoint::ChangeKeys(order) => key_commands::handle(&self.api, order, head).await?,
+            ApiEndpoint::Invite => key_commands::invite(&self.api, head).await?,
+            ApiEndpoint::Expel(host) => key_commands::expel(&self.api, host, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
                 let message = "Not Found - Invalid content type extension";

@@ -1,44 +1,114 @@
-//! Commands that change the gossip keys of the cluster. Neither requests nor answers contain a key. A client proves that it may
-//! write to the state directory: other programs of the host must not change the keys.
+//! Commands that change the gossip keys of the cluster, or the hosts that may have them. Neither requests nor answers contain a
+//! secret. A client proves that it may write to the state directory: other programs of the host must not give these commands.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::http::{StatusCode, request::Parts};
-use keys::change::{KeyChange, change};
+use catalog::Fingerprint;
+use keys::{
+    change::{KeyChange, KeyProblems, change},
+    commands::{self, CommandError, InvitationOrder},
+    store::KeyStore,
+};
+use zeroize::Zeroizing;
 
 use super::{
     Api,
     query::Query,
     response::{Outcome, json, reject},
+    v2,
 };
-use crate::schema::{ChangeReport, HostProblem, encode};
+use crate::schema::{ChangeReport, Expelled, HostProblem, encode};
 
-/// Carries out a change of the keys, and returns the hosts that do not follow it.
-pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcome {
+/// Spends the proof of a request. Returns the keys, and the content of the proof.
+async fn authorise<'a>(
+    api: &'a Api,
+    query: &Query,
+) -> Outcome<(&'a Arc<KeyStore>, Zeroizing<Vec<u8>>)> {
     let Some(keys) = &api.keys else {
         let message = "this agent was not started with SIDECAR_JOIN, so it cannot change the keys of the cluster";
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let query = Query::of(head, &["proof", "without"])?;
-    let proof = query.get("proof").unwrap_or_default().to_owned();
-    let without = hosts_that_may_lose_contact(&query);
-    let store = keys.clone();
+    let (store, proof) = (
+        keys.clone(),
+        query.get("proof").unwrap_or_default().to_owned(),
+    );
     // The proof is a file in the state directory, so its check blocks.
-    let is_authorised = host::task::blocking(move || store.accepts(&proof)).await;
-    if !is_authorised {
-        let message = "only `sidecar join-token` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
+    let Some(content) = host::task::blocking(move || store.accept(&proof)).await else {
+        let message = "only `sidecar join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
-    }
-    let report = change(keys, wanted, &without).await;
+    };
+    Ok((keys, content))
+}
+
+/// Carries out a change of the keys, and returns the hosts that do not follow it.
+pub(super) async fn handle(api: &Api, wanted: KeyChange, head: &Parts) -> Outcome {
+    let query = Query::of(head, &["proof", "without"])?;
+    let (keys, _) = authorise(api, &query).await?;
+    let report = change(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
     let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
-    let hosts = report.problems.iter().map(|(name, problem)| HostProblem {
+    Ok(json(encode(&ChangeReport {
+        done: report.is_done,
+        hosts: host_problems(&report.problems),
+    })))
+}
+
+/// Adds the invitation that the content of the proof describes.
+pub(super) async fn invite(api: &Api, head: &Parts) -> Outcome {
+    let (keys, content) = authorise(api, &Query::of(head, &["proof"])?).await?;
+    let Ok(order) = serde_json::from_slice::<InvitationOrder>(&content) else {
+        let message = "the proof has no invitation: expected one of `sidecar invite` in the version of the agent";
+        return reject(StatusCode::BAD_REQUEST, message);
+    };
+    let invitation = commands::invite(keys, order).await;
+    let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
+    Ok(json(encode(&v2::admissions::invitation(&invitation))))
+}
+
+/// Expels the host with this name or fingerprint.
+pub(super) async fn expel(api: &Api, subject: String, head: &Parts) -> Outcome {
+    let (keys, _) = authorise(api, &Query::of(head, &["proof"])?).await?;
+    let keys = keys.clone();
+    // In a task of its own, since a client that leaves would end the change half way.
+    let expelling = tokio::spawn(async move { commands::expel(&keys, &subject).await });
+    let report = match expelling.await {
+        Ok(Ok(report)) => report,
+        Ok(Err(error @ CommandError::UnknownHost { .. })) => {
+            return reject(StatusCode::NOT_FOUND, error);
+        }
+        Ok(Err(error)) => return reject(StatusCode::CONFLICT, error),
+        Err(error) => return reject(StatusCode::SERVICE_UNAVAILABLE, error),
+    };
+    // A host that was dead already is not missed any more.
+    let snapshot = api.views_rx.borrow().catalog.clone();
+    let dead = snapshot
+        .departed
+        .get(&*report.host)
+        .filter(|host| host.is_dead());
+    if let (Some(departures), Some(dead)) = (&api.departures, dead) {
+        departures.forget(dead).await;
+    }
+    Ok(json(encode(&Expelled {
+        name: report.host,
+        fingerprints: report
+            .fingerprints
+            .iter()
+            .map(Fingerprint::to_string)
+            .collect(),
+        done: report.change.is_done,
+        confirmed: report.change.confirmed.into_iter().collect(),
+        away: report.away.into_iter().collect(),
+        unconfirmed: host_problems(&report.change.problems),
+        cancelled_invitations: report.cancelled,
+    })))
+}
+
+fn host_problems(problems: &KeyProblems) -> Vec<HostProblem> {
+    let hosts = problems.iter().map(|(name, problem)| HostProblem {
         name: name.clone(),
         problem: problem.to_string(),
     });
-    Ok(json(encode(&ChangeReport {
-        done: report.is_done,
-        hosts: hosts.collect(),
-    })))
+    hosts.collect()
 }
 
 /// Returns the names in the parameter `without`, which may be repeated and may have commas.

@@ -42,6 +42,10 @@ pub(super) enum ApiEndpoint {
     UndrainHost,
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
+    /// Adds an invitation.
+    Invite,
+    /// Expels a host, by name or fingerprint.
+    Expel(String),
     /// A CORS preflight request.
     Preflight,
     /// A document in an unsupported format.
@@ -124,6 +128,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             drain(id, order, ApiVersion::V2)
         }
         ["api", "v2", "hosts", name, "forget"] => post(ApiEndpoint::ForgetHost(decode(name)?)),
+        ["api", "v2", "hosts", name, "expel"] => post(ApiEndpoint::Expel(decode(name)?)),
+        ["api", "v2", "invitations"] => post(ApiEndpoint::Invite),
         ["api", "v2", "host", "drain"] => post(ApiEndpoint::DrainHost),
         ["api", "v2", "host", "undrain"] => post(ApiEndpoint::UndrainHost),
         ["api", "v2", "gossip-keys", "rotate"] => post(ApiEndpoint::ChangeKeys(KeyChange::Rotate)),

@@ -132,6 +132,7 @@ files! {
     "first.js" SCRIPT,
     "main.js" SCRIPT,
     "address.js" SCRIPT,
+    "admissions.js" SCRIPT,
     "breakdown.js" SCRIPT,
     "calls.js" SCRIPT,
     "changes.js" SCRIPT,

@@ -38,6 +38,10 @@ pub struct Host {
     /// Commit from which the agent was built. Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent_commit: String,
+    /// Fingerprint of the key pair that the host announces. Missing without a gossip key, for versions before 0.4.0, and for a
+    /// host that is no member now.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub fingerprint: String,
     /// Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,

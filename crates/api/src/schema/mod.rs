@@ -4,6 +4,7 @@
 //! Keys are a contract with programs: they may be added, but never changed. A reader may meet an agent of another
 //! version, so missing keys take their defaults, unknown keys are ignored, and most words are plain strings.
 
+mod admissions;
 mod agent;
 mod commands;
 mod explanation;
@@ -25,7 +26,8 @@ pub use traffic::{
 };
 
 pub use self::{
-    agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*, routing::*,
+    admissions::*, agent::*, commands::*, explanation::*, hosts::*, instances::*, news::*,
+    routing::*,
 };
 
 /// Encodes a document as JSON.

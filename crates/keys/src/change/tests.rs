@@ -3,12 +3,28 @@
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use cluster::query::{QueryResponder, Topic};
-use memberlist::{Handle, Keyring};
+use catalog::Fingerprint;
+use cluster::{
+    join::{KeyRenewal as _, Renewal},
+    query::{QueryResponder, Topic},
+};
+use host::state_file::StateDirectory;
+use memberlist::{Call, Entrances, Handle, Keyring, SharedPort};
+use net::host_key::fingerprint_of;
 use tempfile::TempDir;
+use tokio::sync::mpsc;
 
 use super::{KeyChange::*, *};
-use crate::{document::tests::token, store::answer_with_own_keys};
+use crate::{
+    commands::{self, CommandError, InvitationOrder},
+    document::tests::token,
+    exchange::{Answerer, Callee},
+    released,
+    seeds::SeedKeys,
+    store::{Exclusion, open_host, tests::settings},
+    token::{Invited, JoinToken, Secret},
+    trust::Refusal,
+};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -34,41 +50,76 @@ impl memberlist::Delegate for Responder {
     }
 }
 
-async fn member(name: &str, keyring: Keyring, others: &[&Agent]) -> (Handle, Arc<Responder>) {
+/// Starts gossip. A member without a `host_key` looks like one of version 0.3.0.
+async fn member(
+    name: &str,
+    keyring: Keyring,
+    host_key: Option<Fingerprint>,
+) -> (Handle, Arc<Responder>, mpsc::Receiver<Call>) {
     let responder = Arc::new(Responder::default());
+    let mut meta = metadata::write("lab", &Default::default()).unwrap();
+    if let Some(fingerprint) = host_key {
+        meta = metadata::with_host_key(&meta, fingerprint);
+    }
     let config = memberlist::Config {
         bind: (Ipv4Addr::LOCALHOST, 0).into(),
-        meta: metadata::write("lab", &Default::default()).unwrap().into(),
+        meta: meta.into(),
         keyring: Some(keyring),
         ..memberlist::Config::lan(name, Ipv4Addr::LOCALHOST.into())
     };
-    let started = memberlist::start(config, responder.clone()).await;
+    let ((tls_tx, _), (calls_tx, calls_rx)) = (mpsc::channel(1), mpsc::channel(64));
+    let shared = SharedPort {
+        inherited: None,
+        entrances: Some(Entrances { tls_tx, calls_tx }),
+    };
+    let started = memberlist::start_sharing(config, responder.clone(), shared).await;
     // Events are dropped without a receiver.
-    let (gossip, _) = started.unwrap();
+    let (gossip, ..) = started.unwrap();
+    (gossip, responder, calls_rx)
+}
+
+async fn join(gossip: &Handle, others: &[&Agent]) {
     let seeds = Vec::from_iter(others.iter().map(|agent| agent.gossip.local_addr()));
     assert_eq!(gossip.join(&seeds).await.contacted, seeds.len());
-    (gossip, responder)
 }
 
 impl Agent {
     async fn start(name: &'static str, others: &[&Self]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let path = host::state_file::StateDirectory::open(directory.path(), true);
-        let store = Arc::new(KeyStore::open(path, &token(1), name));
+        let agent = Self::with(name, &token(1), true).await;
         if let Some(other) = others.first() {
-            store.adopt(other.store.document());
+            agent
+                .store
+                .update(|trust| trust.document = other.store.document());
         }
-        let (gossip, responder) = member(name, store.document().keyring(), others).await;
+        join(&agent.gossip, others).await;
+        agent
+    }
+
+    async fn with(name: &'static str, token: &JoinToken, has_host_key: bool) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let path = StateDirectory::open(directory.path(), true);
+        let store = Arc::new(KeyStore::open(path, token, settings(name)).unwrap().0);
+        let host_key = has_host_key.then_some(store.own().fingerprint);
+        let (gossip, responder, calls_rx) =
+            member(name, store.document().keyring(), host_key).await;
         store.attach(gossip.clone());
         let answering = store.clone();
-        let answer = move |question: &Bytes| answering.answer(question);
+        let answer = move |question: &Bytes| released::answer(&answering, question);
         responder.0.start(Topic::Keys, Box::new(answer));
+        tokio::spawn(Answerer::Store(store.clone()).serve(calls_rx));
         Self {
             name,
             gossip,
             store,
             directory,
         }
+    }
+
+    async fn call(&self, other: &Self) -> Result<Outcome, ExchangeError> {
+        let address = other.gossip.local_addr();
+        self.store
+            .exchange(address, Callee::Any, Extent::News)
+            .await
     }
 
     async fn change(&self, wanted: KeyChange) -> Result<ChangeReport, ChangeError> {
@@ -78,8 +129,9 @@ impl Agent {
     async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, KeyProblem)]) {
         let owned = |(name, problem): &(&str, KeyProblem)| (name.to_string(), problem.clone());
         let problems = problems.iter().map(owned).collect();
-        let expected = ChangeReport { is_done, problems };
-        assert_eq!(self.change(wanted).await, Ok(expected), "{}", self.name);
+        let report = self.change(wanted).await;
+        let report = report.map(|report| (report.is_done, report.problems));
+        assert_eq!(report, Ok((is_done, problems)), "{}", self.name);
     }
 
     async fn until_members_are(&self, count: usize) {
@@ -174,12 +226,28 @@ async fn rotations_end_when_gossip_accepts_no_more_keys() {
 
 #[tokio::test]
 async fn hosts_with_own_keys_block_each_step() {
+    for has_host_key in [true, false] {
+        host_with_own_keys_blocks_each_step(has_host_key).await;
+    }
+}
+
+async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
+    let (host, _) = open_host(&StateDirectory::default(), settings("own")).unwrap();
+    let host_key = has_host_key.then_some(host.fingerprint);
+    let (own, responder, calls_rx) = member("own", Keyring::new(token(1).key), host_key).await;
+    let answering = own.clone();
+    let answer =
+        move |question: &Bytes| released::answer_with_own_keys(&answering.keys(), question);
+    responder.0.start(Topic::Keys, Box::new(answer));
+    tokio::spawn(Answerer::OwnKeys(host, own.clone()).serve(calls_rx));
+    join(&own, &[a]).await;
+    own
+}
+
+async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     use OwnKeysProblem::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
     let a = Agent::start("a", &[]).await;
-    let (own, responder) = member("own", Keyring::new(token(1).key), &[&a]).await;
-    let answering = own.clone();
-    let answer = move |question: &Bytes| answer_with_own_keys(&answering.keys(), question);
-    responder.0.start(Topic::Keys, Box::new(answer));
+    let own = start_with_own_keys(&a, has_host_key).await;
     a.until_members_are(2).await;
     let problem = |problem| [("own", KeyProblem::Own(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
@@ -212,4 +280,147 @@ async fn rotation_can_finish_after_return_to_plain_text() {
     assert_eq!(a.change(Finish).await, Err(ChangeError::Unused));
     a.expect(Rotate, true, &[]).await;
     a.expect(Finish, true, &[]).await;
+}
+
+fn names(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+#[tokio::test]
+async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
+    let [a, b, c] = three().await;
+    let report = commands::expel(&a.store, "c").await.unwrap();
+    assert_eq!(report.fingerprints, [c.store.own().fingerprint].into());
+    assert!(report.change.is_done && report.change.problems.is_empty());
+    assert_eq!(
+        (report.change.confirmed, report.away),
+        (names(&["a", "b"]), names(&[]))
+    );
+    let document = a.store.document();
+    assert!(!document.is_changing() && *document.primary() != token(1).key);
+    assert_eq!(b.store.document(), document);
+    a.until_members_are(2).await;
+    b.until_members_are(2).await;
+    let refused = c.call(&b).await;
+    assert!(
+        matches!(refused, Err(ExchangeError::Refused(Refusal::Expelled(_)))),
+        "{refused:?}"
+    );
+    assert_eq!(c.store.document(), KeyDocument::of(&token(1)));
+    assert_eq!(
+        commands::expel(&c.store, "a").await,
+        Err(Exclusion::Expelled.into())
+    );
+    // It is not missed as a host that is away, and a repeated command changes nothing.
+    assert!(commands::expel(&b.store, "c").await.unwrap().change.is_done);
+    assert_eq!(b.store.document(), document);
+    b.expect(Rotate, true, &[]).await;
+    a.expect(Finish, true, &[]).await;
+}
+
+#[tokio::test]
+async fn simultaneous_expulsions_end_with_a_key_that_neither_host_has() {
+    let [a, b, c] = three().await;
+    let d = Agent::start("d", &[&a, &b, &c]).await;
+    a.until_members_are(4).await;
+    b.until_members_are(4).await;
+    let reports = tokio::join!(
+        commands::expel(&a.store, "c"),
+        commands::expel(&b.store, "d")
+    );
+    assert!(reports.0.unwrap().change.is_done && reports.1.unwrap().change.is_done);
+    let document = a.store.document();
+    assert_eq!(b.store.document(), document);
+    for expelled in [c, d] {
+        let theirs = expelled.store.document();
+        assert!(
+            theirs
+                .keys()
+                .all(|key| document.keys().all(|valid| valid != key))
+        );
+    }
+}
+
+#[tokio::test]
+async fn expulsion_refuses_what_would_go_wrong() {
+    let a = Agent::start("a", &[]).await;
+    let before = a.store.document();
+    assert_eq!(
+        commands::expel(&a.store, "a").await,
+        Err(CommandError::OwnHost)
+    );
+    let unknown = commands::expel(&a.store, "aa").await;
+    assert!(matches!(unknown, Err(CommandError::UnknownHost { nearest, .. }) if nearest == "a"));
+    let _b = Agent::start("b", &[&a]).await;
+    let _own = start_with_own_keys(&a, true).await;
+    a.until_members_are(3).await;
+    assert_eq!(
+        commands::expel(&a.store, "b").await,
+        Err(CommandError::Unable("own".into()))
+    );
+    let older = Agent::with("older", &token(1), false).await;
+    join(&older.gossip, &[&a]).await;
+    a.until_members_are(4).await;
+    assert_eq!(
+        commands::expel(&a.store, "b").await,
+        Err(CommandError::Unable("older".into()))
+    );
+    assert_eq!(a.store.document(), before);
+}
+
+#[tokio::test]
+async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
+    let a = Agent::start("a", &[]).await;
+    a.expect(Rotate, true, &[]).await;
+    let older = Agent::with("older", &token(1), false).await;
+    let ask = async || released::exchange_at(&older.store, a.gossip.local_addr()).await;
+    assert!(ask().await.is_err());
+    assert_eq!(older.store.document(), KeyDocument::of(&token(1)));
+    join(&older.gossip, &[&a]).await;
+    a.until_members_are(2).await;
+    ask().await.unwrap();
+    a.expect(Finish, true, &[]).await;
+    assert_eq!(older.store.document(), a.store.document());
+}
+
+#[tokio::test]
+async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
+    let [a, b, _c] = three().await;
+    let secret = Secret::new().unwrap();
+    let (id, uses, ttl) = (fingerprint_of(&secret.0), 1, PATIENCE * 10);
+    commands::invite(&a.store, InvitationOrder { id, uses, ttl })
+        .await
+        .unwrap();
+    let inviter = a.store.own().fingerprint;
+    let line = JoinToken {
+        key: Invited { secret, inviter }.as_key(),
+        is_invitation: true,
+        ..token(1)
+    };
+    let redeem = async |host: &Agent, at: &Agent| match SeedKeys(host.store.clone())
+        .renew(vec![at.gossip.local_addr()])
+        .await
+    {
+        Renewal::Unchanged(mut reasons) => reasons.pop_first().unwrap().1.reason,
+        Renewal::Renewed => "Renewed".to_owned(),
+    };
+    let first = Agent::with("first", &line, true).await;
+    assert!(
+        redeem(&first, &b)
+            .await
+            .contains("has the key of the inviter")
+    );
+    assert_eq!(redeem(&first, &a).await, "Renewed");
+    join(&first.gossip, &[&b]).await;
+    let directory = StateDirectory::open(first.directory.path(), true);
+    let (restarted, _) = KeyStore::open(directory, &line, settings("first")).unwrap();
+    assert_eq!(restarted.document(), a.store.document());
+    assert_eq!(restarted.own().fingerprint, first.store.own().fingerprint);
+
+    let second = Agent::with("second", &line, true).await;
+    let refusal = redeem(&second, &a).await;
+    assert_eq!(
+        refusal,
+        "the invitation in SIDECAR_JOIN is used up: it has admitted first"
+    );
 }

@@ -70,6 +70,8 @@ impl ErrorLog {
             PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
+            // This is the answer to a request of this host, so no list of allowed senders helps.
+            "stream_refused" => tracing::warn!(%peer, %reason, "a peer refuses this host"),
             _ => {
                 tracing::warn!(%peer, kind, %reason, remedy = "set SIDECAR_GOSSIP_ALLOW to the networks of your hosts", "dropped input of a peer");
             }

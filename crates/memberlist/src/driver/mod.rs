@@ -41,6 +41,7 @@ use crate::wire::{Keyring, KeyringError};
 
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
+pub use self::streams::{CALL_MARK, Call, Entrances, Turn};
 pub use crate::node::{Config, Event, Lost, Member, UdpClosed};
 
 /// Application side of state exchanges. All methods are called on blocking threads, possibly several at once.
@@ -192,8 +193,8 @@ pub async fn start(
 pub struct SharedPort {
     /// Non-blocking listener of an earlier process. It is used if it has the address `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
-    /// Receives the connections that begin with a TLS handshake, unread. Those that find it full are closed.
-    pub tls_tx: Option<mpsc::Sender<tokio::net::TcpStream>>,
+    /// Receivers of the connections that are no gossip; `None` if there are none.
+    pub entrances: Option<Entrances>,
 }
 
 /// Like [`start`], on a shared port. Also returns another descriptor of the listener.
@@ -244,7 +245,7 @@ pub async fn start_sharing(
     tasks.spawn(streams::accept(
         streams.clone(),
         tcp,
-        shared.tls_tx,
+        shared.entrances,
         tasks.clone(),
         cancel.clone(),
     ));
@@ -289,6 +290,20 @@ impl Handle {
         let change = move |core: &mut CoreTask, now| core.node.set_advertise(now, advertise);
         // The core is gone only after a shutdown, when no peer needs the address.
         let _ = self.inner.core.send(change).await;
+    }
+
+    /// Replaces the banned members, see [`Node::ban`]. Never waits: returns `false` if the command queue is full.
+    pub fn ban(&self, marks: Vec<Bytes>) -> bool {
+        let ban = move |core: &mut CoreTask, now| core.node.ban(now, marks);
+        self.inner.core.try_send(ban)
+    }
+
+    /// Connects to a member from the address of gossip, for a [`Call`].
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub async fn connect(&self, to: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+        sockets::dial(self.inner.local_addr, to).await
     }
 
     /// Replaces the seeds that are retried, see [`Node::set_seeds`].

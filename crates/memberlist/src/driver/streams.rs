@@ -37,6 +37,7 @@ use crate::wire::message::{PushPull, StreamMessage};
 use crate::wire::{Envelope, Protection, SealError, StreamSide, encode_stream};
 
 pub(super) use self::admission::accept;
+pub use self::admission::{CALL_MARK, Call, Entrances, Turn};
 pub(super) use self::error::StreamError;
 
 /// Maximum number of concurrent state exchanges initiated by peers.

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use super::cluster_id::{ClusterId, Membership};
 use super::membership::AccusationSource;
 use super::{Node, StreamRequest};
@@ -162,6 +164,9 @@ impl Node {
 
     /// Whether the announcement of another node may enter the table.
     pub(super) fn admit_alive(&mut self, now: Instant, alive: &Alive) -> bool {
+        if self.is_banned(&alive.meta) {
+            return false;
+        }
         let address = socket_addr(alive.addr, alive.port);
         let theirs = self
             .identity
@@ -197,7 +202,26 @@ impl Node {
         has_stayed
     }
 
-    /// Announces the leave of a member that has moved to another cluster.
+    /// Removes the members whose metadata contains one of these marks, and refuses them from now on. The marks replace the
+    /// previous ones.
+    pub fn ban(&mut self, now: Instant, marks: Vec<Bytes>) {
+        self.identity.banned = marks;
+        let banned = self
+            .table
+            .iter()
+            .filter(|entry| self.is_banned(&entry.meta));
+        let banned = Vec::from_iter(banned.map(|entry| (entry.name.clone(), entry.addr())));
+        for (name, address) in banned {
+            self.evict(now, &name, address);
+        }
+    }
+
+    fn is_banned(&self, meta: &[u8]) -> bool {
+        let has_mark = |mark: &Bytes| meta.windows(mark.len().max(1)).any(|part| part == mark);
+        self.identity.banned.iter().any(has_mark)
+    }
+
+    /// Announces the leave of a member that is banned, or has moved to another cluster.
     fn evict(&mut self, now: Instant, name: &str, address: SocketAddr) {
         let entry = self
             .table

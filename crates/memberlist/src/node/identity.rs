@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use rand::RngExt;
 
 use super::cluster_id::{ClusterId, Membership};
@@ -39,6 +40,8 @@ pub(super) struct Identity {
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
     pub(super) outsiders: BTreeMap<SocketAddr, Instant>,
+    /// Parts of the metadata of the nodes that are refused.
+    pub(super) banned: Vec<Bytes>,
     /// Time of the last exchange with a member that did not know this node.
     pub(super) last_introduction: Option<Instant>,
 }

@@ -71,7 +71,6 @@ pub use self::{
     meters::Meters,
     plane::{BuiltinPlane, ListenerHandover},
     ports::Listeners,
-    tunnel::derive_key,
     tunnel_server::Acceptor,
 };
 pub use crate::plane::status::builtin::{

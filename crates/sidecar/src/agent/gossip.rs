@@ -1,4 +1,4 @@
-//! Start-up of gossip and of the tasks that need only gossip: key file, advertised address, reachability tests, and
+//! Start-up of gossip and of the tasks that need only gossip: keys, advertised address, reachability tests, and
 //! join.
 
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use cluster::{
     registry::WriterCommand,
     suspend::SuspendDetector,
 };
-use host::{state_file::StateDirectory, task::blocking};
 use memberlist::StartError;
 use net::{advertise::Advertised, port_trouble::AgentPort};
 use routes::View;
@@ -23,14 +22,14 @@ use tokio::sync::{mpsc, watch};
 use super::{
     Agent,
     address::{self, AddressSelector},
+    host_keys::HostKeys,
     startup_log,
     stored_state::StoredState,
 };
-use keys::{
-    key_file::{self, GossipKeys},
-    store::{KeyStore, answer_with_own_keys},
-    unfinished,
-};
+use keys::{key_file, seeds::SeedKeys, store::KeyStore};
+
+/// Maximum number of calls of other agents that wait for their task. Gossip admits no more at a time.
+const CALLS_MAX: usize = 256;
 
 /// Running gossip, before the writer receives its events.
 pub(super) struct Gossip {
@@ -58,11 +57,14 @@ impl Agent {
             awake: awake.clone(),
             responder: responder.clone(),
         };
-        let keys = self.open_keys(stored.directory.clone()).await;
+        let keys = self.open_keys(stored.directory.clone()).await?;
         let config = self
-            .gossip_config(advertised, keys.as_deref(), &stored.members)
+            .gossip_config(advertised, keys.as_ref(), &stored.members)
             .await?;
-        let started = self.start_member(config, Arc::new(state), views_rx).await;
+        let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
+        let started = self
+            .start_member(config, Arc::new(state), views_rx, calls_tx)
+            .await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
                 anyhow::Error::from(AgentPort::Gossip.problem(*addr, source))
@@ -95,67 +97,37 @@ impl Agent {
             status_tx.clone(),
             self.host_tx.clone(),
         ));
-        self.start_keys(keys.clone(), &handle, &responder);
+        if let Some(keys) = &keys {
+            self.start_keys(keys, &handle, &responder, calls_rx);
+        }
         Ok(Gossip {
             handle,
             events_rx,
             awake,
             responder,
-            keys,
+            keys: keys.and_then(|keys| keys.store),
         })
-    }
-
-    /// Loads the keys of a host with a join token.
-    async fn open_keys(&self, directory: StateDirectory) -> Option<Arc<KeyStore>> {
-        let GossipKeys::Token(token) = &self.config.gossip_security.keys else {
-            return None;
-        };
-        let (token, host) = (token.clone(), self.config.node_name.clone());
-        Some(blocking(move || Arc::new(KeyStore::open(directory, &token, &host))).await)
-    }
-
-    /// Follows changes of the keys, and answers the questions of other agents about them.
-    fn start_keys(
-        &self,
-        keys: Option<Arc<KeyStore>>,
-        gossip: &memberlist::Handle,
-        responder: &QueryResponder,
-    ) {
-        if let Some(keys) = keys {
-            keys.attach(gossip.clone());
-            let answering = keys.clone();
-            let answer = move |question: &_| answering.answer(question);
-            responder.start(Topic::Keys, Box::new(answer));
-            self.spawn(unfinished::report(keys.clone()));
-            self.spawn(keys.follow(gossip.clone()));
-            return;
-        }
-        self.spawn(unfinished::report_own_keys(gossip.clone()));
-        let answering = gossip.clone();
-        let answer = move |question: &_| answer_with_own_keys(&answering.keys(), question);
-        responder.start(Topic::Keys, Box::new(answer));
-        if let GossipKeys::File(path) = &self.config.gossip_security.keys {
-            let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
-            self.tasks.spawn(follow);
-        }
     }
 
     async fn gossip_config(
         &self,
         advertised: &Advertised,
-        keys: Option<&KeyStore>,
+        keys: Option<&HostKeys>,
         members: &KnownMembers,
     ) -> anyhow::Result<memberlist::Config> {
         let config = &self.config;
         let mut meta = metadata::write(&config.cluster_name, &config.locality)?;
         let security = &config.gossip_security;
-        let document = keys.map(KeyStore::document);
+        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.document()));
         let keyring = match &document {
             Some(document) => Some(document.keyring()),
             None => key_file::load(&security.keys).await?,
         };
         if keyring.is_some() && cfg!(target_os = "linux") {
             meta = metadata::with_tunnels(&meta, security.is_private);
+        }
+        if let Some(keys) = keys {
+            meta = metadata::with_host_key(&meta, keys.own.fingerprint);
         }
         let (verify_incoming, verify_outgoing) = match &document {
             Some(document) => (document.verifies_incoming(), document.verifies_outgoing()),
@@ -214,9 +186,7 @@ impl Agent {
             self.statuses.cluster_tx.clone(),
         );
         let joiner = match keys {
-            Some(keys) => {
-                joiner.with_key_renewal(Box::new(move |seeds| Box::pin(keys.clone().renew(seeds))))
-            }
+            Some(keys) => joiner.with_key_renewal(Box::new(SeedKeys(keys))),
             None => joiner,
         };
         self.tasks.spawn(joiner.run(joined, self.shutdown.clone()));

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use catalog::LocalHost;
-use memberlist::{Config, Delegate, Event, Handle, StartError};
-use proxy::builtin::derive_key;
+use memberlist::{Call, Config, Delegate, Entrances, Event, Handle, SharedPort, StartError};
+use net::host_key::derive_key;
 use routes::View;
 use tokio::sync::{mpsc, watch};
 
 use super::Agent;
 
 /// Maximum number of tunnels that wait for the worker.
-#[cfg(target_os = "linux")]
 const WAITING_MAX: usize = 1024;
 
 impl Agent {
@@ -20,26 +19,30 @@ impl Agent {
         config: Config,
         delegate: Arc<dyn Delegate>,
         views_rx: &watch::Receiver<Arc<View>>,
+        calls_tx: mpsc::Sender<Call>,
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
+        // The worker of an earlier agent may still hold the port.
         #[cfg(target_os = "linux")]
-        let (gossip, events_rx) = {
-            // The worker of an earlier agent may still hold the port.
-            let (port, inherited) = proxy::worker::GossipPort::reclaim(config.bind).await;
-            let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
-            // Tunnels derive their keys from those of gossip, so there are none without a keyring.
-            let tls_tx = config.keyring.is_some().then_some(tls_tx);
-            let shared = memberlist::SharedPort { inherited, tls_tx };
-            let (gossip, events_rx, listener) =
-                memberlist::start_sharing(config, delegate, shared).await?;
-            self.gossip_tasks
-                .spawn(port.share(listener, tls_rx, views_rx.clone()));
-            (gossip, events_rx)
-        };
+        let (port, inherited) = proxy::worker::GossipPort::reclaim(config.bind).await;
         #[cfg(not(target_os = "linux"))]
-        let (gossip, events_rx) = {
-            let _ = views_rx;
-            memberlist::start(config, delegate).await?
+        let inherited = None;
+        let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
+        // Tunnels and calls prove a gossip key, so there are none without a keyring.
+        let entrances = config
+            .keyring
+            .is_some()
+            .then_some(Entrances { tls_tx, calls_tx });
+        let shared = SharedPort {
+            inherited,
+            entrances,
         };
+        let (gossip, events_rx, listener) =
+            memberlist::start_sharing(config, delegate, shared).await?;
+        #[cfg(target_os = "linux")]
+        self.gossip_tasks
+            .spawn(port.share(listener, tls_rx, views_rx.clone()));
+        #[cfg(not(target_os = "linux"))]
+        drop((listener, tls_rx, views_rx));
         self.publish_tunnel_keys(gossip.clone());
         Ok((gossip, events_rx))
     }

@@ -27,15 +27,12 @@ pub enum Exit {
     Unrouted = 7,
 }
 
-/// Exit codes, for `--help`.
+/// Exit codes, for `--help`. Two spaces separate the columns, which the man page relies on.
 pub const EXIT_CODES_HELP: &str = "\
 Exit codes of the commands from members to services-file (others: 0 or 1):
-  0  success; the answer is yes
-  1  the answer is no, or something failed
-  2  the command line is invalid
-  3  cannot reach the agent
-  4  the agent rejects the request (token, host name)
-  5  accepted, but not confirmed by every host
+  0  success; the answer is yes     1  the answer is no, or something failed
+  2  the command line is invalid    3  cannot reach the agent
+  4  the agent rejects the request  5  accepted, but not every host confirms
   6  wait, --host: an instance is not healthy, not gone, or still in use
   7  wait: not confirmed by every host";
 
@@ -82,7 +79,7 @@ mod tests {
     fn help_and_docs_list_every_exit_code() {
         let docs = include_str!("../../../../docs/command-line.md");
         for code in Exit::Ok as u8..=Exit::Unrouted as u8 {
-            assert!(EXIT_CODES_HELP.contains(&format!("\n  {code}  ")), "{code}");
+            assert!(EXIT_CODES_HELP.contains(&format!("  {code}  ")), "{code}");
             assert!(docs.contains(&format!("\n| {code} | ")), "{code}");
         }
     }

@@ -6,7 +6,7 @@ use api::schema::History;
 use catalog::Status;
 use clap::Args;
 use history::{
-    HostState, Incident,
+    HostState, Incident, RosterAction,
     merge::{ClusterEvent, Reached},
 };
 use host::values::print_duration;
@@ -18,7 +18,7 @@ use super::{
     drain::duration,
     output::{Output, tell},
     table::Table,
-    text::{millis, to_millis},
+    text::{millis, short_fingerprints, to_millis},
 };
 
 /// Command line options.
@@ -81,6 +81,12 @@ fn table(events: &[ClusterEvent]) -> Table {
                 ..
             } => (service, id, version, reason.unwrap_or_default()),
             Incident::Host { .. } => Default::default(),
+            Incident::Roster {
+                by, fingerprints, ..
+            } => {
+                let id = short_fingerprints(&fingerprints);
+                (String::new(), id, String::new(), format!("by {by}"))
+            }
         };
         let (at, host) = (to_millis(event.at), event.host.clone());
         let summary = summary(&event.incident);
@@ -96,6 +102,11 @@ fn summary(incident: &Incident) -> String {
             HostState::Alive => "host joined",
             HostState::Dead => "host died",
             HostState::Left => "host left",
+        },
+        Incident::Roster { action, .. } => match action {
+            RosterAction::Invited => "invitation made",
+            RosterAction::Admitted => "host admitted",
+            RosterAction::Expelled => "host expelled",
         },
         Incident::Instance {
             previous, status, ..

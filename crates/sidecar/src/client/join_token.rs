@@ -6,41 +6,32 @@
 //! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
 //! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
 
-use std::{io, path::Path, time::Duration};
+use std::path::Path;
 
 use clap::Args;
 use keys::{
     change::new_key,
     document::{KeyDocument, Protection, StoredKeys},
+    files,
     key_file::{self, GossipKeys},
-    store::{self, Proof},
-    token::{JoinToken, SEED_PORT, VARIABLE},
+    token::{JoinToken, VARIABLE},
 };
 
 use super::{
     Exit, Failure,
     address::{Connection, reachable},
-    api::Agent,
-    key_proof::{AgentProcess, is_accepted},
+    key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble},
+    key_proof::is_accepted,
     output::{Output, tell},
     packaged::{Packaged, Role},
-    settings::Settings,
 };
 use crate::{
     agent::{advertise_address, other_addresses},
-    api_beacon,
-    config::{AgentFlags, Config, HIDDEN, Purpose, Seed, environment, service::RESTART},
+    config::{AgentFlags, Config, Purpose, Seed, service::RESTART},
 };
-use api::schema::{ChangeReport, Host, HostProblem, Hosts};
+use api::schema::{ChangeReport, HostProblem};
 use net::percent_encoded;
 use problem::shell_word;
-
-/// Maximum number of hosts in a token: one that answers is enough.
-const SEEDS_MAX: usize = 3;
-/// Time for a change of the keys to reach all hosts.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Reason of a refusal.
-const OTHER_DIRECTORY: &str = "the running agent does not use the state directory of this shell";
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -69,19 +60,14 @@ pub(super) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Failure> {
-    let agent = Agent::of(&options.connection)?;
-    if !agent.place.is_this_host() {
-        let text = "join-token reads the key from the state directory of this host: run it on the host itself";
-        return Err(Failure::usage(text));
-    }
-    let running = QueriedAgent::find(&agent).await?;
+    let running = KeyAgent::find(&options.connection, &options.command()).await?;
     if let Some(change) = options.change() {
         let text =
             "no agent runs on this host: start it first, as it changes the keys of all hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Failure::new(Exit::Unreachable, text))?;
-        let is_complete = options.request(&agent, change, running).await?;
+        let is_complete = options.request(change, running).await?;
         if !is_complete {
             return Ok(Exit::No);
         }
@@ -120,10 +106,10 @@ pub(super) async fn run(
 /// Returns the token of this host's cluster. A key of the running agent comes first, then one that is written in the settings
 /// of the service.
 async fn current_token(
-    running: Option<QueriedAgent>,
+    running: Option<KeyAgent>,
     flags: &AgentFlags,
 ) -> Result<JoinToken, Failure> {
-    let written = if running.as_ref().is_some_and(QueriedAgent::has_key) {
+    let written = if running.as_ref().is_some_and(KeyAgent::has_key) {
         None
     } else {
         service_with_key(flags, running.is_some()).await?
@@ -182,15 +168,6 @@ async fn service_with_key(flags: &AgentFlags, is_running: bool) -> Result<Option
     Ok(config)
 }
 
-/// The running agent of this host.
-struct QueriedAgent {
-    settings: Settings,
-    config: Config,
-    /// Its live members, itself first.
-    hosts: Vec<Host>,
-    process: Option<AgentProcess>,
-}
-
 /// Result of the test of a key at the gossip port.
 enum KeyTest {
     Accepted,
@@ -208,33 +185,30 @@ impl Options {
         }
     }
 
+    /// Returns the command with the flags of its change.
+    fn command(&self) -> String {
+        let change = self.change().map(|change| format!(" --{change}"));
+        let without = self
+            .without
+            .iter()
+            .map(|host| format!(" --without {}", shell_word(host)));
+        format!(
+            "join-token{}",
+            String::from_iter(change.into_iter().chain(without))
+        )
+    }
+
     /// Asks the agent for a change. Returns whether it is complete, and lists the hosts that do not follow it.
-    async fn request(
-        &self,
-        agent: &Agent,
-        change: &str,
-        running: &QueriedAgent,
-    ) -> Result<bool, Failure> {
-        let directory = state_directory(&running.config)?;
-        if running.shares(directory) == Some(false) {
-            let without = self.without.iter().map(|host| shell_word(host));
-            let without: String = without.map(|host| format!(" --without {host}")).collect();
-            return Err(running.refusal(OTHER_DIRECTORY, &format!(" --{change}{without}")));
-        }
-        // The proof lives until the agent has answered: dropping it removes its file.
-        let proof = match Proof::create(directory) {
-            Ok(proof) => Some(proof),
-            // The agent was started without a join token, and says so itself.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(trouble(directory, &error)),
-        };
-        let text = proof.as_ref().map_or("", |proof| &proof.text);
-        let mut path = format!("/api/v2/gossip-keys/{change}?proof={text}");
-        if !self.without.is_empty() {
-            let without = Vec::from_iter(self.without.iter().map(|host| percent_encoded(host)));
-            path.push_str(&format!("&without={}", without.join(",")));
-        }
-        let report: ChangeReport = agent.command(&path, CHANGE_TIMEOUT).await?.read()?;
+    async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Failure> {
+        let without = self
+            .without
+            .iter()
+            .map(|host| format!("&without={}", percent_encoded(host)));
+        let path = format!("/api/v2/gossip-keys/{change}");
+        let report: ChangeReport = running
+            .command(&path, &String::from_iter(without), &[])
+            .await?
+            .read()?;
         for HostProblem { name, problem } in &report.hosts {
             tell(&format!("{name} {problem}"));
         }
@@ -243,8 +217,9 @@ impl Options {
             let has_followed = report.hosts.iter().all(|host| host.name != *name);
             if is_alive && has_followed && !self.open {
                 tell(&format!(
-                    "{name} is not locked out: it is a live member, and gets each new key; stop its agent, and then \
-                     change the key again"
+                    "{name} is not locked out: it is a live member, and gets each new key; to remove it, run \
+                     `sidecar expel {}`",
+                    shell_word(name)
                 ));
             }
         }
@@ -262,55 +237,7 @@ impl Options {
     }
 }
 
-impl QueriedAgent {
-    /// Returns `None` if no agent runs on this host.
-    async fn find(agent: &Agent) -> Result<Option<Self>, Failure> {
-        let failure = match Self::of(agent).await {
-            Ok(running) => return Ok(Some(running)),
-            Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
-            Err(failure) => failure,
-        };
-        // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
-        let port = agent.place.address.port;
-        if !api_beacon::published().iter().any(|api| api.port() == port) {
-            return Ok(None);
-        }
-        let text = format!(
-            "an agent runs on this host, but {failure}; {}",
-            in_container(None, "")
-        );
-        Err(Failure::new(Exit::Unreachable, text))
-    }
-
-    async fn of(agent: &Agent) -> Result<Self, Failure> {
-        let settings: Settings = agent.read("/api/v2/settings").await?;
-        let unknown = "the running agent has settings that this version does not know";
-        let config = settings.config(&environment());
-        let config = config.map_err(|_| Failure::no(unknown))?;
-        let mut hosts = agent.read::<Hosts>("/api/v2/hosts").await?.hosts;
-        hosts.retain(|host| host.state == "alive");
-        hosts.sort_by_key(|host| !host.own);
-        // In another network, the port belongs to the forwarder of the container engine.
-        let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
-        Ok(Self {
-            settings,
-            config,
-            hosts,
-            process,
-        })
-    }
-
-    fn has_key(&self) -> bool {
-        self.config.gossip_security.keys != GossipKeys::None
-            || self.has_secret(VARIABLE)
-            || self.has_secret("SIDECAR_GOSSIP_KEY")
-    }
-
-    /// Whether a secret variable is set. The agent reports only that, and not the value.
-    fn has_secret(&self, name: &str) -> bool {
-        self.settings.value(name) == Some(HIDDEN)
-    }
-
+impl KeyAgent {
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.
     async fn token(&self, own: Option<Config>) -> Result<JoinToken, Failure> {
         // The agent hides its secrets, but this process may have the same variables.
@@ -347,7 +274,7 @@ impl QueriedAgent {
         }
         Err(match of_agent {
             Err(unreadable) if is_shared != Some(false) => unreadable,
-            _ => self.refusal(reason, ""),
+            _ => self.refusal(reason),
         })
     }
 
@@ -375,7 +302,7 @@ impl QueriedAgent {
     fn first_keys(&self) -> Result<KeyDocument, Failure> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
-            return Err(self.refusal(OTHER_DIRECTORY, ""));
+            return Err(self.refusal(OTHER_DIRECTORY));
         }
         let lost = self.hosts.iter().filter(|host| host.kind != "sidecar");
         let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
@@ -391,28 +318,8 @@ impl QueriedAgent {
     }
 
     fn with_key(&self, keys: &KeyDocument) -> JoinToken {
-        let agents = self.hosts.iter().filter(|host| host.kind == "sidecar");
-        let seeds = agents.filter_map(|host| host.address.clone());
-        token(keys, &self.config, seeds)
+        token(keys, &self.config, self.seeds())
     }
-
-    /// Whether a path leads to the same file here as for the agent; `None` if its process is unknown or has no such file.
-    fn shares(&self, path: &Path) -> Option<bool> {
-        self.process?.shares(path)
-    }
-
-    fn refusal(&self, reason: &str, flags: &str) -> Failure {
-        Failure::no(format!("{reason}; {}", in_container(self.process, flags)))
-    }
-}
-
-/// Returns the remedy for a command that does not have the agent's files and variables.
-fn in_container(process: Option<AgentProcess>, flags: &str) -> String {
-    let exec = process.and_then(AgentProcess::exec);
-    let exec = exec.as_deref().unwrap_or("docker exec sidecar");
-    format!(
-        "run the command with the agent's variables, or in its container: `{exec} sidecar join-token{flags}`"
-    )
 }
 
 /// Returns the token of a host whose agent does not run, with a new key if there is none yet.
@@ -437,24 +344,18 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Failure> {
         port: config.gossip_bind.port(),
     };
     let others = config.seeds.iter().filter(|seed| **seed != own);
-    let seeds = [&own].into_iter().chain(others).map(Seed::to_string);
-    Ok(token(&keys, config, seeds))
+    let addresses = [&own].into_iter().chain(others).map(Seed::to_string);
+    Ok(token(&keys, config, seeds(addresses)))
 }
 
-fn token(keys: &KeyDocument, config: &Config, seeds: impl Iterator<Item = String>) -> JoinToken {
+fn token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
     JoinToken {
         key: keys.primary().clone(),
+        is_invitation: false,
         is_open: keys.protection != Protection::Private,
         is_private: config.gossip_security.is_private,
         cluster_name: config.cluster_name.clone(),
-        seeds: seeds.take(SEEDS_MAX).map(without_default_port).collect(),
-    }
-}
-
-fn without_default_port(seed: String) -> String {
-    match seed.strip_suffix(&format!(":{SEED_PORT}")) {
-        Some(host) => host.trim_matches(['[', ']']).to_owned(),
-        None => seed,
+        seeds,
     }
 }
 
@@ -464,10 +365,12 @@ async fn configured(
     directory: Option<&Path>,
 ) -> Result<Option<KeyDocument>, Failure> {
     if let GossipKeys::Token(token) = keys {
-        return Ok(Some(KeyDocument::resumed(
-            stored(directory)?.as_ref(),
-            token,
-        )));
+        let keys = KeyDocument::resumed(stored(directory)?.as_ref(), token);
+        if token.is_invitation && *keys.primary() == token.key {
+            let text = "this host has no key yet, since its invitation has not admitted it: run the command on a member";
+            return Err(Failure::no(text));
+        }
+        return Ok(Some(keys));
     }
     let keyring = key_file::load(keys).await;
     let keyring = keyring.map_err(|error| Failure::no(error.to_string()))?;
@@ -478,7 +381,7 @@ fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Failure> {
     let Some(directory) = directory else {
         return Ok(None);
     };
-    store::read(directory).map_err(|error| trouble(directory, &error))
+    files::read(directory).map_err(|error| trouble(directory, &error))
 }
 
 /// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
@@ -491,29 +394,15 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Failure
     }
     let key = new_key().map_err(|error| Failure::no(error.to_string()))?;
     let keys = KeyDocument::new(key, is_open);
-    store::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
+    files::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
     Ok(keys)
-}
-
-fn state_directory(config: &Config) -> Result<&Path, Failure> {
-    let text = "SIDECAR_STATE_DIR is empty: this host cannot store the key of the cluster";
-    config.state_dir.as_deref().ok_or_else(|| Failure::no(text))
-}
-
-fn trouble(directory: &Path, error: &io::Error) -> Failure {
-    let remedy = match error.kind() {
-        io::ErrorKind::PermissionDenied => "; run the command as root",
-        _ => "",
-    };
-    let file = directory.join(store::FILE);
-    Failure::no(format!("cannot use {}: {error}{remedy}", file.display()))
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
-    use keys::store::KeyStore;
+    use keys::store::{HostSettings, KeyStore};
     use serde_json::json;
 
     use super::*;
@@ -543,28 +432,30 @@ mod tests {
         /// The token beside an agent in plain text that knows three hosts.
         async fn token_in_plain_text(&self) -> JoinToken {
             let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
-            let running = QueriedAgent {
-                settings: serde_json::from_value(json!({ "settings": [] })).unwrap(),
-                config: self.config(&[]),
-                hosts: serde_json::from_value(json!([host("h1"), host("h2"), host("h3")])).unwrap(),
-                process: None,
-            };
+            let hosts = serde_json::from_value(json!([host("h1"), host("h2"), host("h3")]));
+            let running = KeyAgent::scripted(self.config(&[]), hosts.unwrap());
             running.token(None).await.unwrap()
         }
 
         /// Keys that the agent has stored.
         fn keys(&self) -> Option<String> {
-            fs::read_to_string(self.0.path().join(store::FILE)).ok()
+            fs::read_to_string(self.0.path().join(files::KEYS_FILE)).ok()
         }
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
             let directory = host::state_file::StateDirectory::open(self.0.path(), true);
-            KeyStore::open(directory, token, "h1").document()
+            let host = HostSettings {
+                name: "h1",
+                ip: [10, 77, 0, 1].into(),
+                cluster: "default",
+                label: "",
+            };
+            KeyStore::open(directory, token, host).unwrap().0.document()
         }
 
         fn store(&self, document: KeyDocument) {
-            store::begin(self.0.path(), document).unwrap();
+            files::begin(self.0.path(), document).unwrap();
         }
     }
 

@@ -1,14 +1,20 @@
 //! `sidecar members`: hosts of the cluster as one agent sees them.
 
-use std::time::Duration;
+use std::{slice::from_ref, time::Duration};
 
 use clap::Args;
 
 use super::{
-    Exit, Failure, address::Connection, api::Agent, output::Output, table::Table, text::age,
+    Exit, Failure,
+    address::Connection,
+    api::Agent,
+    output::Output,
+    table::Table,
+    text::{age, short_fingerprints},
     traffic::Failing,
 };
-use api::schema::{Counts, ForgottenHost, Host, Hosts, Overview};
+use api::schema::{Admissions, Counts, ForgottenHost, Host, Hosts, Overview};
+use keys::trust::to_seconds;
 use net::percent_encoded;
 
 /// Additional time for the agent to reach all others.
@@ -42,6 +48,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let failing = Failing::glance(&agent).await;
     output.table(&table(&hosts.hosts, &overview.now, &failing))?;
+    // Older agents lack this document.
+    let admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
+    for table in admission_tables(&admissions) {
+        output.write("\n")?;
+        output.table(&table)?;
+    }
     failing.tell_gap();
     Ok(Exit::Ok)
 }
@@ -111,6 +123,7 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     let troubles = Vec::from_iter(hosts.iter().map(|host| trouble(host, failing)));
     // Most clusters have neither.
     let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
+    let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
     let has_places = hosts.iter().any(|host| !place(host).is_empty());
 
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
@@ -118,6 +131,7 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     headings.extend(Counts::HEADINGS);
     // Scripts read the columns before this one by their position.
     headings.push("VERSION");
+    headings.extend(has_keys.then_some("FINGERPRINT"));
     headings.extend(has_trouble.then_some("TROUBLE"));
     let mut table = Table::new(headings);
     table.prefer(&["HOST", "STATE", "ADDRESS", "VERSION"]);
@@ -132,10 +146,38 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
         cells.extend(has_places.then(|| place(host)));
         cells.extend(host.instances.cells());
         cells.push(version(host, hosts));
+        cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
         cells.extend(has_trouble.then_some(trouble));
         table.row(cells);
     }
     table
+}
+
+/// Returns a table of the open invitations and one of the expulsions, if there are any.
+fn admission_tables(admissions: &Admissions) -> Vec<Table> {
+    let mut tables = Vec::new();
+    let open = admissions.invitations.iter();
+    let open = Vec::from_iter(open.filter(|invitation| invitation.state == "open"));
+    if !open.is_empty() {
+        let mut table = Table::new(["INVITER", "UNTIL", "USED", "ADMITTED"]);
+        for invitation in open {
+            let admitted = Vec::from_iter(invitation.admitted.iter().map(|host| &*host.name));
+            let used = format!("{}/{}", admitted.len(), invitation.uses);
+            let until = to_seconds(invitation.until).to_string();
+            table.row([invitation.by.clone(), until, used, admitted.join(",")]);
+        }
+        tables.push(table);
+    }
+    if !admissions.expulsions.is_empty() {
+        let mut table = Table::new(["EXPELLED", "FINGERPRINT", "BY", "AT"]);
+        for expulsion in &admissions.expulsions {
+            let keys = short_fingerprints(&expulsion.fingerprints);
+            let at = to_seconds(expulsion.at).to_string();
+            table.row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
+        }
+        tables.push(table);
+    }
+    tables
 }
 
 #[cfg(test)]

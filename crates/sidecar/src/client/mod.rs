@@ -15,10 +15,13 @@ mod doctor;
 mod drain;
 mod events;
 mod exit;
+mod expel;
 mod explain;
 mod finding;
 mod history;
+mod invite;
 mod join_token;
+mod key_agent;
 mod key_proof;
 mod keyboard;
 mod members;
@@ -74,6 +77,10 @@ pub enum ClientCommand {
     History(history::Options),
     /// Print the line to join a private cluster, or change its keys.
     JoinToken(join_token::Options),
+    /// Print a line that admits one host, without the cluster's key.
+    Invite(invite::Options),
+    /// Remove a host for good, and change the key without it.
+    Expel(expel::Options),
     /// Explain why a service is or isn't routed; list its callers.
     Explain(explain::Options),
     /// Diagnose this host, with or without a running agent.
@@ -122,6 +129,8 @@ pub async fn run(
         ClientCommand::Wait(options) => wait::run(options, output).await,
         ClientCommand::History(options) => history::run(options, output).await,
         ClientCommand::JoinToken(options) => join_token::run(options, agent, output).await,
+        ClientCommand::Invite(options) => invite::run(options, output).await,
+        ClientCommand::Expel(options) => expel::run(options, output).await,
         ClientCommand::Explain(options) => explain::run(options, agent, output).await,
         ClientCommand::Doctor(options) => doctor::run(options, agent, output).await,
         ClientCommand::ServicesFile(options) => services_file::run(options, output).await,

@@ -73,6 +73,13 @@ pub(super) fn figure(value: f64) -> String {
     }
 }
 
+/// Returns the beginnings of fingerprints, as one word.
+pub(super) fn short_fingerprints(fingerprints: &[String]) -> String {
+    let short =
+        |text: &String| String::from_iter(text.chars().take(catalog::Fingerprint::SHORT_DIGITS));
+    Vec::from_iter(fingerprints.iter().map(short)).join(",")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,7 +37,7 @@ macro_rules! table {
 
 table! {
     JOIN: Option<JoinToken> = row("SIDECAR_JOIN", "", join_token)
-        .help("Join line from `sidecar join-token`, the same on every host. It contains the key and seeds, and \
+        .help("Join line from `sidecar join-token` or `sidecar invite`. It \
                replaces SIDECAR_SEEDS and SIDECAR_GOSSIP_KEY");
     SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
         .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")

@@ -49,6 +49,8 @@ paths! {
     ApiEndpoint::ChangeKeys(KeyChange::Rotate) => "/api/v2/gossip-keys/rotate",
     ApiEndpoint::ChangeKeys(KeyChange::Finish) => "/api/v2/gossip-keys/finish",
     ApiEndpoint::ChangeKeys(KeyChange::Open) => "/api/v2/gossip-keys/open",
+    ApiEndpoint::Expel(_) | ApiEndpoint::ChangeKeys(KeyChange::Expel) => "/api/v2/hosts/{host}/expel",
+    ApiEndpoint::Invite => "/api/v2/invitations",
     // Targets for OPTIONS and for unsupported formats share the path of another target.
     ApiEndpoint::Preflight => "/api/services.json",
     ApiEndpoint::UnknownExtension { .. } => "/api/services.json",
@@ -67,6 +69,7 @@ paths! {
     ApiEndpoint::V2(V2Endpoint::Instances) => "/api/v2/instances",
     ApiEndpoint::V2(V2Endpoint::Instance { .. }) => "/api/v2/instances/{host}/{id}",
     ApiEndpoint::V2(V2Endpoint::Hosts) => "/api/v2/hosts",
+    ApiEndpoint::V2(V2Endpoint::Admissions) => "/api/v2/admissions",
     ApiEndpoint::V2(V2Endpoint::Routes) => "/api/v2/routes",
     ApiEndpoint::V2(V2Endpoint::Local) => "/api/v2/local",
     ApiEndpoint::V2(V2Endpoint::Settings) => "/api/v2/settings",
@@ -201,7 +204,7 @@ async fn responses_match_their_schemas() {
         assert_ne!(violations(&json!({"version": "1"})), [""; 0], "{schema}");
         compared += 1;
     }
-    assert_eq!(compared, 24);
+    assert_eq!(compared, 25);
     for path in [
         "/api/v2/services/unknown",
         "/api/services/unknown.json",

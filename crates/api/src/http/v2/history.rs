@@ -1,6 +1,9 @@
 //! `/api/v2/history`: the events of the last 24 hours on all hosts.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use axum::http::request::Parts;
 use catalog::Timestamp;
@@ -11,7 +14,7 @@ use history::{
 };
 use host::compact::CompactSort as _;
 
-use super::uncached_json;
+use super::{admissions, uncached_json};
 use crate::{
     http::{Api, query::Query, response::Outcome},
     schema::{History, encode},
@@ -30,11 +33,16 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
         since,
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
-    let collected = api.history.collect(&snapshot, &question).await;
+    let mut collected = api.history.collect(&snapshot, &question).await;
+    let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
+    if let Some(own) = collected.reports.first_mut() {
+        let events = admissions::events(&admissions::document(api), since);
+        own.events.extend(events.into_iter().map(Arc::new));
+    }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.compact_sort();
     Ok(uncached_json(encode(&History {
-        since: Timestamp::EPOCH.plus(Duration::from_secs(since)),
+        since,
         hosts,
         unanswered: collected.unanswered,
         events: merge(&collected.reports, service, EVENTS_MAX),

@@ -49,6 +49,7 @@ pub(super) struct Presence<'a> {
     last_heard: Option<&'a str>,
     /// An upgrade changes nothing else, since the host stays alive.
     version: Version<'a>,
+    fingerprint: &'a str,
 }
 
 impl HostsDocument {
@@ -64,6 +65,7 @@ impl HostsDocument {
                 number: &host.agent_version,
                 commit: &host.agent_commit,
             },
+            fingerprint: &host.fingerprint,
         })
     }
 
@@ -133,6 +135,7 @@ fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::H
             host.kind.clone_from(&before.kind);
             host.agent_version.clone_from(&before.agent_version);
             host.agent_commit.clone_from(&before.agent_commit);
+            host.fingerprint.clone_from(&before.fingerprint);
         }
         host
     });
@@ -178,6 +181,7 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
     };
     let version = member.and_then(|member| metadata::version(&member.meta));
     let version = version.unwrap_or_default();
+    let fingerprint = member.and_then(|member| metadata::host_key(&member.meta));
     let down = departed.map(|host| &*host.instances).unwrap_or_default();
     let unrecorded = down.iter();
     let unrecorded = unrecorded.filter(|instance| snapshot.service(name, &instance.id).is_none());
@@ -193,6 +197,7 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         kind: kind.to_owned(),
         agent_version: version.number.to_owned(),
         agent_commit: version.commit.to_owned(),
+        fingerprint: fingerprint.map(|key| key.to_string()).unwrap_or_default(),
         zone: place.map_or("", |place| &place.zone).to_owned(),
         region: place.map_or("", |place| &place.region).to_owned(),
         last_heard: last_heard.map(|time| time.to_string()),

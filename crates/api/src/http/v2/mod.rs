@@ -1,7 +1,7 @@
 //! `/api/v2`: documents and events in a format of this project. Contract: keys are added, never changed; `crate::schema`
 //! has their types.
 //!
-//! - `hosts`, `instance`, `overview`: the documents, apart from those in `super::service_documents`
+//! - `admissions`, `hosts`, `instance`, `overview`: the documents, apart from those in `super::service_documents`
 //! - `event_log`: journals of events, and their clients
 //! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and traffic
 //! - `explain`: why a service is routed or not
@@ -9,6 +9,7 @@
 //! - `history`: events of the last day on all hosts; `traffic`: their calls
 //! - `wait`: waits until all hosts route to instances
 
+pub(super) mod admissions;
 mod event_log;
 mod events;
 mod explain;
@@ -69,6 +70,8 @@ pub(super) enum V2Endpoint {
     Instance(String, String),
     /// Hosts and their state.
     Hosts,
+    /// Invitations and expulsions.
+    Admissions,
     /// Routes, and excluded instances with the reason.
     Routes,
     /// Status of each part of this agent.
@@ -110,6 +113,7 @@ pub(super) fn resolve(
         ["instances"] => V2Endpoint::Instances,
         ["instances", hostname, id] => V2Endpoint::Instance(some(hostname)?, some(id)?),
         ["hosts"] => V2Endpoint::Hosts,
+        ["admissions"] => V2Endpoint::Admissions,
         ["routes"] => V2Endpoint::Routes,
         ["local"] => V2Endpoint::Local,
         ["settings"] => V2Endpoint::Settings,
@@ -140,6 +144,7 @@ impl RequestHandler {
                 let hosts = encode(&self.api.hosts.document().list);
                 Ok(json_with_etag(hosts, head))
             }
+            V2Endpoint::Admissions => Ok(uncached_json(encode(&admissions::document(&self.api)))),
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
             V2Endpoint::Local => Ok(json(encode_indented(&self.api.local.document()))),

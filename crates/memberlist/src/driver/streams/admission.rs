@@ -1,6 +1,6 @@
 //! Admission of incoming connections, with limits in total and per address. Connections over a
 //! limit are closed before anything is read. On a shared port, TLS connections go to the application
-//! first: they must not use up the limits of gossip.
+//! first: they must not use up the limits of gossip. Calls go there, too, but within those limits.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,10 +23,38 @@ const SILENT_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream begins with it: that is a message type or a label's mark.
 const TLS_HANDSHAKE: u8 = 0x16;
+/// First byte of a [`Call`]. No gossip stream begins with it either.
+pub const CALL_MARK: u8 = b'S';
 /// Pause after a failed accept, doubled each time up to one second.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 
+/// Receivers of the connections that are no gossip. A connection that finds its receiver full is closed.
+#[derive(Debug, Clone)]
+pub struct Entrances {
+    /// Receives the connections that begin with a TLS handshake, unread.
+    pub tls_tx: mpsc::Sender<TcpStream>,
+    /// Receives the connections that begin with [`CALL_MARK`], unread.
+    pub calls_tx: mpsc::Sender<Call>,
+}
+
+/// Connection in a protocol of the application.
+#[derive(Debug)]
+pub struct Call {
+    /// The connection.
+    pub stream: TcpStream,
+    /// Its share of the limits. The application drops it once it trusts the caller.
+    pub turn: Turn,
+}
+
+/// Share of one connection in the limits on incoming connections, released when dropped.
+#[derive(Debug)]
+pub struct Turn {
+    _total: OwnedSemaphorePermit,
+    _address: ConnectionSlot,
+}
+
 /// Slot for one connection of an address, released when dropped.
+#[derive(Debug)]
 struct ConnectionSlot {
     streams: Arc<Streams>,
     address: IpAddr,
@@ -48,7 +76,7 @@ impl Drop for ConnectionSlot {
 pub(in crate::driver) async fn accept(
     streams: Arc<Streams>,
     listener: TcpListener,
-    tls_tx: Option<mpsc::Sender<TcpStream>>,
+    entrances: Option<Entrances>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
@@ -69,7 +97,7 @@ pub(in crate::driver) async fn accept(
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
-                let Some(tls_tx) = tls_tx.clone() else {
+                let Some(entrances) = entrances.clone() else {
                     if let Some(serve) = streams.serve_admitted(stream, peer) {
                         tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
                     }
@@ -77,12 +105,17 @@ pub(in crate::driver) async fn accept(
                 };
                 let (streams, turn) = (streams.clone(), silent.clone().try_acquire_owned().ok());
                 tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
-                    if is_tls(&stream, turn).await {
-                        if tls_tx.try_send(stream).is_err() {
-                            streams.stats.update(|stats| stats.streams_refused += 1);
+                    match first_byte(&stream, turn).await {
+                        TLS_HANDSHAKE => streams.pass_on(&entrances.tls_tx, Some(stream)),
+                        CALL_MARK => {
+                            let call = streams.admit(peer).map(|turn| Call { stream, turn });
+                            streams.pass_on(&entrances.calls_tx, call);
                         }
-                    } else if let Some(serve) = streams.serve_admitted(stream, peer) {
-                        serve.await;
+                        _ => {
+                            if let Some(serve) = streams.serve_admitted(stream, peer) {
+                                serve.await;
+                            }
+                        }
                     }
                 }));
             }
@@ -97,16 +130,25 @@ pub(in crate::driver) async fn accept(
     }
 }
 
-/// Returns whether a connection begins with a TLS handshake. Without a `turn`, it has only a moment.
-async fn is_tls(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> bool {
+/// Returns the first byte of a connection, or 0 if none arrives in time. Without a `turn`, it has only a moment.
+async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
     let patience = turn.as_ref().map_or(ACCEPT_PAUSE, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
     // An error appears again in the next read.
     let _ = tokio::time::timeout(patience, stream.peek(&mut first)).await;
-    first == [TLS_HANDSHAKE]
+    first[0]
 }
 
 impl Streams {
+    /// Gives a connection to the application. Without one, or without room for it, it counts as refused.
+    fn pass_on<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
+        let is_taken =
+            connection.is_some_and(|connection| receiver_tx.try_send(connection).is_ok());
+        if !is_taken {
+            self.stats.update(|stats| stats.streams_refused += 1);
+        }
+    }
+
     /// Returns the work for a gossip connection, or closes it if it is over a limit.
     fn serve_admitted(
         self: &Arc<Self>,
@@ -130,7 +172,7 @@ impl Streams {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<(OwnedSemaphorePermit, ConnectionSlot)> {
+    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<Turn> {
         let permit = self.inbound.clone().try_acquire_owned().ok()?;
         let address = peer.ip().to_canonical();
         let mut connections_by_ip = self.connections_by_ip();
@@ -141,6 +183,9 @@ impl Streams {
         *open += 1;
         drop(connections_by_ip);
         let streams = self.clone();
-        Some((permit, ConnectionSlot { streams, address }))
+        Some(Turn {
+            _total: permit,
+            _address: ConnectionSlot { streams, address },
+        })
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use catalog::{Fingerprint, TunnelKey};
+use net::host_key::{KeyPair, derive_key};
 use routes::{Endpoint, Target, Tunneled, Tunnels};
 
 use tokio_util::task::AbortOnDropHandle;
@@ -48,8 +50,32 @@ impl Host {
             gossip,
             _accepting: AbortOnDropHandle::new(accepting),
         };
+        let host_key = Some(host.host_key());
+        host.change(|tunnels| tunnels.trust.host_key = host_key)
+            .await;
         host.use_keys(&["key"]).await;
         host
+    }
+
+    fn host_key(&self) -> TunnelKey {
+        derive_key(self.gossip.to_string().as_bytes())
+    }
+
+    fn fingerprint(&self) -> Fingerprint {
+        KeyPair::new(&self.host_key()).fingerprint
+    }
+
+    /// Makes it like a host of version 0.3.0.
+    async fn drop_host_key(&mut self) {
+        self.change(|tunnels| tunnels.trust.host_key = None).await;
+    }
+
+    /// Waits until a peer's new connections have shown its passes, and have ended.
+    async fn until_renewed(&mut self, handshakes_before: u64) -> u64 {
+        let is_renewed = |status: &TunnelStatus| {
+            status.handshakes_total > handshakes_before && status.connections_open == 1
+        };
+        self.until(is_renewed).await.handshakes_total
     }
 
     async fn change(&mut self, change: impl FnOnce(&mut Tunnels)) {
@@ -271,31 +297,85 @@ async fn host_with_another_key_gets_no_stream_and_reports_it() {
     pair.near.until(|status| status.failures.is_empty()).await;
 }
 
-#[tokio::test]
-async fn streams_survive_key_changes_until_a_host_is_expelled() {
-    for is_client_expelled in [true, false] {
-        let mut pair = Pair::start(ProxyMode::Tcp).await;
-        let (mut client, mut server) = pair.connect().await;
-        for (round, (old, new)) in [(1, ("key", "second")), (2, ("second", "third"))] {
-            for keys in [&[old, new][..], &[new, old], &[new]] {
-                pair.near.use_keys(keys).await;
-                pair.far.use_keys(keys).await;
-            }
-            let has_proofs = |status: &TunnelStatus| {
-                status.handshakes_total > 2 * round && status.connections_open == 1
-            };
-            pair.near.until(has_proofs).await;
-            pair.far.until(has_proofs).await;
-            pass(&mut client, &mut server, "up").await;
-            pass(&mut server, &mut client, "down").await;
+/// Returns a stream that has survived two changes of the keys. The key is then `third`.
+async fn stream_after_key_changes(pair: &mut Pair) -> (TcpStream, TcpStream) {
+    let (mut client, mut server) = pair.connect().await;
+    let mut handshakes = [1, 1];
+    for (old, new) in [("key", "second"), ("second", "third")] {
+        for keys in [&[old, new][..], &[new, old], &[new]] {
+            pair.near.use_keys(keys).await;
+            pair.far.use_keys(keys).await;
         }
-        let staying = match is_client_expelled {
+        handshakes[0] = pair.near.until_renewed(handshakes[0]).await;
+        handshakes[1] = pair.far.until_renewed(handshakes[1]).await;
+        pass(&mut client, &mut server, "up").await;
+        pass(&mut server, &mut client, "down").await;
+    }
+    (client, server)
+}
+
+#[tokio::test]
+async fn streams_survive_key_changes_until_a_host_has_only_a_retired_key() {
+    let story = async |has_host_key: bool, is_client_left_out: bool| {
+        let mut pair = Pair::start(ProxyMode::Tcp).await;
+        if !has_host_key {
+            pair.near.drop_host_key().await;
+        }
+        let (mut client, mut server) = stream_after_key_changes(&mut pair).await;
+        let staying = match is_client_left_out {
             true => &mut pair.far,
             false => &mut pair.near,
         };
         staying.use_keys(&["fourth"]).await;
         assert_eq!(read_to_end(&mut client).await, RESET);
         assert_eq!(read_to_end(&mut server).await, RESET);
+    };
+    tokio::join!(
+        story(true, true),
+        story(true, false),
+        story(false, true),
+        story(false, false)
+    );
+}
+
+#[tokio::test]
+async fn stream_of_a_client_that_cannot_be_called_survives_key_changes() {
+    let mut pair = Pair::start(ProxyMode::Tcp).await;
+    pair.near._accepting.abort();
+    // The witness has no new key, so the end of its stream shows that the time for proofs is over.
+    let mut witness = Host::start().await;
+    let instance = pair.instance.local_addr().unwrap();
+    let (mut client, mut server) = stream_after_key_changes(&mut pair).await;
+    let endpoint = pair.far.announce(Protocol::Tcp, instance).await;
+    witness.use_keys(&["third"]).await;
+    witness.route(ProxyMode::Tcp, vec![endpoint]).await;
+    let (mut left_out, _instance) = (witness.rig.connect().await, pair.accept().await);
+    pair.far.use_keys(&["fourth"]).await;
+    pair.near.use_keys(&["fourth"]).await;
+    assert_eq!(read_to_end(&mut left_out).await, RESET);
+    pass(&mut client, &mut server, "up").await;
+}
+
+#[tokio::test]
+async fn expelled_host_loses_its_streams_and_gets_no_others_despite_a_valid_key() {
+    for is_client_expelled in [true, false] {
+        let mut pair = Pair::start(ProxyMode::Tcp).await;
+        let (mut client, mut server) = pair.connect().await;
+        let (staying, expelled) = match is_client_expelled {
+            true => (&mut pair.far, pair.near.fingerprint()),
+            false => (&mut pair.near, pair.far.fingerprint()),
+        };
+        staying
+            .change(|tunnels| tunnels.trust.expelled.extend([expelled]))
+            .await;
+        assert_eq!(read_to_end(&mut client).await, RESET);
+        assert_eq!(read_to_end(&mut server).await, RESET);
+        let mut client = pair.near.rig.connect().await;
+        assert_eq!(read_to_end(&mut client).await, RESET);
+        let status = pair.near.until(|status| !status.failures.is_empty()).await;
+        let reason = &status.failures[&pair.far.gossip];
+        assert!(reason.contains("expelled"), "{reason}");
+        assert_eq!(pair.far.until(|_| true).await.streams_total, 1);
     }
 }
 
@@ -309,15 +389,31 @@ async fn connect_timeout_applies_to_each_round_trip() {
         let mut far = TcpStream::connect(gossip).await?;
         let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
             (near.split(), far.split());
-        let delaying = async {
+        // Parts that are sent together arrive together.
+        let (parts_tx, mut parts_rx) = tokio::sync::mpsc::channel(16);
+        let reading = async {
             let mut buffer = [0; 4096];
             while let count @ 1.. = from_far.read(&mut buffer).await? {
-                tokio::time::sleep(ROUND_TRIP).await;
-                to_near.write_all(&buffer[..count]).await?;
+                let arrival = tokio::time::Instant::now() + ROUND_TRIP;
+                parts_tx
+                    .send((arrival, buffer[..count].to_vec()))
+                    .await
+                    .unwrap();
             }
             Ok(())
         };
-        tokio::try_join!(tokio::io::copy(&mut from_near, &mut to_far), delaying)
+        let delaying = async {
+            while let Some((arrival, part)) = parts_rx.recv().await {
+                tokio::time::sleep_until(arrival).await;
+                to_near.write_all(&part).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(
+            tokio::io::copy(&mut from_near, &mut to_far),
+            reading,
+            delaying
+        )
     }));
     let tag = pair.instance.local_addr().unwrap().port().into();
     let tunnels = &pair.near.rig.acceptor.0.tunnels;

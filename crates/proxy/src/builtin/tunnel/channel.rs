@@ -9,14 +9,16 @@ use std::{
     future::poll_fn,
     io::{self, BufRead as _, ErrorKind, IoSlice, Write},
     net::{Shutdown, SocketAddr},
-    sync::{Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     task::{Context, Poll, ready},
 };
 
+use catalog::Fingerprint;
+use net::host_key::{Pass, peer_of};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use super::keys::PublicKey;
+use super::keys::HOSTS;
 use crate::{
     builtin::link::{is_blocked, try_read},
     lock,
@@ -62,9 +64,23 @@ pub(in crate::builtin) struct Channel {
 pub(in crate::builtin) struct Peer {
     /// Address at which its host accepts tunnels. The port of a client is 0 until its first request.
     pub(in crate::builtin) address: SocketAddr,
-    /// The newest key that it has proved.
-    pub(super) key: PublicKey,
+    /// Whether it has accepted the connection.
+    pub(super) is_server: bool,
+    pub(super) identity: Identity,
 }
+
+/// The key that a peer has proved.
+#[derive(Debug, Clone)]
+pub(super) enum Identity {
+    /// The pair of a gossip key, which all hosts share.
+    Shared(Fingerprint),
+    /// A host key. The passes have yet to arrive.
+    Unproven(Fingerprint),
+    /// A host key, with the passes of the host's latest connection.
+    Host(Fingerprint, Passes),
+}
+
+pub(super) type Passes = Arc<Mutex<Vec<Pass>>>;
 
 #[derive(Debug)]
 struct State {
@@ -93,7 +109,7 @@ struct FrameReader {
 }
 
 impl Channel {
-    /// Completes the handshake with the proxy at `address`.
+    /// Completes the handshake with the proxy at `address`. It shows who the peer is, and not that it may be trusted.
     ///
     /// # Errors
     /// `PermissionDenied` if TLS fails, mostly for lack of a common key. Any other if the connection fails.
@@ -121,13 +137,18 @@ impl Channel {
                 return Err(io::Error::new(ErrorKind::PermissionDenied, error));
             }
         }
-        let key = tls
-            .peer_certificates()
-            .and_then(|keys| keys.first().cloned());
-        let key = key.ok_or(ErrorKind::PermissionDenied)?;
+        let key = peer_of(&tls).ok_or(ErrorKind::PermissionDenied)?;
+        let peer = Peer {
+            address,
+            is_server: matches!(tls, rustls::Connection::Client(_)),
+            identity: match tls.alpn_protocol() {
+                Some(HOSTS) => Identity::Unproven(key),
+                _ => Identity::Shared(key),
+            },
+        };
         Ok(Self {
             tcp,
-            peer: Mutex::new(Peer { address, key }),
+            peer: Mutex::new(peer),
             has_other_options: AtomicBool::new(false),
             state: Mutex::new(State {
                 tls,
@@ -160,6 +181,25 @@ impl Channel {
             })?;
         }
         Ok(count)
+    }
+
+    /// Reads a message of a fixed length. Returns `None` if the stream ends before its first byte.
+    pub(in crate::builtin) async fn read_array<const N: usize>(
+        &self,
+    ) -> io::Result<Option<[u8; N]>> {
+        let mut bytes = [0; N];
+        let mut filled = 0;
+        while filled < N {
+            match super::Socket::Tunnel(self)
+                .read(&mut bytes[filled..])
+                .await?
+            {
+                0 if filled == 0 => return Ok(None),
+                0 => return Err(ErrorKind::UnexpectedEof.into()),
+                count => filled += count,
+            }
+        }
+        Ok(Some(bytes))
     }
 
     /// Takes data for the stream once all earlier data is sent. After an error, none of it was sent.

@@ -13,11 +13,7 @@ use std::{
     sync::LazyLock,
 };
 
-use super::{
-    Channel, Socket,
-    datagrams::next_message,
-    keys::{Keyring, derive_key},
-};
+use super::{Channel, Socket, datagrams::next_message, keys::Keyring};
 use crate::builtin::{
     fuzz_support::{
         input::Input,
@@ -29,8 +25,9 @@ use crate::builtin::{
 /// Maximum length of the plain text in a TLS record.
 const RECORD_BYTES_MAX: usize = 16 * 1024;
 
-static KEYRING: LazyLock<Keyring> =
-    LazyLock::new(|| Keyring::new(&[derive_key(b"fuzz")]).expect("a valid key"));
+static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
+    Keyring::new(&[net::host_key::derive_key(b"fuzz")], None).expect("a valid key")
+});
 
 /// Contents of a connection.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -1,113 +1,86 @@
-//! TLS settings by which two proxies prove to each other that their hosts have a valid gossip key.
+//! TLS settings by which two proxies prove to each other who they are. The handshake selects one of two protocols:
 //!
-//! Each gossip key yields one Ed25519 key pair, the same on all hosts. Both sides present its public key in place of a
-//! certificate (RFC 7250) and sign the handshake with it. So nothing is distributed, stored or renewed, and a new host is
-//! trusted at once. A pair for each host would add nothing: a host with the gossip key can announce anything about any other.
+//! - [`HOSTS`]: each side proves its host key, and then shows its passes: see [`super::peers`].
+//! - [`SHARED`], if one side has no host key, as in version 0.3.0. Each gossip key yields one key pair, the same on all hosts.
+//!   The client asks for one by the server name, and both sides prove it.
+//!
+//! A client chooses its key before it learns the protocol. So a server with a host key marks its request for that key by a
+//! hint, which older clients ignore.
 
 use std::{io, sync::Arc};
 
-use catalog::TunnelKey;
-use ring::hkdf::{HKDF_SHA256, Salt};
+use catalog::{Fingerprint, TunnelKey};
+use net::host_key::{KeyPair, Pass, client_config, has_pass, server_config};
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName,
-    Error, ServerConfig, ServerConnection, SignatureScheme,
-    client::{
-        AlwaysResolvesClientRawPublicKeys, Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{
-        CryptoProvider,
-        ring::{cipher_suite, default_provider, sign::any_eddsa_type},
-        verify_tls13_signature_with_raw_key,
-    },
-    pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
-    server::{
-        ClientHello, ResolvesServerCert,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    ClientConfig, ClientConnection, ServerConfig, ServerConnection, SignatureScheme,
+    client::ResolvesClientCert,
+    pki_types::ServerName,
+    server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
-    version::TLS13,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Name and version of the protocol, for ALPN and as salt of the keys.
-const PROTOCOL: &[u8] = b"sidecar-tunnel/1";
-/// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
-const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-
-/// Public key of a pair.
-pub(super) type PublicKey = CertificateDer<'static>;
-
-/// Returns the key for tunnels that belongs to a gossip key.
-pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
-    let mut seed = [0; 32];
-    let secret = Salt::new(HKDF_SHA256, PROTOCOL).extract(gossip_key);
-    let filled = secret
-        .expand(&[], HKDF_SHA256)
-        .and_then(|output| output.fill(&mut seed));
-    filled.expect("invariant: the seed has the length of the hash");
-    TunnelKey(seed)
-}
+/// Names of the protocols, for ALPN.
+pub(super) const HOSTS: &[u8] = b"sidecar-tunnel/2";
+const SHARED: &[u8] = b"sidecar-tunnel/1";
+/// Hint of a server with a host key: the name `CN=host` in DER.
+const HOST_HINT: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
 /// TLS settings for the valid keys.
 #[derive(Debug)]
 pub(in crate::builtin) struct Keyring {
-    pairs: Arc<Pairs>,
-    /// Settings for each pair, the preferred one first.
+    keys: Vec<TunnelKey>,
+    pairs: Arc<ServerPairs>,
+    /// Settings for each shared pair, the preferred one first.
     clients: Vec<(ServerName<'static>, Arc<ClientConfig>)>,
     server: Arc<ServerConfig>,
 }
 
-/// The valid pairs, each with the server name by which a client asks for it.
+/// The pairs of which a server presents one.
 #[derive(Debug)]
-struct Pairs {
-    by_name: Vec<(String, Arc<CertifiedKey>)>,
-    provider: Arc<CryptoProvider>,
+struct ServerPairs {
+    host: Option<KeyPair>,
+    /// Each with the server name by which a client asks for it.
+    shared: Vec<(String, KeyPair)>,
+}
+
+/// The pairs of which a client presents one.
+#[derive(Debug)]
+struct ClientPairs {
+    host: Option<KeyPair>,
+    shared: KeyPair,
 }
 
 impl Keyring {
     /// # Errors
-    /// If the TLS library rejects a key or a setting.
-    pub(super) fn new(keys: &[TunnelKey]) -> io::Result<Self> {
-        let provider = Arc::new(CryptoProvider {
-            cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
-            ..default_provider()
+    /// If the TLS library rejects a setting.
+    pub(super) fn new(keys: &[TunnelKey], host_key: Option<&TunnelKey>) -> io::Result<Self> {
+        let named = |pair: KeyPair| (format!("key-{:016x}", xxh3_64(pair.public())), pair);
+        let pairs = Arc::new(ServerPairs {
+            host: host_key.map(KeyPair::new),
+            shared: keys.iter().map(KeyPair::new).map(named).collect(),
         });
-        let by_name = keys.iter().map(pair).collect::<io::Result<_>>()?;
-        let pairs = Arc::new(Pairs { by_name, provider });
-        let mut server = ServerConfig::builder_with_provider(pairs.provider.clone())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(io::Error::other)?
-            .with_client_cert_verifier(pairs.clone())
-            .with_cert_resolver(pairs.clone());
-        server.alpn_protocols = vec![PROTOCOL.to_vec()];
-        // A resumed session would outlive its key.
-        server.send_tls13_tickets = 0;
-        let client = |(name, pair): &(String, Arc<CertifiedKey>)| {
-            let own = AlwaysResolvesClientRawPublicKeys::new(pair.clone());
-            let mut client = ClientConfig::builder_with_provider(pairs.provider.clone())
-                .with_protocol_versions(&[&TLS13])
-                .map_err(io::Error::other)?
-                .dangerous()
-                .with_custom_certificate_verifier(pairs.clone())
-                .with_client_cert_resolver(Arc::new(own));
-            client.alpn_protocols = vec![PROTOCOL.to_vec()];
-            client.resumption = Resumption::disabled();
-            let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
-            Ok((name, Arc::new(client)))
+        let (protocols, hints): (&[&[u8]], _) = match host_key {
+            Some(_) => (&[HOSTS, SHARED], vec![HOST_HINT.to_vec().into()]),
+            None => (&[SHARED], Vec::new()),
         };
+        let mut clients = Vec::new();
+        for (name, shared) in pairs.shared.clone() {
+            let host = pairs.host.clone();
+            let config = client_config(Arc::new(ClientPairs { host, shared }), protocols)?;
+            let name = ServerName::try_from(name).map_err(io::Error::other)?;
+            clients.push((name, config));
+        }
         Ok(Self {
-            clients: pairs
-                .by_name
-                .iter()
-                .map(client)
-                .collect::<io::Result<_>>()?,
-            server: Arc::new(server),
+            keys: keys.to_vec(),
+            clients,
+            server: server_config(pairs.clone(), protocols, hints)?,
             pairs,
         })
     }
 
-    /// Returns a new client for each key, in the order in which to try them: during a change, a peer may lack the first.
+    /// Returns a new client for each key, in the order in which to try them: during a change, a peer without a host key
+    /// may lack the first.
     pub(super) fn clients(&self) -> impl Iterator<Item = io::Result<rustls::Connection>> {
         self.clients.iter().map(|(name, config)| {
             let client = ClientConnection::new(config.clone(), name.clone());
@@ -120,50 +93,37 @@ impl Keyring {
         server.map(Into::into).map_err(io::Error::other)
     }
 
-    pub(super) fn contains(&self, key: &PublicKey) -> bool {
-        self.pairs.verify_key(key).is_ok()
+    /// Returns the passes of this host for all valid keys.
+    pub(super) fn passes(&self) -> Vec<Pass> {
+        let Some(host) = &self.pairs.host else {
+            return Vec::new();
+        };
+        let pass = |key| Pass::new(key, host.fingerprint);
+        self.keys.iter().map(pass).collect()
+    }
+
+    /// Returns whether one of a host's passes is for a valid key.
+    pub(super) fn accepts(&self, host: Fingerprint, passes: &[Pass]) -> bool {
+        self.keys.iter().any(|key| has_pass(host, passes, key))
+    }
+
+    /// Returns whether this is the shared pair of a valid key.
+    pub(super) fn has_shared(&self, fingerprint: Fingerprint) -> bool {
+        let mut shared = self.pairs.shared.iter();
+        shared.any(|(_, pair)| pair.fingerprint == fingerprint)
     }
 }
 
-fn pair(key: &TunnelKey) -> io::Result<(String, Arc<CertifiedKey>)> {
-    let encoded = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, &key.0].concat());
-    let private = any_eddsa_type(&encoded).map_err(io::Error::other)?;
-    let public = private
-        .public_key()
-        .ok_or(io::ErrorKind::InvalidData)?
-        .to_vec();
-    let name = format!("key-{:016x}", xxh3_64(&public));
-    Ok((
-        name,
-        Arc::new(CertifiedKey::new(vec![public.into()], private)),
-    ))
-}
-
-impl Pairs {
-    fn verify_key(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
-        let mut valid = self.by_name.iter().flat_map(|(_, pair)| &pair.cert);
-        let is_valid = valid.any(|valid| valid == key);
-        is_valid
-            .then_some(())
-            .ok_or_else(|| CertificateError::UnknownIssuer.into())
-    }
-
-    fn verify_signature(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, algorithms)
-    }
-}
-
-impl ResolvesServerCert for Pairs {
+impl ResolvesServerCert for ServerPairs {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if let Some(host) = &self.host
+            && hello.alpn()?.any(|protocol| protocol == HOSTS)
+        {
+            return Some(host.certified.clone());
+        }
         let requested = hello.server_name()?;
-        let (_, pair) = self.by_name.iter().find(|(name, _)| name == requested)?;
-        Some(pair.clone())
+        let (_, pair) = self.shared.iter().find(|(name, _)| name == requested)?;
+        Some(pair.certified.clone())
     }
 
     fn only_raw_public_keys(&self) -> bool {
@@ -171,79 +131,29 @@ impl ResolvesServerCert for Pairs {
     }
 }
 
-/// The methods that the verifiers of both sides have in common.
-macro_rules! verify_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            Err(CertificateError::BadSignature.into())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            key: &CertificateDer<'_>,
-            signature: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            self.verify_signature(message, key, signature)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            vec![SignatureScheme::ED25519]
-        }
-
-        fn requires_raw_public_keys(&self) -> bool {
-            true
-        }
-    };
-}
-
-impl ServerCertVerifier for Pairs {
-    fn verify_server_cert(
-        &self,
-        key: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.verify_key(key)
-            .map(|()| ServerCertVerified::assertion())
+impl ResolvesClientCert for ClientPairs {
+    fn resolve(&self, hints: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let host = self.host.as_ref().filter(|_| hints.contains(&HOST_HINT));
+        Some(host.unwrap_or(&self.shared).certified.clone())
     }
 
-    verify_signatures!();
-}
-
-impl ClientCertVerifier for Pairs {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+    fn only_raw_public_keys(&self) -> bool {
+        true
     }
 
-    fn verify_client_cert(
-        &self,
-        key: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        self.verify_key(key)
-            .map(|()| ClientCertVerified::assertion())
+    fn has_certs(&self) -> bool {
+        true
     }
-
-    verify_signatures!();
 }
 
 #[cfg(test)]
 impl Keyring {
-    /// Returns a client that trusts the keys of `self` and asks for the first one, but signs with that of `own`. It presents
-    /// the public key of `presented`.
-    pub(super) fn impostor(&self, own: &Self, presented: &Self) -> rustls::Connection {
+    /// Returns a client that asks for the first key of `self`, and presents the public key of `presented`, but signs with `own`.
+    pub(super) fn impostor(&self, own: &KeyPair, presented: &KeyPair) -> rustls::Connection {
+        use rustls::client::AlwaysResolvesClientRawPublicKeys;
         let (name, config) = self.clients[0].clone();
-        let public = presented.pairs.by_name[0].1.cert.clone();
-        let pair = CertifiedKey::new(public, own.pairs.by_name[0].1.key.clone());
+        let public = presented.certified.cert.clone();
+        let pair = CertifiedKey::new(public, own.certified.key.clone());
         let mut config = ClientConfig::clone(&config);
         config.client_auth_cert_resolver =
             Arc::new(AlwaysResolvesClientRawPublicKeys::new(pair.into()));

@@ -8,7 +8,7 @@
 //! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns of a refusal before it
 //! sends data, and can try another endpoint.
 //!
-//! - [`keys`]: authentication. [`channel`]: encryption and frames.
+//! - [`keys`]: the handshake. [`peers`]: trust in the other side. [`channel`]: encryption and frames.
 //! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream.
 //! - The server side connects to instances as any listener does, so it is above this module: [`super::tunnel_server`].
 
@@ -20,43 +20,35 @@ mod handshake_queue;
 pub(super) mod handshake_slots;
 mod keys;
 pub(super) mod outbound;
+mod peers;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    io::ErrorKind,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use host::backoff::Backoff;
+use catalog::Fingerprint;
+use net::host_key::Pass;
 use routes::Target;
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
-pub use self::keys::derive_key;
 pub(super) use self::{
     channel::{CALL_BYTES_MAX, Channel},
     outbound::Stream,
 };
-use self::{
-    handshake_queue::HandshakeQueue, handshake_slots::HandshakeSlots, keys::Keyring, outbound::Pool,
-};
+use self::{handshake_slots::HandshakeSlots, keys::Keyring, outbound::Pool};
 use super::{
     TunnelStatus, capacity, counters::PortCounters, limits::Options, link::Socket,
     upstream::Upstream,
 };
 use crate::lock;
-
-/// Time for a peer to prove a valid key after the key of its connections is retired.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts in that time.
-const PROOF_RETRY_MIN: Duration = Duration::from_millis(100);
-const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Beginning of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +86,8 @@ pub(super) struct Tunnels {
     pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
     /// All connections, for changes of the keys.
     channels: Mutex<Vec<Weak<Channel>>>,
+    /// The passes that the connections of each host share.
+    passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<Pass>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of connections of other hosts that wait for a request.
     pub(super) idle_inbound: AtomicU64,
@@ -149,12 +143,21 @@ impl Tunnels {
             targets.entry(*tag).or_insert_with(new);
         }
         drop(targets);
-        if before.keys != settings.keys {
-            let keyring = Keyring::new(&settings.keys)
+        let host_key = settings.trust.host_key.as_ref();
+        let has_other_identity = before.trust.host_key.as_ref() != host_key;
+        let have_keys_changed = before.keys != settings.keys;
+        if have_keys_changed || has_other_identity {
+            let keyring = Keyring::new(&settings.keys, host_key)
                 .inspect_err(|error| tracing::error!(%error, "cannot use the keys for tunnels"));
             let keyring = keyring.ok().filter(|_| !settings.keys.is_empty());
             self.keyring_tx.send_replace(keyring.map(Arc::new));
-            self.review();
+        }
+        if has_other_identity {
+            // New streams need connections that prove the new identity.
+            self.open_channels().iter().for_each(|open| open.retire());
+        }
+        if have_keys_changed || before.trust != settings.trust {
+            self.review(have_keys_changed);
         }
     }
 
@@ -169,6 +172,7 @@ impl Tunnels {
     pub(super) fn tidy(&self, now: Instant) {
         lock(&self.pools).retain(|_, pool| pool.sweep(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
+        lock(&self.passes).retain(|_, passes| passes.strong_count() > 0);
     }
 
     /// Closes the idle connections to other hosts.
@@ -201,66 +205,7 @@ impl Tunnels {
         self.keyring_tx.borrow().clone()
     }
 
-    fn has_valid_key(&self, channel: &Channel) -> bool {
-        let keyring = self.keyring();
-        keyring.is_some_and(|keyring| keyring.contains(&lock(&channel.peer).key))
-    }
-
-    /// Registers a new connection. Returns `None` if its key was retired during the handshake.
-    pub(super) fn register(&self, channel: Channel) -> Option<Arc<Channel>> {
-        let channel = Arc::new(channel);
-        lock(&self.channels).push(Arc::downgrade(&channel));
-        self.handshakes_total.fetch_add(1, Relaxed);
-        self.has_valid_key(&channel).then_some(channel)
-    }
-
-    /// Retires the connections whose key is no longer valid. Their streams go on if the peer's host proves a valid key in a new
-    /// handshake. Otherwise it was expelled, and they are cut.
-    fn review(self: &Arc<Self>) {
-        let channels = Vec::from_iter(lock(&self.channels).iter().filter_map(Weak::upgrade));
-        let mut by_peer = BTreeMap::<_, Vec<_>>::new();
-        for channel in channels
-            .iter()
-            .filter(|channel| !self.has_valid_key(channel))
-        {
-            channel.retire();
-            let address = lock(&channel.peer).address;
-            by_peer
-                .entry(address)
-                .or_default()
-                .push(Arc::downgrade(channel));
-        }
-        for (address, channels) in by_peer {
-            let tunnels = self.clone();
-            tokio::spawn(async move {
-                let key = timeout(PROOF_TIMEOUT, tunnels.request_proof(address)).await;
-                let key = key.ok().flatten();
-                if key.is_none() {
-                    tracing::info!(peer = %address, "closing tunnels of a host without a valid gossip key");
-                }
-                for channel in channels.iter().filter_map(Weak::upgrade) {
-                    match &key {
-                        Some(key) => lock(&channel.peer).key.clone_from(key),
-                        None => channel.cut(),
-                    }
-                }
-            });
-        }
-    }
-
-    /// Returns a valid key that the host at `address` proves; `None` if it has none.
-    async fn request_proof(&self, address: SocketAddr) -> Option<keys::PublicKey> {
-        let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
-        while address.port() != 0 {
-            match self
-                .connect(address, &HandshakeQueue::new(), PROOF_TIMEOUT)
-                .await
-            {
-                Ok(channel) => return Some(lock(&channel.peer).key.clone()),
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
-                Err(_) => tokio::time::sleep_until(retries.delay()).await,
-            }
-        }
-        None
+    fn open_channels(&self) -> Vec<Arc<Channel>> {
+        Vec::from_iter(lock(&self.channels).iter().filter_map(Weak::upgrade))
     }
 }

@@ -17,7 +17,9 @@ use std::{
 
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
-use super::{Channel, Request, Socket, Tunnels, Verdict, handshake_queue::HandshakeQueue};
+use super::{
+    Channel, Request, Socket, Tunnels, Verdict, channel::Identity, handshake_queue::HandshakeQueue,
+};
 use crate::{
     builtin::socket::{REST_DELAY, set_socket_options, within},
     lock,
@@ -105,7 +107,7 @@ impl Tunnels {
                 let answered = async {
                     tokio::select! {
                         biased;
-                        verdict = request(&channel, Request { tag, gossip_port }) => verdict,
+                        verdict = self.request(&channel, Request { tag, gossip_port }) => verdict,
                         // A firewall cannot have forgotten a connection that was just opened.
                         true = self.is_forgotten(&channel, &pool), if was_idle => {
                             // The request must not arrive later.
@@ -117,7 +119,11 @@ impl Tunnels {
                 let verdict = within(patience, answered).await?;
                 Ok::<_, io::Error>((channel, verdict))
             };
-            match requested.await {
+            let requested = requested.await;
+            if !was_idle {
+                pool.note_handshake(requested.as_ref().err());
+            }
+            match requested {
                 Ok((channel, verdict)) => {
                     // Also after a refusal: dropping the stream returns its connection to the pool.
                     let stream = Stream { channel, pool };
@@ -179,18 +185,12 @@ impl Tunnels {
             if let Some(channel) = pool.take() {
                 return Ok(channel);
             }
-            let channel = self.connect(address, &pool.handshakes, patience).await;
-            let rejection = channel
-                .as_ref()
-                .err()
-                .filter(|error| error.kind() == ErrorKind::PermissionDenied);
-            *lock(&pool.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
-            channel
+            self.connect(address, &pool.handshakes, patience).await
         };
         pool.handshakes.run(patience, connecting).await
     }
 
-    /// Connects to a host with the first key that it accepts.
+    /// Connects to a host with the first key that it accepts. Its passes may be still to come.
     ///
     /// # Errors
     /// `PermissionDenied` if it accepts none.
@@ -220,11 +220,16 @@ impl Tunnels {
                 .await
             {
                 Ok(channel) => {
-                    return self
-                        .register(channel)
-                        .ok_or_else(|| ErrorKind::ConnectionReset.into());
+                    let channel = self.register(channel)?;
+                    if matches!(lock(&channel.peer).identity, Identity::Unproven(_)) {
+                        self.show_passes(&channel).await?;
+                    }
+                    return Ok(channel);
                 }
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => rejection = error,
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    let reason = format!("they have no common gossip key: {error}");
+                    rejection = io::Error::new(error.kind(), reason);
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -239,16 +244,16 @@ impl Tunnels {
         }
         socket.connect(address).await
     }
-}
 
-/// Sends a request, and returns the byte of the verdict.
-async fn request(channel: &Channel, request: Request) -> io::Result<u8> {
-    let socket = Socket::Tunnel(channel);
-    let mut verdict = [0];
-    socket.write(&request.encode()).await?;
-    match socket.read(&mut verdict).await? {
-        0 => Err(ErrorKind::UnexpectedEof.into()),
-        _ => Ok(verdict[0]),
+    /// Sends a request, and returns the byte of the verdict.
+    async fn request(&self, channel: &Channel, request: Request) -> io::Result<u8> {
+        Socket::Tunnel(channel).write(&request.encode()).await?;
+        self.check_passes(channel).await?;
+        let [verdict] = channel
+            .read_array()
+            .await?
+            .ok_or(ErrorKind::UnexpectedEof)?;
+        Ok(verdict)
     }
 }
 
@@ -366,6 +371,12 @@ impl Pool {
             let since = Instant::now();
             idle.push(IdleChannel { channel, since });
         }
+    }
+
+    /// Records whether the host has rejected a new connection.
+    fn note_handshake(&self, error: Option<&io::Error>) {
+        let rejection = error.filter(|error| error.kind() == ErrorKind::PermissionDenied);
+        *lock(&self.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
     }
 
     /// Closes the connections that have been idle for this time.

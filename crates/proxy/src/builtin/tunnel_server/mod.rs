@@ -4,7 +4,7 @@ mod datagrams;
 
 use std::{
     future::poll_fn,
-    io::{self, ErrorKind},
+    io,
     mem::MaybeUninit,
     net::IpAddr,
     pin::pin,
@@ -97,8 +97,12 @@ async fn establish(
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
     slot.advance(stage(&tcp));
     set_socket_options(&tcp, None);
-    match Channel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
-        Ok(channel) => tunnels.register(channel),
+    let admitted = match Channel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
+        Ok(channel) => tunnels.admit(channel).await,
+        Err(error) => Err(error),
+    };
+    match admitted {
+        Ok(channel) => Some(channel),
         Err(error) => {
             tracing::debug!(peer = %ip, %error, "rejected a tunnel");
             tunnels.rejected_total.fetch_add(1, Relaxed);
@@ -119,7 +123,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
-            request = timeout(patience, read_request(channel)) => request??,
+            request = timeout(patience, channel.read_array()) => request??.map(Request::decode),
         };
         drop(idle);
         // A retired connection, such as one whose key is no longer valid, gets no further stream.
@@ -127,6 +131,7 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
             return Ok(());
         }
         let mut stream = pin!(async {
+            // An empty stream has no request.
             if let Some(request) = request {
                 // After a change of the keys, this host asks the peer at that port to prove a valid one.
                 lock(&channel.peer).address.set_port(request.gossip_port);
@@ -151,20 +156,6 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
         }
         patience = IDLE_TIME_MAX;
     }
-}
-
-/// Returns `None` for an empty stream.
-async fn read_request(channel: &Channel) -> io::Result<Option<Request>> {
-    let mut bytes = [0; Request::BYTES];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match Socket::Tunnel(channel).read(&mut bytes[filled..]).await? {
-            0 if filled == 0 => return Ok(None),
-            0 => return Err(ErrorKind::UnexpectedEof.into()),
-            count => filled += count,
-        }
-    }
-    Ok(Some(Request::decode(bytes)))
 }
 
 /// Connects a stream to the port with this `tag`, or refuses it.

@@ -119,7 +119,7 @@ impl PlaneStatus {
                 format!("the host at {address} rejects the tunnels of this one"),
             )
             .about(address)
-            .because(format!("they have no common gossip key: {reason}"))
+            .because(reason)
             .fix("start both agents with the current line of this command")
             .run("sidecar join-token")
         });

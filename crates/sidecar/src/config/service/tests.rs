@@ -7,6 +7,7 @@ use super::*;
 fn token() -> String {
     let token = JoinToken {
         key: new_key().unwrap(),
+        is_invitation: false,
         is_open: false,
         is_private: false,
         cluster_name: "lab".to_owned(),

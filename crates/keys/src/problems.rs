@@ -1,15 +1,19 @@
-//! Problems of a change of the keys that was left half done. Everything works in that state, so nothing else shows that a
-//! leaked key still admits hosts.
+//! Problems of the keys. Most are a change that was left half done: everything works in that state, so nothing else shows that
+//! a leaked key still admits hosts.
 
 use std::{sync::Arc, time::Duration};
 
-use memberlist::Handle;
+use cluster::metadata;
+use host::text::some_of;
+use memberlist::{Handle, Member};
 use problem::{Problem, Reporter};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     document::{KeyDocument, Protection},
+    host_key_file,
     store::KeyStore,
+    trust::{Refusal, Trust},
 };
 
 /// Time after which a step of a change counts as interrupted. A running command waits half as long for the answers of the hosts.
@@ -20,18 +24,91 @@ const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
 
-/// Reports the problem of the keys that the agents manage, without end.
+/// Reports the problems of the keys that the agents manage, without end.
 pub async fn report(store: Arc<KeyStore>) {
+    tokio::join!(report_changes(&store), report_expulsion(&store));
+}
+
+async fn report_changes(store: &KeyStore) {
     let mut reporter = Reporter::default();
+    let mut trust_rx = store.subscribe();
     loop {
-        let document = store.document();
-        reporter.set(old_key(&document));
-        let changed = timeout(STEP_TIME_MAX, store.changed.notified()).await;
-        if changed.is_err() {
-            reporter.set(interruption(&document).or_else(|| old_key(&document)));
-            store.changed.notified().await;
+        let trust = trust_rx.borrow_and_update().clone();
+        // An expulsion passes through an old key without its operator.
+        reporter.set(old_key(&trust.document).filter(|_| !trust.has_burned_key()));
+        let is_other = |newer: &Arc<Trust>| {
+            newer.document != trust.document || newer.has_burned_key() != trust.has_burned_key()
+        };
+        let has_stalled = timeout(STEP_TIME_MAX, trust_rx.wait_for(is_other))
+            .await
+            .is_err();
+        if has_stalled {
+            let problem = burned_key(&trust).or_else(|| interruption(&trust.document));
+            reporter.set(problem.or_else(|| old_key(&trust.document)));
+            // The store has the sender.
+            let _ = trust_rx.wait_for(is_other).await;
         }
     }
+}
+
+async fn report_expulsion(store: &KeyStore) {
+    let mut expelled_rx = store.expelled_tx.subscribe();
+    let command = expelled_rx.wait_for(Option::is_some).await;
+    let command = command.ok().and_then(|command| command.clone());
+    let mut reporter = Reporter::default();
+    reporter.set(command.map(|command| {
+        Problem::failed("keys", "this host is no member of its cluster any more")
+            .because(Refusal::Expelled(command))
+            .fix("to admit it again, run this on a member, and restart this agent with the line that it prints")
+            .run("sudo sidecar invite")
+    }));
+    std::future::pending::<()>().await;
+}
+
+/// Reports the members that have this host's key pair, without end.
+pub async fn report_shared_pair(own: String, gossip: Handle) {
+    let mut reporter = Reporter::default();
+    let mut members_rx = gossip.members_changed();
+    loop {
+        let members = members_rx.borrow_and_update().clone();
+        // A renamed host has both names for a moment.
+        let has_lasted = timeout(STEP_TIME_MAX, members_rx.changed()).await.is_err();
+        let problem = shared_pair(&own, &members);
+        if has_lasted || problem.is_none() {
+            reporter.set(problem);
+        }
+        if has_lasted && members_rx.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
+    let key_of = |member: &Member| metadata::host_key(&member.meta);
+    let key = key_of(members.iter().find(|member| member.name == own)?)?;
+    let twins = members
+        .iter()
+        .filter(|member| member.name != own && key_of(member) == Some(key));
+    let twins = Vec::from_iter(twins.map(|member| &member.name));
+    (!twins.is_empty()).then(|| {
+        Problem::warning(
+            "keys",
+            format!("{} has the key pair of this host", some_of(twins, 4)),
+        )
+        .because("their state directories are copies of one, so they can only be expelled together")
+        .fix(format!(
+            "delete {} in SIDECAR_STATE_DIR on all but one of them, and restart those agents",
+            host_key_file::FILE
+        ))
+    })
+}
+
+fn burned_key(trust: &Trust) -> Option<Problem> {
+    trust.has_burned_key().then(|| {
+        Problem::warning("keys", "an expelled host still has a valid key")
+            .because("the change of the key after its expulsion was interrupted, and the agents have not completed it yet")
+            .fix("repeat `sidecar expel` on one host to see what stops it")
+    })
 }
 
 /// Returns the problem of a rotation that waits for its operator.
@@ -88,7 +165,7 @@ mod tests {
     use host::state_file::StateDirectory;
 
     use super::*;
-    use crate::document::tests::token;
+    use crate::{document::tests::token, store::tests::settings};
 
     /// Returns the last word of the remedy for each problem about the keys of agents, after some time.
     async fn remedies_after(time: Duration) -> Vec<String> {
@@ -101,19 +178,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steps_of_a_running_change_are_reported_only_if_they_last() {
-        let store = Arc::new(KeyStore::open(StateDirectory::default(), &token(1), "h1"));
+        let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
+        let store = Arc::new(opened.unwrap().0);
+        let adopt = |document| store.update(|trust| trust.document = document);
         tokio::spawn(report(store.clone()));
         let (moment, long) = (Duration::from_secs(1), 2 * STEP_TIME_MAX);
         assert_eq!(remedies_after(long).await, [""; 0]);
-        store.adopt(store.document().with_next(token(2).key).unwrap());
+        adopt(store.document().with_next(token(2).key).unwrap());
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["rotate"]);
-        store.adopt(store.document().with_next_in_use());
+        adopt(store.document().with_next_in_use());
         assert_eq!(remedies_after(moment).await, ["finish"]);
         assert_eq!(remedies_after(long).await, ["finish"]);
-        store.adopt(store.document().without_old_keys());
+        adopt(store.document().without_old_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
-        store.adopt(store.document().protected(Protection::Mixed));
+        adopt(store.document().protected(Protection::Mixed));
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["finish"]);
     }

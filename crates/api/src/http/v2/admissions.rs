@@ -1,0 +1,115 @@
+//! `/api/v2/admissions`: invitations and expulsions, and their events for the history. Every agent has them all.
+
+use std::time::SystemTime;
+
+use catalog::{Fingerprint, Timestamp};
+use history::{Event, Incident, RosterAction};
+use host::compact::CompactSort as _;
+use keys::roster::{self, Act, InvitationState};
+
+use crate::{
+    http::Api,
+    schema::{Admissions, AdmittedHost, Expulsion, Invitation},
+};
+
+pub(super) fn document(api: &Api) -> Admissions {
+    let Some(keys) = &api.keys else {
+        return Admissions::default();
+    };
+    let (trust, exclusion) = (keys.trust(), keys.require_membership().err());
+    let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
+        name: expulsion.host.clone(),
+        fingerprints: expulsion
+            .fingerprints
+            .iter()
+            .map(Fingerprint::to_string)
+            .collect(),
+        by: expulsion.made.host.clone(),
+        at: expulsion.made.at,
+    });
+    let mut admissions = Admissions {
+        invitations: trust.roster.invitations.values().map(invitation).collect(),
+        expulsions: expulsions.collect(),
+        exclusion: exclusion.map(|reason| reason.to_string()),
+    };
+    admissions
+        .invitations
+        .compact_sort_by_key(|invitation| invitation.at);
+    admissions
+        .expulsions
+        .compact_sort_by_key(|expulsion| expulsion.at);
+    admissions
+}
+
+pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation {
+    let state = match invitation.state(SystemTime::now().into()) {
+        InvitationState::Open => "open",
+        InvitationState::UsedUp => "used",
+        InvitationState::Expired => "expired",
+        InvitationState::Cancelled => "cancelled",
+    };
+    let admitted = |act: &Act| AdmittedHost {
+        name: act.host.clone(),
+        fingerprint: act.fingerprint.to_string(),
+        at: act.at,
+    };
+    Invitation {
+        by: invitation.made.host.clone(),
+        by_fingerprint: invitation.made.fingerprint.to_string(),
+        at: invitation.made.at,
+        until: invitation.until,
+        state: state.to_owned(),
+        uses: invitation.uses,
+        admitted: invitation.admitted.iter().map(admitted).collect(),
+    }
+}
+
+/// Returns the events from the time `since`.
+pub(super) fn events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
+    let mut events = Vec::new();
+    let mut add = |at, host: &str, action, by: &str, fingerprints: &[String]| {
+        let incident = Incident::Roster {
+            action,
+            by: by.to_owned(),
+            fingerprints: fingerprints.to_vec(),
+        };
+        let (host, delay_us) = (host.to_owned(), None);
+        events.push(Event {
+            at,
+            host,
+            incident,
+            delay_us,
+        });
+    };
+    for Invitation {
+        by, at, admitted, ..
+    } in &admissions.invitations
+    {
+        add(*at, by, RosterAction::Invited, by, &[]);
+        for AdmittedHost {
+            name,
+            fingerprint,
+            at,
+        } in admitted
+        {
+            add(
+                *at,
+                name,
+                RosterAction::Admitted,
+                by,
+                std::slice::from_ref(fingerprint),
+            );
+        }
+    }
+    for Expulsion {
+        name,
+        fingerprints,
+        by,
+        at,
+    } in &admissions.expulsions
+    {
+        add(*at, name, RosterAction::Expelled, by, fingerprints);
+    }
+    events.retain(|event| event.at >= since);
+    events
+}

@@ -1,0 +1,72 @@
+//! Invitations and expulsions.
+
+use catalog::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::HostProblem;
+
+/// The invitations of the last days and all expulsions, oldest first. Empty for an agent without a join line.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Admissions {
+    pub invitations: Vec<Invitation>,
+    pub expulsions: Vec<Expulsion>,
+    /// Reason why this host does not have the keys of its cluster; otherwise null.
+    pub exclusion: Option<String>,
+}
+
+/// Permission for hosts to join.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Invitation {
+    /// The host that has made it, and that admits the others.
+    pub by: String,
+    /// Fingerprint of that host.
+    pub by_fingerprint: String,
+    pub at: Timestamp,
+    pub until: Timestamp,
+    /// `cancelled`: a host was expelled while it was open.
+    #[schemars(extend("enum" = ["open", "used", "expired", "cancelled"]))]
+    pub state: String,
+    /// Number of hosts that it may admit.
+    pub uses: u32,
+    /// The hosts that it has admitted.
+    pub admitted: Vec<AdmittedHost>,
+}
+
+/// A host that has used an invitation.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AdmittedHost {
+    pub name: String,
+    pub fingerprint: String,
+    pub at: Timestamp,
+}
+
+/// The removal of a host.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Expulsion {
+    /// The expelled host.
+    pub name: String,
+    /// Its keys, one for each installation.
+    pub fingerprints: Vec<String>,
+    /// The host on which the command ran.
+    pub by: String,
+    pub at: Timestamp,
+}
+
+/// Outcome of an expulsion.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Expelled {
+    pub name: String,
+    pub fingerprints: Vec<String>,
+    /// Whether the gossip key has changed.
+    pub done: bool,
+    /// Hosts that refuse it, and have stored the new key.
+    pub confirmed: Vec<String>,
+    /// Hosts that are no members now. They learn it when they return.
+    pub away: Vec<String>,
+    /// All other hosts.
+    pub unconfirmed: Vec<HostProblem>,
+    /// Number of open invitations that were cancelled.
+    pub cancelled_invitations: usize,
+}

@@ -1,0 +1,183 @@
+//! Calls: TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
+//! length in four bytes, and JSON. Each side begins with a [`Greeting`].
+
+use std::{fmt, io, sync::Arc};
+
+use catalog::{Fingerprint, TunnelKey};
+use memberlist::CALL_MARK;
+use net::host_key::{KeyPair, Pass, client_config, peer_of, server_config};
+use rustls::{
+    client::AlwaysResolvesClientRawPublicKeys, pki_types::ServerName,
+    server::AlwaysResolvesServerRawPublicKeys,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use zeroize::Zeroizing;
+
+use crate::{
+    roster::Id,
+    token::Secret,
+    trust::{Peer, Refusal},
+};
+
+/// Name and version of the protocol, for ALPN.
+const PROTOCOL: &[u8] = b"sidecar-call/1";
+/// Maximum length of a greeting, which any machine may send.
+const GREETING_BYTES_MAX: usize = 8 << 10;
+/// Maximum length of a message from a trusted peer.
+const MESSAGE_BYTES_MAX: usize = 32 << 20;
+
+/// This host as a party to calls.
+#[derive(Clone)]
+pub struct OwnHost {
+    /// Its name.
+    pub name: String,
+    /// Fingerprint of its key.
+    pub fingerprint: Fingerprint,
+    /// Name and gossip label of its cluster.
+    pub(crate) cluster: (String, String),
+    connector: TlsConnector,
+    acceptor: TlsAcceptor,
+}
+
+impl fmt::Debug for OwnHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "OwnHost({:?}, {})", self.name, self.fingerprint)
+    }
+}
+
+/// First message of each side. It has no secret, except for an invitation, which only its inviter gets.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Greeting {
+    pub(crate) name: String,
+    pub(crate) cluster: (String, String),
+    pub(crate) passes: Vec<Pass>,
+    /// Digest of the sender's expulsions; `None` to ask for the whole roster in any case.
+    pub(crate) expulsions: Option<Id>,
+    /// From a client without keys: the secret of its invitation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) invitation: Option<Secret>,
+    /// From a server: the reason why the call ends here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refusal: Option<Refusal>,
+    /// From a server whose operator manages its keys: whether it rejects plain text, and whether it encrypts. The call ends here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) own_keys: Option<(bool, bool)>,
+}
+
+/// An established call.
+#[derive(Debug)]
+pub struct Conversation {
+    tls: TlsStream<TcpStream>,
+    /// The key that the other side has proved.
+    pub peer: Fingerprint,
+}
+
+impl OwnHost {
+    /// Returns the host with the pair of this `seed`, in the cluster with this name and gossip label.
+    ///
+    /// # Errors
+    /// If the TLS library rejects a setting.
+    pub fn new(name: &str, seed: &TunnelKey, cluster: &str, label: &str) -> io::Result<Self> {
+        let pair = KeyPair::new(seed);
+        let as_client = AlwaysResolvesClientRawPublicKeys::new(pair.certified.clone());
+        let as_server = AlwaysResolvesServerRawPublicKeys::new(pair.certified);
+        Ok(Self {
+            name: name.to_owned(),
+            fingerprint: pair.fingerprint,
+            cluster: (cluster.to_owned(), label.to_owned()),
+            connector: client_config(Arc::new(as_client), &[PROTOCOL])?.into(),
+            acceptor: server_config(Arc::new(as_server), &[PROTOCOL], Vec::new())?.into(),
+        })
+    }
+
+    /// Returns a greeting with these passes.
+    pub(crate) fn greeting(&self, passes: Vec<Pass>) -> Greeting {
+        Greeting {
+            name: self.name.clone(),
+            cluster: self.cluster.clone(),
+            passes,
+            ..Greeting::default()
+        }
+    }
+
+    /// Begins a call on a new connection.
+    pub(crate) async fn begin(&self, mut tcp: TcpStream) -> io::Result<Conversation> {
+        tcp.set_nodelay(true)?;
+        tcp.write_all(&[CALL_MARK]).await?;
+        // An address as the name leaves it out of the handshake.
+        let name = ServerName::from(tcp.peer_addr()?.ip());
+        Conversation::of(self.connector.connect(name, tcp).await?.into())
+    }
+
+    /// Accepts a call from which nothing was read.
+    pub(crate) async fn accept(&self, mut tcp: TcpStream) -> io::Result<Conversation> {
+        tcp.set_nodelay(true)?;
+        let _mark = tcp.read_u8().await?;
+        Conversation::of(self.acceptor.accept(tcp).await?.into())
+    }
+}
+
+impl Conversation {
+    fn of(tls: TlsStream<TcpStream>) -> io::Result<Self> {
+        let peer = peer_of(tls.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
+        Ok(Self { tls, peer })
+    }
+
+    /// Sends a message.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        self.send_bytes(&Zeroizing::new(serde_json::to_vec(message)?))
+            .await
+    }
+
+    async fn send_bytes(&mut self, json: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(json.len()).map_err(io::Error::other)?;
+        let framed = Zeroizing::new([&length.to_be_bytes(), json].concat());
+        self.tls.write_all(&framed).await?;
+        self.tls.flush().await
+    }
+
+    /// Receives a message of a trusted peer.
+    ///
+    /// # Errors
+    /// If the connection fails, or the message is too long or of another form.
+    pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        decode(&self.receive_bytes(MESSAGE_BYTES_MAX).await?)
+    }
+
+    /// Receives the greeting, and returns it with the peer that it describes.
+    pub(crate) async fn receive_greeting(&mut self) -> io::Result<(Greeting, Peer)> {
+        let greeting: Greeting = decode(&self.receive_bytes(GREETING_BYTES_MAX).await?)?;
+        let peer = Peer {
+            fingerprint: self.peer,
+            name: greeting.name.clone(),
+            passes: greeting.passes.clone(),
+        };
+        Ok((greeting, peer))
+    }
+
+    async fn receive_bytes(&mut self, bytes_max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
+        let length = self.tls.read_u32().await? as usize;
+        if length > bytes_max {
+            let text = format!("a message of {length} bytes, expected at most {bytes_max}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        let mut json = Zeroizing::new(vec![0; length]);
+        self.tls.read_exact(&mut json).await?;
+        Ok(json)
+    }
+}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> io::Result<T> {
+    // The parser's message is dropped: it may quote a secret.
+    let malformed = |_| io::Error::new(io::ErrorKind::InvalidData, "a malformed message");
+    serde_json::from_slice(json).map_err(malformed)
+}

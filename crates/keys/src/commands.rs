@@ -1,0 +1,377 @@
+//! The commands `invite` and `expel`, as the agent of the operator's host carries them out.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use catalog::Fingerprint;
+use cluster::metadata;
+use host::{suggest, text::some_of};
+use memberlist::Member;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    change::{self, ChangeError, ChangeReport, KeyChange, KeyProblem},
+    document::Protection,
+    exchange::{Extent, Outcome},
+    now, random,
+    roster::{EXPULSIONS_MAX, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster},
+    store::{Exclusion, KeyStore},
+};
+
+/// Minimum number of digits by which an operator names a fingerprint.
+const PREFIX_DIGITS_MIN: usize = 8;
+/// Maximum number of hosts that a message names.
+const NAMED_MAX: usize = 8;
+/// Time that `invite` waits for the other members. They only show the invitation.
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
+
+/// Error of a command. Nothing has changed, unless it is [`Self::Change`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CommandError {
+    /// This host has no keys to give, or to change.
+    #[error(transparent)]
+    NoMember(#[from] Exclusion),
+    /// Hosts without a key could join.
+    #[error(
+        "gossip of this cluster is not fully encrypted: run `sidecar join-token --finish` first"
+    )]
+    PlainText,
+    /// The state directory is not writable.
+    #[error(
+        "this agent cannot save the change: make its SIDECAR_STATE_DIR writable, or run the command on another host"
+    )]
+    NotStored,
+    /// There is no room for another invitation.
+    #[error(
+        "{INVITATIONS_MAX} invitations are open: wait until one ends, or use `sidecar join-token`"
+    )]
+    TooManyInvitations,
+    /// There is no room for another expulsion.
+    #[error(
+        "{EXPULSIONS_MAX} hosts are expelled, which is the limit: stop the host, and use `sidecar join-token --rotate`"
+    )]
+    TooManyExpulsions,
+    /// No host has the name or the fingerprint.
+    #[error(
+        "{name:?} is neither the name nor the fingerprint of a known host; the nearest name is {nearest}"
+    )]
+    UnknownHost {
+        /// The name as given.
+        name: String,
+        /// The most similar name of a host.
+        nearest: String,
+    },
+    /// The driver would know the new key.
+    #[error(
+        "a host cannot expel itself, since it would know the new key: run the command on another host"
+    )]
+    OwnHost,
+    /// These other members have the key of the host.
+    #[error(
+        "{0} has the same key pair, from a copy of the state directory, and would be expelled, too: delete {file} there and \
+         restart its agent first",
+        file = crate::host_key_file::FILE
+    )]
+    SharedKey(String),
+    /// These members cannot follow.
+    #[error(
+        "{0} cannot take part in an expulsion: all members need version 0.4.0 or later and a join line; upgrade or stop them first"
+    )]
+    Unable(String),
+    /// The host is expelled, but the key has not changed yet.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+}
+
+/// Result of an expulsion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExpulsionReport {
+    /// Name of the expelled host.
+    pub host: String,
+    /// Its keys.
+    pub fingerprints: BTreeSet<Fingerprint>,
+    /// The change of the key.
+    pub change: ChangeReport,
+    /// Hosts that are no members now, and get the new key when they return.
+    pub away: BTreeSet<String>,
+    /// Number of invitations that were open.
+    pub cancelled: usize,
+}
+
+/// The invitation that a command asks for.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct InvitationOrder {
+    /// Fingerprint of its secret.
+    pub id: Id,
+    /// Number of hosts that it admits.
+    pub uses: u32,
+    /// Time for which it is valid.
+    pub ttl: Duration,
+}
+
+/// Adds an invitation.
+///
+/// # Errors
+/// If this host cannot admit others.
+pub async fn invite(
+    store: &Arc<KeyStore>,
+    InvitationOrder { id, uses, ttl }: InvitationOrder,
+) -> Result<Invitation, CommandError> {
+    require_member(store).await?;
+    let made = store.act();
+    let invitation = Invitation {
+        until: made.at.plus(ttl),
+        made,
+        uses,
+        admitted: BTreeSet::new(),
+        is_cancelled: false,
+    };
+    let added = invitation.clone();
+    store
+        .update_async(move |trust| {
+            if open_invitations(&trust.roster) >= INVITATIONS_MAX {
+                return Err(CommandError::TooManyInvitations);
+            }
+            trust.roster.invitations.insert(id, added);
+            trust.roster.forget_old(now());
+            Ok(())
+        })
+        .await?;
+    let announcing = store.clone();
+    let announced = tokio::spawn(async move {
+        announcing
+            .exchange_with_all(announcing.peers(), Extent::News)
+            .await;
+    });
+    // A silent member does not delay the line.
+    let _ = tokio::time::timeout(ANNOUNCE_WITHIN, announced).await;
+    Ok(invitation)
+}
+
+fn open_invitations(roster: &Roster) -> usize {
+    let states = roster
+        .invitations
+        .values()
+        .map(|invitation| invitation.state(now()));
+    states
+        .filter(|state| *state == InvitationState::Open)
+        .count()
+}
+
+async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
+    store.require_membership()?;
+    let saving = store.clone();
+    let can_save = host::task::blocking(move || saving.can_save()).await;
+    can_save.then_some(()).ok_or(CommandError::NotStored)
+}
+
+/// Expels the host with this name or fingerprint, and changes the key. For a host that is expelled already, it completes the
+/// change.
+///
+/// # Errors
+/// If the host is unknown, or a member could not follow.
+pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
+    require_member(store).await?;
+    if store.document().protection != Protection::Private {
+        return Err(CommandError::PlainText);
+    }
+    let members = store.peers();
+    let lacks_host_key = |member: &&Member| metadata::host_key(&member.meta).is_none();
+    require_none(members.iter().filter(lacks_host_key), CommandError::Unable)?;
+    let census = take_census(store, subject, &members).await?;
+    // The members may have told this host that it is expelled itself.
+    require_member(store).await?;
+
+    let target = Target::find(subject, &store.trust().roster, &members, &census.absent);
+    let target = target.ok_or_else(|| unknown(store, subject, &census.absent))?;
+    if target.fingerprints.contains(&store.own().fingerprint) && target.name == store.own().name {
+        return Err(CommandError::OwnHost);
+    }
+    let all_members = store
+        .gossip()
+        .map(memberlist::Handle::members)
+        .unwrap_or_default();
+    let shares_key = |member: &&Member| member.name != target.name && target.is_key_of(member);
+    require_none(
+        all_members.iter().filter(shares_key),
+        CommandError::SharedKey,
+    )?;
+
+    let cancelled = match target.is_expelled {
+        true => 0,
+        false => record(store, &target, all_members).await?,
+    };
+    let mut change = change::change(store, KeyChange::Expel, &census.silent).await?;
+    let away = sort_absent(&store.trust().roster, &mut change);
+    Ok(ExpulsionReport {
+        host: target.name,
+        fingerprints: target.fingerprints,
+        change,
+        away,
+        cancelled,
+    })
+}
+
+fn require_none<'a>(
+    members: impl Iterator<Item = &'a Member>,
+    error: fn(String) -> CommandError,
+) -> Result<(), CommandError> {
+    let names = Vec::from_iter(members.map(|member| &member.name));
+    match names.is_empty() {
+        true => Ok(()),
+        false => Err(error(some_of(names, NAMED_MAX))),
+    }
+}
+
+/// Names of the hosts that a census has not reached.
+struct Census {
+    /// Members that do not answer.
+    silent: BTreeSet<String>,
+    /// Hosts that any member misses.
+    absent: BTreeSet<String>,
+}
+
+/// Collects the rosters of all members, since only hosts in this agent's roster survive the expulsion.
+async fn take_census(
+    store: &Arc<KeyStore>,
+    subject: &str,
+    members: &[Member],
+) -> Result<Census, CommandError> {
+    let mut census = Census {
+        silent: BTreeSet::new(),
+        absent: store.absent().await,
+    };
+    let is_subject = |member: &Member| {
+        let fingerprint = metadata::host_key(&member.meta);
+        member.name == subject || fingerprint.is_some_and(|key| is_prefix(subject, key))
+    };
+    // The host itself may be stolen or silent, so it is not asked.
+    let others = members.iter().filter(|member| !is_subject(member)).cloned();
+    let mut with_own_keys = Vec::new();
+    for (member, outcome) in store
+        .exchange_with_all(others.collect(), Extent::Census)
+        .await
+    {
+        match outcome {
+            Ok(Outcome::Shared(holding)) => census.absent.extend(holding.absent),
+            Ok(Outcome::OwnKeys(_)) => with_own_keys.push(member),
+            Err(_) => {
+                census.silent.insert(member.name);
+            }
+        }
+    }
+    require_none(with_own_keys.iter(), CommandError::Unable)?;
+    Ok(census)
+}
+
+fn is_prefix(text: &str, fingerprint: Fingerprint) -> bool {
+    text.len() >= PREFIX_DIGITS_MIN && fingerprint.to_string().starts_with(text)
+}
+
+fn unknown(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
+    let trust = store.trust();
+    let enrolled = trust.roster.hosts.values().map(|host| &host.name);
+    let names = Vec::from_iter(enrolled.chain(absent).cloned());
+    let nearest = suggest::nearest(subject, &names).unwrap_or(&store.own().name);
+    CommandError::UnknownHost {
+        name: subject.to_owned(),
+        nearest: nearest.to_owned(),
+    }
+}
+
+/// The host of an expulsion.
+#[derive(Debug, PartialEq, Eq)]
+struct Target {
+    name: String,
+    fingerprints: BTreeSet<Fingerprint>,
+    is_expelled: bool,
+}
+
+impl Target {
+    /// A name stands for all installations that have had it, and a fingerprint for one.
+    fn find(
+        subject: &str,
+        roster: &Roster,
+        members: &[Member],
+        absent: &BTreeSet<String>,
+    ) -> Option<Self> {
+        let enrolled = roster.hosts.iter().map(|(key, host)| (*key, &*host.name));
+        let announced = members
+            .iter()
+            .filter_map(|member| Some((metadata::host_key(&member.meta)?, &*member.name)));
+        let hosts = Vec::from_iter(announced.chain(enrolled));
+        let target = |name: &str, fingerprints, is_expelled| Self {
+            name: name.to_owned(),
+            fingerprints,
+            is_expelled,
+        };
+        let named = hosts.iter().filter(|(_, name)| *name == subject);
+        let named = BTreeSet::from_iter(named.map(|(key, _)| *key));
+        // A host that was last seen with an older version has no key.
+        if !named.is_empty() || absent.contains(subject) {
+            return Some(target(subject, named, false));
+        }
+        if let Some((key, name)) = hosts.iter().find(|(key, _)| is_prefix(subject, *key)) {
+            return Some(target(name, [*key].into(), false));
+        }
+        let earlier = roster.expulsions.values().filter(|expulsion| {
+            let mut keys = expulsion.fingerprints.iter();
+            expulsion.host == subject || keys.any(|key| is_prefix(subject, *key))
+        });
+        let latest = earlier.max_by_key(|expulsion| expulsion.made.at)?;
+        Some(target(&latest.host, latest.fingerprints.clone(), true))
+    }
+
+    fn is_key_of(&self, member: &Member) -> bool {
+        metadata::host_key(&member.meta).is_some_and(|key| self.fingerprints.contains(&key))
+    }
+}
+
+/// Adds the expulsion. Returns the number of invitations that it cancels.
+async fn record(
+    store: &Arc<KeyStore>,
+    target: &Target,
+    members: Vec<Member>,
+) -> Result<usize, CommandError> {
+    let id = Fingerprint(random().map_err(|_| ChangeError::NoRandomness)?);
+    let (made, name, fingerprints) = (
+        store.act(),
+        target.name.clone(),
+        target.fingerprints.clone(),
+    );
+    let live = members
+        .into_iter()
+        .filter_map(|member| Some((metadata::host_key(&member.meta)?, member.name)));
+    let live: BTreeMap<Fingerprint, String> = live.collect();
+    store
+        .update_async(move |trust| {
+            if trust.roster.expulsions.len() >= EXPULSIONS_MAX {
+                return Err(CommandError::TooManyExpulsions);
+            }
+            // The old disk of a reinstalled host is not a host that is away.
+            let live_names = BTreeSet::from_iter(live.values());
+            let hosts = &mut trust.roster.hosts;
+            hosts.retain(|key, host| live.contains_key(key) || !live_names.contains(&host.name));
+            let cancelled = open_invitations(&trust.roster);
+            trust.expel(id, made, &name, fingerprints);
+            Ok(cancelled)
+        })
+        .await
+}
+
+/// Returns the hosts that get the new key when they return. Other absent ones stay in the report, as locked out.
+fn sort_absent(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
+    let problems = &mut report.problems;
+    problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_name(name));
+    for problem in problems.values_mut() {
+        if *problem == KeyProblem::Away {
+            *problem = KeyProblem::LockedOut;
+        }
+    }
+    let names = roster.hosts.values().map(|host| host.name.clone());
+    let is_away = |name: &String| !report.confirmed.contains(name) && !problems.contains_key(name);
+    names.filter(is_away).collect()
+}

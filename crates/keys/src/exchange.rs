@@ -1,0 +1,359 @@
+//! The exchange of keys and rosters in a call. Both sides have all news afterwards.
+//!
+//! ```text
+//! client                      server
+//!   greeting        ──▶       judges and enrols the client, or spends its invitation
+//!   judges, enrols  ◀──       greeting
+//!   keys, roster    ──▶       merges and saves
+//!   merges, saves   ◀──       keys, roster, state of its disk
+//! ```
+//!
+//! Each side judges the other again with the very state that it sends, since an expulsion may arrive during the call.
+
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use host::task::blocking;
+use memberlist::{Call, Handle, JoinError};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::mpsc, task::JoinSet, time::timeout};
+use tracing::{debug, info};
+
+use crate::{
+    call::{Conversation, Greeting, OwnHost},
+    document::KeyDocument,
+    now,
+    roster::{Id, Roster},
+    store::KeyStore,
+    token::Invited,
+    trust::{Peer, Refusal, Trust, passes},
+};
+
+/// Time for a connection and its handshake. Linux repeats a lost connection request after 1 s and after 3 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for a whole exchange. Before it answers, an agent saves the keys, and its disk may be busy.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keys and roster in a message.
+#[derive(Serialize, Deserialize)]
+struct Share {
+    document: String,
+    roster: Roster,
+}
+
+/// Last message of the server.
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    share: Share,
+    holding: Holding,
+}
+
+/// State of an agent that has the keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Holding {
+    /// Whether it has them after a restart.
+    pub(crate) survives_restart: bool,
+    /// Names of members that it misses, see [`KeyStore::absent`].
+    pub(crate) absent: BTreeSet<String>,
+}
+
+/// Use of the keys that an operator manages, compared with those of the caller.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct OwnKeys {
+    /// Whether the next key is valid, if there is one.
+    pub(crate) has_next: bool,
+    /// Whether the key that encrypts is the same.
+    pub(crate) encrypts_with_key: bool,
+    /// Whether plain text is rejected.
+    pub(crate) verify_incoming: bool,
+    /// Whether gossip is sent encrypted.
+    pub(crate) verify_outgoing: bool,
+}
+
+/// Result of an exchange.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// The other agent has the keys of this one, or newer ones, which this one has now.
+    Shared(Holding),
+    /// Its operator manages its keys.
+    OwnKeys(OwnKeys),
+}
+
+/// Error of an exchange.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExchangeError {
+    /// The other host does not trust this one.
+    #[error(transparent)]
+    Refused(Refusal),
+    /// This host does not trust the other one.
+    #[error("it has no valid gossip key")]
+    Untrusted(Refusal),
+    #[error("another host answers at its address")]
+    OtherHost,
+    #[error(transparent)]
+    Failed(#[from] io::Error),
+    /// Of an agent without a host key.
+    #[error(transparent)]
+    Released(JoinError),
+}
+
+/// The host that a caller expects at an address.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Callee<'a> {
+    /// The one with this name. Another cluster with the same key may have got its address.
+    Named(&'a str),
+    /// Any host, as for a seed.
+    Any,
+}
+
+/// Extent of the rosters in an exchange.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// The hosts travel only with the news of an expulsion.
+    News,
+    /// The server sends its hosts in any case.
+    Census,
+}
+
+impl Share {
+    /// Returns the share for a peer whose greeting had the digest `expulsions`, if it is trusted.
+    fn of(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Refusal> {
+        trust.judge(peer)?;
+        let mut roster = trust.roster.clone();
+        if expulsions == Some(roster.expulsions_digest()) {
+            roster.hosts.clear();
+        }
+        let document = trust.document.encode().to_string();
+        Ok(Self { document, roster })
+    }
+
+    fn decode(self) -> io::Result<Trust> {
+        let text = zeroize::Zeroizing::new(self.document);
+        let document = KeyDocument::decode(&text).ok_or(io::ErrorKind::InvalidData)?;
+        let roster = self.roster;
+        Ok(Trust { document, roster })
+    }
+}
+
+async fn within<T, E: From<io::Error>>(
+    time: Duration,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
+    timeout(time, work).await.map_err(late)?
+}
+
+impl KeyStore {
+    /// Exchanges news with the agent at an address, which need not be a member.
+    pub(crate) async fn exchange(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        callee: Callee<'_>,
+        extent: Extent,
+    ) -> Result<Outcome, ExchangeError> {
+        within(ANSWER_TIMEOUT, async {
+            let mut call = self.dial(address).await?;
+            let mut greeting = self.greeting();
+            greeting.expulsions.take_if(|_| extent == Extent::Census);
+            call.send(&greeting).await?;
+            let (theirs, peer) = call.receive_greeting().await?;
+            if matches!(callee, Callee::Named(name) if name != peer.name) {
+                return Err(ExchangeError::OtherHost);
+            }
+            self.go_on(call, theirs, peer).await
+        })
+        .await
+    }
+
+    /// The client's part after the greetings.
+    async fn go_on(
+        self: &Arc<Self>,
+        mut call: Conversation,
+        theirs: Greeting,
+        peer: Peer,
+    ) -> Result<Outcome, ExchangeError> {
+        let untrusted = ExchangeError::Untrusted;
+        // Before its refusal counts: a stranger must not make this host believe that it was expelled.
+        self.trust().judge(&peer).map_err(untrusted)?;
+        self.note_refusal(theirs.refusal.as_ref());
+        if let Some(refusal) = theirs.refusal {
+            return Err(ExchangeError::Refused(refusal));
+        }
+        let greeted = peer.clone();
+        let greet = move |trust: &mut Trust| trust.greet(&greeted, now());
+        self.update_async(greet).await.map_err(untrusted)?;
+        if let Some(switches) = theirs.own_keys {
+            return Ok(Outcome::OwnKeys(compare(&self.document(), peer, switches)));
+        }
+        let share = Share::of(&self.trust(), &peer, theirs.expulsions).map_err(untrusted)?;
+        call.send(&Some(share)).await?;
+        let answer: Result<Answer, Refusal> = call.receive().await?;
+        let answer = answer.map_err(ExchangeError::Refused)?;
+        let news = answer.share.decode()?;
+        let learn = move |trust: &mut Trust| trust.learn(&peer, news, now());
+        self.update_async(learn).await.map_err(untrusted)?;
+        Ok(Outcome::Shared(answer.holding))
+    }
+
+    /// Fetches the keys with this host's invitation, if its inviter is at this address.
+    pub(crate) async fn redeem(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        invited: &Invited,
+    ) -> Result<(), ExchangeError> {
+        within(ANSWER_TIMEOUT, async {
+            let mut call = self.dial(address).await?;
+            if call.peer != invited.inviter {
+                return Err(ExchangeError::OtherHost);
+            }
+            let mut greeting = self.own().greeting(Vec::new());
+            greeting.invitation = Some(invited.secret.clone());
+            call.send(&greeting).await?;
+            let (theirs, peer) = call.receive_greeting().await?;
+            if let Some(refusal) = theirs.refusal {
+                return Err(ExchangeError::Refused(refusal));
+            }
+            call.send(&None::<Share>).await?;
+            let answer: Result<Answer, Refusal> = call.receive().await?;
+            let granted = answer.map_err(ExchangeError::Refused)?.share.decode()?;
+            self.update_async(move |trust| *trust = granted).await;
+            info!(inviter = peer.name, "the invitation has admitted this host");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn dial(&self, address: SocketAddr) -> io::Result<Conversation> {
+        let gossip = self.gossip().ok_or(io::ErrorKind::NotConnected)?;
+        let connecting = async { self.own().begin(gossip.connect(address).await?).await };
+        within(CONNECT_TIMEOUT, connecting).await
+    }
+
+    fn greeting(&self) -> Greeting {
+        let (trust, own) = (self.trust(), self.own());
+        Greeting {
+            expulsions: Some(trust.roster.expulsions_digest()),
+            ..own.greeting(trust.passes(own.fingerprint))
+        }
+    }
+
+    /// The server's part after the client's greeting.
+    async fn answer(
+        self: &Arc<Self>,
+        mut call: Conversation,
+        theirs: Greeting,
+        peer: Peer,
+    ) -> io::Result<()> {
+        let received = match theirs.cluster == self.own().cluster {
+            true => self.receive(&theirs, peer).await,
+            false => Err(Refusal::OtherCluster),
+        };
+        let mut greeting = self.greeting();
+        greeting.refusal = received.clone().err();
+        call.send(&greeting).await?;
+        let peer = received.map_err(io::Error::other)?;
+        if let Some(share) = call.receive::<Option<Share>>().await? {
+            let (news, peer) = (share.decode()?, peer.clone());
+            // A refusal is repeated below.
+            let _ = self
+                .update_async(move |trust| trust.learn(&peer, news, now()))
+                .await;
+        }
+        // After the merge: the driver of a change takes the answer as confirmation that this host has its keys.
+        let store = self.clone();
+        let holding = Holding {
+            survives_restart: blocking(move || store.survives_restart()).await,
+            absent: self.absent().await,
+        };
+        let share = Share::of(&self.trust(), &peer, theirs.expulsions);
+        call.send(&share.map(|share| Answer { share, holding }))
+            .await
+    }
+
+    /// Enrols a client by its passes or its invitation.
+    async fn receive(
+        self: &Arc<Self>,
+        greeting: &Greeting,
+        mut peer: Peer,
+    ) -> Result<Peer, Refusal> {
+        let (own, invitation) = (self.own().fingerprint, greeting.invitation.clone());
+        self.update_async(move |trust| {
+            match invitation {
+                Some(secret) => {
+                    let admitted = trust.admit(own, &secret.0, &mut peer, now());
+                    let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
+                    match &admitted {
+                        Ok(()) => info!(host, fingerprint, "an invitation admits a host"),
+                        Err(reason) => debug!(host, fingerprint, %reason, "refused an invitation"),
+                    }
+                    admitted?;
+                }
+                None => trust.greet(&peer, now())?,
+            }
+            Ok(peer)
+        })
+        .await
+    }
+}
+
+/// Compares the keys of a peer with `document`, by its passes.
+fn compare(document: &KeyDocument, mut peer: Peer, switches: (bool, bool)) -> OwnKeys {
+    let has_next = document.next().is_none_or(|next| peer.has(next));
+    peer.passes.truncate(1);
+    OwnKeys {
+        has_next,
+        encrypts_with_key: peer.has(document.primary()),
+        verify_incoming: switches.0,
+        verify_outgoing: switches.1,
+    }
+}
+
+/// The keys with which an agent answers calls.
+#[derive(Debug, Clone)]
+pub enum Answerer {
+    /// Those that the agents manage.
+    Store(Arc<KeyStore>),
+    /// Those of its operator, which gossip has.
+    OwnKeys(OwnHost, Handle),
+}
+
+impl Answerer {
+    /// Answers calls until gossip ends.
+    pub async fn serve(self, mut calls_rx: mpsc::Receiver<Call>) {
+        // Gossip limits the number of calls, and each has a time limit.
+        let mut calls = JoinSet::new();
+        while let Some(call) = calls_rx.recv().await {
+            while calls.try_join_next().is_some() {}
+            let answerer = self.clone();
+            calls.spawn(async move {
+                let peer = call.stream.peer_addr().ok();
+                if let Err(error) = within(ANSWER_TIMEOUT, answerer.answer(call)).await {
+                    debug!(?peer, %error, "a call has failed");
+                }
+            });
+        }
+    }
+
+    async fn answer(
+        &self,
+        Call {
+            stream,
+            turn: _turn,
+        }: Call,
+    ) -> io::Result<()> {
+        let own = match self {
+            Self::Store(store) => store.own(),
+            Self::OwnKeys(own, _) => own,
+        };
+        let mut call = own.accept(stream).await?;
+        let (theirs, peer) = call.receive_greeting().await?;
+        match self {
+            Self::Store(store) => store.answer(call, theirs, peer).await,
+            Self::OwnKeys(_, gossip) => {
+                let keys = gossip.keys();
+                let mut greeting = own.greeting(passes(own.fingerprint, keys.iter()));
+                greeting.own_keys = Some((keys.verify_incoming, keys.verify_outgoing));
+                call.send(&greeting).await
+            }
+        }
+    }
+}

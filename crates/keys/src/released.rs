@@ -1,0 +1,142 @@
+//! The exchange of keys with agents of versions 0.2.0 and 0.3.0, which have no host key: a question and an answer in gossip,
+//! each with a document, encrypted with a common key.
+//!
+//! It cannot tell hosts apart. So an agent takes part only while such a member exists, and never while an expelled host has a
+//! valid key.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
+
+use bytes::Bytes;
+use cluster::{
+    metadata,
+    query::{self, Question, Topic},
+};
+use memberlist::{JoinError, KeysInUse, Member};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    document::KeyDocument,
+    exchange::{ANSWER_TIMEOUT, ExchangeError, Holding, Outcome, OwnKeys},
+    store::KeyStore,
+    trust::Trust,
+};
+
+#[derive(Serialize, Deserialize)]
+struct KeyQuestion {
+    /// Serialised document.
+    gossip_keys: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KeyAnswer {
+    /// Its serialised document, after adopting a newer one; `None` if its operator manages its keys.
+    gossip_keys: Option<String>,
+    /// The use of its keys, if its operator manages them.
+    own_keys: Option<OwnKeys>,
+    survives_restart: bool,
+    absent: BTreeSet<String>,
+}
+
+/// Returns the document, unless it has to be kept from an expelled host.
+fn shareable(trust: &Trust) -> Option<String> {
+    (!trust.has_burned_key()).then(|| trust.document.encode().to_string())
+}
+
+fn adopt(trust: &mut Trust, theirs: KeyDocument) {
+    if !trust.has_burned_key() && theirs.supersedes(&trust.document) {
+        trust.document = theirs;
+    }
+}
+
+/// Exchanges documents with a member. Both have the newer one afterwards.
+pub(crate) async fn exchange(
+    store: &Arc<KeyStore>,
+    member: &Member,
+) -> Result<Outcome, ExchangeError> {
+    if !metadata::supports_queries(&member.meta) {
+        return Err(unsupported());
+    }
+    exchange_at(store, member.addr).await
+}
+
+/// Like [`exchange`], with an agent that need not be a member.
+pub(crate) async fn exchange_at(
+    store: &Arc<KeyStore>,
+    address: SocketAddr,
+) -> Result<Outcome, ExchangeError> {
+    let (Some(gossip), Some(gossip_keys)) = (store.gossip(), shareable(&store.trust())) else {
+        return Err(unsupported());
+    };
+    // Plain values can always be encoded.
+    let body = &serde_json::to_vec(&KeyQuestion { gossip_keys }).unwrap_or_default();
+    let (from, topic) = (&*store.own().name, Topic::Keys);
+    let answer = query::ask_at(
+        gossip,
+        address,
+        Question { from, topic, body },
+        ANSWER_TIMEOUT,
+    );
+    let answer: KeyAnswer = answer.await.map_err(ExchangeError::Released)?;
+    if let Some(own_keys) = answer.own_keys {
+        return Ok(Outcome::OwnKeys(own_keys));
+    }
+    if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
+        store.update_async(move |trust| adopt(trust, theirs)).await;
+    }
+    Ok(Outcome::Shared(Holding {
+        survives_restart: answer.survives_restart,
+        absent: answer.absent,
+    }))
+}
+
+fn unsupported() -> ExchangeError {
+    ExchangeError::Released(JoinError {
+        kind: query::UNSUPPORTED,
+        reason: "it does not support the question".to_owned(),
+    })
+}
+
+/// Returns the answer to a question of another agent; `None` if it is not about keys, or gets no answer. Blocks.
+pub fn answer(store: &KeyStore, question: &Bytes) -> Option<Bytes> {
+    let theirs = parse_question(question)?;
+    let lacks_host_key = |member: &Member| metadata::host_key(&member.meta).is_none();
+    if !store.gossip()?.members().iter().any(lacks_host_key) {
+        return None;
+    }
+    // Adopt first: the driver of a change takes the answer as confirmation that this host has its document.
+    store.update(|trust| adopt(trust, theirs));
+    let answer = KeyAnswer {
+        survives_restart: store.survives_restart(),
+        absent: tokio::runtime::Handle::current().block_on(store.absent()),
+        gossip_keys: Some(shareable(&store.trust())?),
+        own_keys: None,
+    };
+    serde_json::to_vec(&answer).ok().map(Bytes::from)
+}
+
+/// Returns the answer of an agent whose operator manages its keys; `None` if the question is not about keys.
+pub fn answer_with_own_keys(keys: &KeysInUse, question: &Bytes) -> Option<Bytes> {
+    let theirs = parse_question(question)?;
+    let own_keys = OwnKeys {
+        has_next: theirs.next().is_none_or(|next| keys.contains(next)),
+        encrypts_with_key: keys.first() == Some(theirs.primary()),
+        verify_incoming: keys.verify_incoming,
+        verify_outgoing: keys.verify_outgoing,
+    };
+    let answer = KeyAnswer {
+        gossip_keys: None,
+        own_keys: Some(own_keys),
+        survives_restart: true,
+        absent: BTreeSet::new(),
+    };
+    serde_json::to_vec(&answer).ok().map(Bytes::from)
+}
+
+fn parse_question(question: &Bytes) -> Option<KeyDocument> {
+    // Other messages are binary.
+    if !question.starts_with(b"{") {
+        return None;
+    }
+    let question: KeyQuestion = serde_json::from_slice(question).ok()?;
+    KeyDocument::decode(&question.gossip_keys)
+}

@@ -1,0 +1,272 @@
+//! The hosts of a cluster by their keys, with the invitations and the expulsions. Pure.
+//!
+//! Expulsions are only ever added. Each agent enrols the hosts that prove themselves to it, so the lists of hosts differ, and
+//! are united when rosters meet. There is one exception. An expelled machine can return with a new key pair to an agent that
+//! has missed the expulsion. So a host survives the news of an expulsion only if the roster with that news has it, too, or if an
+//! invitation has admitted it that the expelled machine cannot have had.
+//!
+//! The serialised form is that of the file in the state directory and of messages: fields may be added, but never changed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use catalog::{Fingerprint, Timestamp};
+use net::host_key::fingerprint_of;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of hosts. Beyond it, those that were seen longest ago are forgotten.
+const HOSTS_MAX: usize = 16_384;
+/// Maximum number of expulsions. None can be forgotten.
+pub const EXPULSIONS_MAX: usize = 4096;
+/// Maximum number of invitations, and of the hosts that one admits.
+pub const INVITATIONS_MAX: usize = 256;
+pub const USES_MAX: u32 = 100;
+/// Time for which an invitation is kept after its end, to explain a refusal.
+const ENDED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
+const DAY_SECONDS: u64 = 24 * 3600;
+
+/// Name of a gossip key, of an invitation or of an expulsion. It reveals no secret.
+pub type Id = Fingerprint;
+
+/// The hosts of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// Hosts that get the keys after an expulsion, even if they were away.
+    pub hosts: BTreeMap<Fingerprint, Enrolment>,
+    /// Invitations, by the fingerprint of their secret.
+    pub invitations: BTreeMap<Id, Invitation>,
+    /// Expulsions, by random numbers.
+    pub expulsions: BTreeMap<Id, Expulsion>,
+}
+
+/// A host that has proved its key and a gossip key.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Enrolment {
+    /// Last day on which it was a member, since 1970. It comes first, so that the later entry is the greater one.
+    pub day: u64,
+    /// Name of the host.
+    pub name: String,
+}
+
+/// An action of a host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Act {
+    /// Its time.
+    pub at: Timestamp,
+    /// Name of the host.
+    pub host: String,
+    /// Key of the host.
+    pub fingerprint: Fingerprint,
+}
+
+/// Permission for some hosts to fetch the keys from the inviter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// Its creation by the inviter. Only the inviter admits hosts, so no two agents spend the same use.
+    pub made: Act,
+    /// End of its validity, by the inviter's clock.
+    pub until: Timestamp,
+    /// Number of hosts that it admits.
+    pub uses: u32,
+    /// The hosts that it has admitted.
+    pub admitted: BTreeSet<Act>,
+    /// Whether an expulsion has ended it: the expelled host may have had the line.
+    pub is_cancelled: bool,
+}
+
+/// The removal of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expulsion {
+    /// The command.
+    pub made: Act,
+    /// Name of the expelled host.
+    pub host: String,
+    /// Its keys: one for each installation under that name, and none if it never had one.
+    pub fingerprints: BTreeSet<Fingerprint>,
+    /// The gossip keys that it may have.
+    pub burned: BTreeSet<Id>,
+}
+
+/// State of an invitation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InvitationState {
+    /// It admits another host.
+    Open,
+    /// It has admitted all its hosts.
+    UsedUp,
+    /// Its time is over.
+    Expired,
+    /// See [`Invitation::is_cancelled`].
+    Cancelled,
+}
+
+impl Invitation {
+    /// Whether it has admitted this host.
+    pub fn has_admitted(&self, host: Fingerprint) -> bool {
+        self.admitted.iter().any(|act| act.fingerprint == host)
+    }
+
+    pub(crate) fn has_uses_left(&self) -> bool {
+        self.admitted.len() < self.uses as usize
+    }
+
+    /// Returns its state at this time.
+    pub fn state(&self, now: Timestamp) -> InvitationState {
+        if !self.has_uses_left() {
+            InvitationState::UsedUp
+        } else if now >= self.until {
+            InvitationState::Expired
+        } else if self.is_cancelled {
+            InvitationState::Cancelled
+        } else {
+            InvitationState::Open
+        }
+    }
+}
+
+impl Roster {
+    /// Returns the expulsion of the host with this key.
+    pub fn expulsion_of(&self, host: Fingerprint) -> Option<&Expulsion> {
+        let mut all = self.expulsions.values();
+        all.find(|expulsion| expulsion.fingerprints.contains(&host))
+    }
+
+    /// Returns the keys of all expelled hosts.
+    pub fn expelled(&self) -> BTreeSet<Fingerprint> {
+        let all = self.expulsions.values();
+        all.flat_map(|expulsion| expulsion.fingerprints.iter().copied())
+            .collect()
+    }
+
+    /// Whether a host of this name was expelled, and no other has taken the name.
+    pub fn is_expelled_name(&self, name: &str) -> bool {
+        let mut expulsions = self.expulsions.values();
+        expulsions.any(|expulsion| expulsion.host == name) && !self.has_name(name)
+    }
+
+    /// Whether a host of this name is enrolled.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.hosts.values().any(|host| host.name == name)
+    }
+
+    /// Whether an expelled host may have this gossip key.
+    pub(crate) fn is_burned(&self, key: Id) -> bool {
+        let mut all = self.expulsions.values();
+        all.any(|expulsion| expulsion.burned.contains(&key))
+    }
+
+    /// Returns a value that is equal for rosters with the same expulsions.
+    pub(crate) fn expulsions_digest(&self) -> Id {
+        fingerprint_of(&Vec::from_iter(self.expulsions.keys().flat_map(|id| id.0)))
+    }
+
+    /// Whether two rosters differ at most in their hosts, which are learned again after a restart.
+    pub(crate) fn has_same_decisions(&self, other: &Self) -> bool {
+        self.invitations == other.invitations && self.expulsions == other.expulsions
+    }
+
+    /// Whether it has all expulsions of another roster.
+    fn knows_expulsions_of(&self, other: &Self) -> bool {
+        let mut theirs = other.expulsions.keys();
+        theirs.all(|id| self.expulsions.contains_key(id))
+    }
+
+    /// Adds a host, or renews its entry.
+    pub(crate) fn enrol(&mut self, host: Fingerprint, name: &str, now: Timestamp) {
+        self.hosts.insert(host, Enrolment::new(name, now));
+        self.limit_hosts();
+    }
+
+    fn limit_hosts(&mut self) {
+        while self.hosts.len() > HOSTS_MAX {
+            let oldest = self.hosts.iter().min_by_key(|(_, entry)| entry.day);
+            if let Some(oldest) = oldest.map(|(host, _)| *host) {
+                self.hosts.remove(&oldest);
+            }
+        }
+    }
+
+    /// Forgets the invitations that have ended long ago, and the earliest ones if there are too many.
+    pub(crate) fn forget_old(&mut self, now: Timestamp) {
+        let invitations = &mut self.invitations;
+        invitations.retain(|_, invitation| now < invitation.until.plus(ENDED_LIFESPAN));
+        while invitations.len() > INVITATIONS_MAX {
+            let by_need = |(_, invitation): &(&Id, &Invitation)| {
+                (
+                    invitation.state(now) == InvitationState::Open,
+                    invitation.made.at,
+                )
+            };
+            if let Some(first) = invitations.iter().min_by_key(by_need).map(|(id, _)| *id) {
+                invitations.remove(&first);
+            }
+        }
+    }
+
+    /// Adds the content of another roster.
+    pub(crate) fn merge(&mut self, theirs: Self) {
+        let are_ours_vetted = self.knows_expulsions_of(&theirs);
+        let are_theirs_vetted = theirs.knows_expulsions_of(self);
+        for (id, expulsion) in theirs.expulsions {
+            let burned = expulsion.burned.clone();
+            let own = self.expulsions.entry(id).or_insert(expulsion);
+            own.burned.extend(burned);
+        }
+        for (id, invitation) in theirs.invitations {
+            let (admitted, is_cancelled) = (invitation.admitted.clone(), invitation.is_cancelled);
+            let own = self.invitations.entry(id).or_insert(invitation);
+            own.admitted.extend(admitted);
+            own.is_cancelled |= is_cancelled;
+        }
+        self.apply_expulsions();
+        let invited = self.safely_invited();
+        self.hosts.retain(|host, _| {
+            are_ours_vetted || theirs.hosts.contains_key(host) || invited.contains(host)
+        });
+        let expelled = self.expelled();
+        for (host, entry) in theirs.hosts {
+            match self.hosts.get_mut(&host) {
+                Some(own) if entry.day > own.day => *own = entry,
+                Some(_) => {}
+                None if expelled.contains(&host) => {}
+                None if are_theirs_vetted || invited.contains(&host) => {
+                    self.hosts.insert(host, entry);
+                }
+                None => {}
+            }
+        }
+        self.limit_hosts();
+    }
+
+    /// Removes the expelled hosts, and cancels the invitations that they have made or used.
+    pub(crate) fn apply_expulsions(&mut self) {
+        let expelled = self.expelled();
+        self.hosts.retain(|host, _| !expelled.contains(host));
+        for invitation in self.invitations.values_mut() {
+            let is_expelled = |act: &Act| expelled.contains(&act.fingerprint);
+            let is_exposed =
+                is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
+            invitation.is_cancelled |= is_exposed;
+        }
+    }
+
+    /// Returns the hosts that were admitted by an invitation which no expulsion has cancelled.
+    fn safely_invited(&self) -> BTreeSet<Fingerprint> {
+        let valid = self.invitations.values();
+        let valid = valid.filter(|invitation| !invitation.is_cancelled);
+        let admitted = valid.flat_map(|invitation| &invitation.admitted);
+        admitted.map(|act| act.fingerprint).collect()
+    }
+}
+
+impl Enrolment {
+    pub(crate) fn new(name: &str, now: Timestamp) -> Self {
+        Self {
+            day: now.since(Timestamp::EPOCH).as_secs() / DAY_SECONDS,
+            name: name.to_owned(),
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! A round of exchanges with members, each in the way that its version has.
+
+use std::sync::Arc;
+
+use cluster::metadata;
+use futures_util::{StreamExt as _, stream};
+use memberlist::Member;
+use tracing::debug;
+
+use crate::{
+    exchange::{Callee, ExchangeError, Extent, Outcome},
+    released,
+    store::KeyStore,
+};
+
+/// Maximum number of members that are called at a time.
+const CONCURRENT_MAX: usize = 32;
+
+impl KeyStore {
+    /// Exchanges news with these members. Those that fail are called again later.
+    pub(crate) async fn exchange_with_all(
+        self: &Arc<Self>,
+        members: Vec<Member>,
+        extent: Extent,
+    ) -> Vec<(Member, Result<Outcome, ExchangeError>)> {
+        let exchanges = stream::iter(members).map(|member| async move {
+            let outcome = match metadata::host_key(&member.meta) {
+                Some(_) => {
+                    self.exchange(member.addr, Callee::Named(&member.name), extent)
+                        .await
+                }
+                None => released::exchange(self, &member).await,
+            };
+            if let Err(error) = &outcome {
+                debug!(peer = member.name, %error, "no exchange of keys");
+            }
+            self.note_exchange(&member.name, outcome.is_ok());
+            (member, outcome)
+        });
+        exchanges.buffer_unordered(CONCURRENT_MAX).collect().await
+    }
+}

@@ -1,0 +1,123 @@
+//! Calls to the seeds of a host that they would refuse: it has an invitation, or was away during a change.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use cluster::{
+    join::{KeyRenewal, Renewal},
+    seeds::{EXPELLED, NOT_STORED, UNINVITED, UNREACHABLE},
+};
+use futures_util::{
+    StreamExt as _,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
+use host::{compact::map_of, task::blocking};
+use memberlist::JoinError;
+
+use crate::{
+    exchange::{Callee, ExchangeError, Extent},
+    released,
+    store::KeyStore,
+    token::Invited,
+    trust::Refusal,
+};
+
+/// The keys of an agent as its [`cluster::join::Joiner`] needs them.
+#[derive(Debug)]
+pub struct SeedKeys(pub Arc<KeyStore>);
+
+impl KeyRenewal for SeedKeys {
+    fn is_due(&self) -> bool {
+        self.0.unused_invitation().is_some()
+    }
+
+    fn is_expelled(&self) -> bool {
+        self.0.expelled_tx.borrow().is_some()
+    }
+
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal> {
+        Box::pin(async move {
+            let Some(invited) = self.0.unused_invitation() else {
+                return self.catch_up(&seeds).await;
+            };
+            match self.redeem(invited, &seeds).await {
+                Ok(()) => Renewal::Renewed,
+                Err(error) => {
+                    Renewal::Unchanged(map_of(seeds.iter().map(|seed| (*seed, error.clone()))))
+                }
+            }
+        })
+    }
+}
+
+fn failure(kind: &'static str, reason: impl ToString) -> JoinError {
+    let reason = reason.to_string();
+    JoinError { kind, reason }
+}
+
+impl SeedKeys {
+    async fn redeem(&self, invited: Invited, seeds: &[SocketAddr]) -> Result<(), JoinError> {
+        let store = self.0.clone();
+        if !blocking(move || store.can_save()).await {
+            let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
+            return Err(failure(NOT_STORED, reason));
+        }
+        let call = async |seed| (seed, self.0.redeem(seed, &invited).await);
+        // Only the inviter's answer counts, so a silent seed causes no delay.
+        let mut calls = FuturesUnordered::from_iter(seeds.iter().copied().map(call));
+        let mut unanswered = None;
+        while let Some((seed, outcome)) = calls.next().await {
+            match outcome {
+                Ok(()) => return Ok(()),
+                Err(ExchangeError::Refused(refusal @ Refusal::OtherCluster)) => {
+                    return Err(failure("label", refusal));
+                }
+                Err(ExchangeError::Refused(refusal)) => return Err(failure(UNINVITED, refusal)),
+                Err(ExchangeError::OtherHost) => {}
+                Err(error) => unanswered = Some(format!("{seed}: {error}")),
+            }
+        }
+        let inviter = invited.inviter.short();
+        Err(match unanswered {
+            Some(error) => failure(
+                UNREACHABLE,
+                format!(
+                    "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({error})"
+                ),
+            ),
+            None => failure(
+                UNINVITED,
+                format!(
+                    "no host in SIDECAR_JOIN has the key of the inviter, {inviter}: it was reinstalled, or has moved"
+                ),
+            ),
+        })
+    }
+
+    async fn catch_up(&self, seeds: &[SocketAddr]) -> Renewal {
+        let calls = seeds.iter().map(async |seed| {
+            match self.0.exchange(*seed, Callee::Any, Extent::News).await {
+                // An agent without a host key closes the call.
+                Err(ExchangeError::Failed(_)) => released::exchange_at(&self.0, *seed).await,
+                outcome => outcome,
+            }
+        });
+        let outcomes = join_all(calls).await;
+        if outcomes.iter().any(Result::is_ok) {
+            return Renewal::Renewed;
+        }
+        let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
+            let error = match outcome.err()? {
+                ExchangeError::Refused(refusal @ Refusal::Expelled(_)) => {
+                    failure(UNINVITED, refusal)
+                }
+                ExchangeError::Untrusted(Refusal::Expelled(_)) => {
+                    failure(EXPELLED, "that host was expelled")
+                }
+                _ => return None,
+            };
+            Some((*seed, error))
+        });
+        Renewal::Unchanged(map_of(reasons))
+    }
+}

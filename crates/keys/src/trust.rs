@@ -1,0 +1,251 @@
+//! The rules by which hosts give each other the gossip keys. Pure.
+//!
+//! An expulsion *burns* the gossip keys that the expelled host may have. A host is trusted unless it was expelled, if it shows
+//!
+//! - a pass for a valid key that is not burned, as a host with the current join line does; or
+//! - a pass for a burned key, and is in the roster: it is in the middle of the change, or was away. A rotation that an operator
+//!   has finished since then ends this right, as it does for every old key.
+//!
+//! Keys and expulsions always travel together, so a key that was made after an expulsion reaches only hosts that know of it.
+
+use std::collections::BTreeSet;
+
+use catalog::{Fingerprint, Timestamp};
+use memberlist::Key;
+use net::host_key::{Pass, derive_key, fingerprint_of, has_pass};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    document::KeyDocument,
+    roster::{Act, Expulsion, Id, InvitationState, Roster},
+};
+
+/// All that the agents of a cluster share about access to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trust {
+    /// The gossip keys.
+    pub document: KeyDocument,
+    /// The hosts.
+    pub roster: Roster,
+}
+
+/// The other side of a connection.
+#[derive(Debug, Clone)]
+pub struct Peer {
+    /// The key that it has proved.
+    pub fingerprint: Fingerprint,
+    /// The name that it claims.
+    pub name: String,
+    /// Its passes: those for its valid keys first, in their order.
+    pub passes: Vec<Pass>,
+}
+
+/// Reason why a host is not trusted. The text is meant for the operator of that host.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    /// It was expelled by this command.
+    #[error("{} expelled this host at {}", .0.host, to_seconds(.0.at))]
+    Expelled(Act),
+    /// It has no key that admits it.
+    #[error("the hosts have no common gossip key")]
+    NoKey,
+    /// Its settings name another cluster.
+    #[error("the hosts differ in SIDECAR_CLUSTER_NAME or SIDECAR_GOSSIP_LABEL")]
+    OtherCluster,
+    /// Its invitation has admitted other hosts, with these names.
+    #[error("the invitation in SIDECAR_JOIN is used up: it has admitted {}", host::text::some_of(.0, 4))]
+    UsedUp(Vec<String>),
+    /// Its invitation has ended at this time.
+    #[error("the invitation in SIDECAR_JOIN expired at {}", to_seconds(*.0))]
+    Expired(Timestamp),
+    /// Its invitation is older than an expulsion.
+    #[error("the invitation in SIDECAR_JOIN was cancelled when a host was expelled")]
+    Cancelled,
+    /// The inviter has forgotten its invitation.
+    #[error("the invitation in SIDECAR_JOIN expired or was used up some time ago")]
+    Forgotten,
+}
+
+/// Formats a time without the fraction of its second.
+pub fn to_seconds(time: Timestamp) -> Timestamp {
+    Timestamp::from_unix_nanos(time.as_unix_nanos() / 1_000_000_000 * 1_000_000_000)
+}
+
+fn id_of(key: &Key) -> Id {
+    fingerprint_of(&derive_key(key.secret_bytes()).0)
+}
+
+impl Peer {
+    /// Whether it has this gossip key.
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        has_pass(
+            self.fingerprint,
+            &self.passes,
+            &derive_key(key.secret_bytes()),
+        )
+    }
+}
+
+/// Returns the passes of a host for these gossip keys.
+pub(crate) fn passes<'a>(host: Fingerprint, keys: impl Iterator<Item = &'a Key>) -> Vec<Pass> {
+    let pass = |key: &Key| Pass::new(&derive_key(key.secret_bytes()), host);
+    keys.map(pass).collect()
+}
+
+impl Trust {
+    /// Returns the passes of a host with these keys. Those for retired keys convince a peer that was away.
+    pub(crate) fn passes(&self, host: Fingerprint) -> Vec<Pass> {
+        passes(host, self.document.keys().chain(self.document.retired()))
+    }
+
+    fn is_burned(&self, key: &Key) -> bool {
+        !self.roster.expulsions.is_empty() && self.roster.is_burned(id_of(key))
+    }
+
+    /// Whether an expelled host may have one of the valid keys.
+    pub(crate) fn has_burned_key(&self) -> bool {
+        self.document.keys().any(|key| self.is_burned(key))
+    }
+
+    /// Decides whether a host may have the keys.
+    pub(crate) fn judge(&self, peer: &Peer) -> Result<(), Refusal> {
+        if let Some(expulsion) = self.roster.expulsion_of(peer.fingerprint) {
+            return Err(Refusal::Expelled(expulsion.made.clone()));
+        }
+        let is_enrolled = self.roster.hosts.contains_key(&peer.fingerprint);
+        let newest_first = self.document.retired().iter().rev();
+        let owed = newest_first.take_while(|key| self.is_burned(key));
+        let mut keys = self.document.keys().chain(owed);
+        let is_trusted = keys.any(|key| (is_enrolled || !self.is_burned(key)) && peer.has(key));
+        is_trusted.then_some(()).ok_or(Refusal::NoKey)
+    }
+
+    /// Enrols a host, if it is trusted.
+    pub(crate) fn greet(&mut self, peer: &Peer, now: Timestamp) -> Result<(), Refusal> {
+        self.judge(peer)?;
+        self.roster.enrol(peer.fingerprint, &peer.name, now);
+        Ok(())
+    }
+
+    /// Spends an invitation of the host `own` on a peer, and gives it the passes of a member. A peer that has lost the answer
+    /// may ask again.
+    pub(crate) fn admit(
+        &mut self,
+        own: Fingerprint,
+        secret: &[u8],
+        peer: &mut Peer,
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
+        if let Some(expulsion) = self.roster.expulsion_of(peer.fingerprint) {
+            return Err(Refusal::Expelled(expulsion.made.clone()));
+        }
+        let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
+        let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
+        let invitation = invitation.ok_or(Refusal::Forgotten)?;
+        let is_repeated = invitation.has_admitted(peer.fingerprint)
+            && self.roster.hosts.contains_key(&peer.fingerprint);
+        match invitation.state(now) {
+            _ if is_repeated && now < invitation.until => {}
+            InvitationState::Open => {
+                invitation.admitted.insert(Act {
+                    at: now,
+                    host: peer.name.clone(),
+                    fingerprint: peer.fingerprint,
+                });
+            }
+            InvitationState::UsedUp => {
+                let names = invitation.admitted.iter().map(|act| act.host.clone());
+                return Err(Refusal::UsedUp(names.collect()));
+            }
+            InvitationState::Expired => return Err(Refusal::Expired(invitation.until)),
+            InvitationState::Cancelled => return Err(Refusal::Cancelled),
+        }
+        self.roster.enrol(peer.fingerprint, &peer.name, now);
+        peer.passes = self.passes(peer.fingerprint);
+        Ok(())
+    }
+
+    /// Takes over the news of a peer, if it is trusted.
+    pub(crate) fn learn(
+        &mut self,
+        peer: &Peer,
+        theirs: Self,
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
+        self.judge(peer)?;
+        self.merge(theirs);
+        self.roster.forget_old(now);
+        Ok(())
+    }
+
+    fn merge(&mut self, mut theirs: Self) {
+        let ours = self.clone();
+        self.burn_keys_of(&theirs);
+        theirs.burn_keys_of(&ours);
+        self.roster.merge(theirs.roster);
+        // After a split, a key that was made without the expelled host is better than a later one that it has.
+        let is_clean = |document: &KeyDocument| !self.is_burned(document.primary());
+        let is_better = match (is_clean(&theirs.document), is_clean(&self.document)) {
+            (true, false) => true,
+            (false, true) => false,
+            _ => theirs.document.supersedes(&self.document),
+        };
+        if is_better {
+            self.document = theirs.document;
+        }
+    }
+
+    /// Burns the keys of a host that has missed an expulsion: it may have given them to the expelled one. Keys that are in use
+    /// here are the exception, as a new host gets them by its join line before any news.
+    fn burn_keys_of(&mut self, other: &Self) {
+        let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
+        let foreign = other.document.keys().filter(|key| !is_ours(key));
+        let foreign = Vec::from_iter(foreign.map(id_of));
+        for (id, expulsion) in &mut self.roster.expulsions {
+            if !other.roster.expulsions.contains_key(id) {
+                expulsion.burned.extend(&foreign);
+            }
+        }
+    }
+
+    /// Expels the hosts with these keys, and cancels all invitations that could still admit one.
+    pub(crate) fn expel(
+        &mut self,
+        id: Id,
+        made: Act,
+        host: &str,
+        fingerprints: BTreeSet<Fingerprint>,
+    ) {
+        let expulsion = Expulsion {
+            made,
+            host: host.to_owned(),
+            fingerprints,
+            burned: self.document.keys().map(id_of).collect(),
+        };
+        self.roster.expulsions.insert(id, expulsion);
+        for invitation in self.roster.invitations.values_mut() {
+            invitation.is_cancelled |= invitation.has_uses_left();
+        }
+        self.roster.apply_expulsions();
+    }
+
+    /// Returns the keys that follow once all hosts have these, on the way to keys that no expelled host has; `None` at its end.
+    /// `new_key` is the candidate for the next key.
+    pub(crate) fn next_without_expelled(&self, new_key: Key) -> Option<KeyDocument> {
+        let document = &self.document;
+        if !self.is_burned(document.primary()) {
+            let retire = || document.without_keys(|key| self.is_burned(key));
+            return self.has_burned_key().then(retire);
+        }
+        if document.next().is_some_and(|next| !self.is_burned(next)) {
+            return Some(document.with_next_in_use());
+        }
+        // If gossip accepts no more keys, the old ones make room.
+        let with_room = || document.without_old_keys().with_next(new_key.clone());
+        document.with_next(new_key.clone()).or_else(with_room)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,282 @@
+//! Key pair of a host, and the TLS settings with which hosts prove their pairs to each other.
+//!
+//! Both sides of a connection present a public key in place of a certificate (RFC 7250). The handshake accepts any key whose
+//! owner signs it, so it only tells who the peer is. The caller then decides by the peer's fingerprint and its *passes*.
+//!
+//! A [`Pass`] shows that a host has a gossip key. It is bound to the host's public key, so it is of no use to any other
+//! host, and it reveals nothing of the gossip key.
+
+use std::{fmt, io, sync::Arc};
+
+use catalog::{Fingerprint, TunnelKey};
+use ring::{
+    digest::{SHA256, digest},
+    hkdf::{HKDF_SHA256, Salt},
+    hmac,
+};
+use rustls::{
+    CertificateError, ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error,
+    ServerConfig, SignatureScheme,
+    client::{
+        ResolvesClientCert, Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::{
+        CryptoProvider,
+        ring::{cipher_suite, default_provider, sign::any_eddsa_type},
+        verify_tls13_signature_with_raw_key,
+    },
+    pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
+    server::{
+        ResolvesServerCert,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+    sign::CertifiedKey,
+    version::TLS13,
+};
+use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq as _;
+
+/// Salt of the keys that are derived from gossip keys.
+const SALT: &[u8] = b"sidecar-tunnel/1";
+/// Beginning of the message of a pass.
+const PASS_LABEL: &[u8] = b"sidecar-pass/1";
+/// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
+const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// Returns the key for passes that belongs to a gossip key. Only this one leaves the agent's process.
+pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
+    let mut seed = [0; 32];
+    let secret = Salt::new(HKDF_SHA256, SALT).extract(gossip_key);
+    let filled = secret
+        .expand(&[], HKDF_SHA256)
+        .and_then(|output| output.fill(&mut seed));
+    filled.expect("invariant: the seed has the length of the hash");
+    TunnelKey(seed)
+}
+
+/// Returns the fingerprint of a public key. It also names a secret without revealing it.
+pub fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
+    Fingerprint(first_half(digest(&SHA256, bytes).as_ref()))
+}
+
+fn first_half(hash: &[u8]) -> [u8; 16] {
+    *hash.first_chunk().expect("invariant: SHA-256 has 32 bytes")
+}
+
+/// Returns the fingerprint of the key that the peer has proved; `None` before the end of the handshake.
+pub fn peer_of(connection: &CommonState) -> Option<Fingerprint> {
+    Some(fingerprint_of(connection.peer_certificates()?.first()?))
+}
+
+/// An Ed25519 key pair. Cheap to clone.
+#[derive(Clone)]
+pub struct KeyPair {
+    /// The pair as the TLS library needs it.
+    pub certified: Arc<CertifiedKey>,
+    /// Fingerprint of the public key.
+    pub fingerprint: Fingerprint,
+}
+
+impl KeyPair {
+    /// Returns the pair with this seed.
+    pub fn new(seed: &TunnelKey) -> Self {
+        let encoded = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, &seed.0].concat());
+        let private = any_eddsa_type(&encoded).expect("invariant: any 32 bytes are a seed");
+        let public = private.public_key().map(|public| public.to_vec());
+        let public = public.expect("invariant: an Ed25519 key has a public key");
+        Self {
+            fingerprint: fingerprint_of(&public),
+            certified: Arc::new(CertifiedKey::new(vec![public.into()], private)),
+        }
+    }
+
+    /// Returns the public key in its DER encoding.
+    pub fn public(&self) -> &[u8] {
+        &self.certified.cert[0]
+    }
+}
+
+/// Hides the private key.
+impl fmt::Debug for KeyPair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "KeyPair({})", self.fingerprint)
+    }
+}
+
+/// Evidence that one host has one key: the first half of an HMAC of its fingerprint.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Pass(pub [u8; Self::BYTES]);
+
+impl Pass {
+    /// Length in bytes.
+    pub const BYTES: usize = 16;
+
+    /// Returns the pass of a host for a key.
+    pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
+        let tag = hmac::sign(&key, &[PASS_LABEL, &host.0].concat());
+        Self(first_half(tag.as_ref()))
+    }
+}
+
+/// Returns whether one of a host's passes is for this key.
+pub fn has_pass(host: Fingerprint, passes: &[Pass], key: &TunnelKey) -> bool {
+    let expected = Pass::new(key, host);
+    passes.iter().any(|pass| pass.0.ct_eq(&expected.0).into())
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider {
+        cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
+        ..default_provider()
+    })
+}
+
+/// Returns the settings of a client that offers these `protocols`, the preferred one first.
+///
+/// # Errors
+/// If the TLS library rejects a setting.
+pub fn client_config(
+    own: Arc<dyn ResolvesClientCert>,
+    protocols: &[&[u8]],
+) -> io::Result<Arc<ClientConfig>> {
+    let mut config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(AnyKey::with_hints(Vec::new()))
+        .with_client_cert_resolver(own);
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
+/// Returns the settings of a server that accepts these `protocols`, the preferred one first. Its request for the client's
+/// key has the `hints`.
+///
+/// # Errors
+/// If the TLS library rejects a setting.
+pub fn server_config(
+    own: Arc<dyn ResolvesServerCert>,
+    protocols: &[&[u8]],
+    hints: Vec<DistinguishedName>,
+) -> io::Result<Arc<ServerConfig>> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(io::Error::other)?
+        .with_client_cert_verifier(AnyKey::with_hints(hints))
+        .with_cert_resolver(own);
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    // Each connection proves its key anew.
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
+
+/// Verifier that requires nothing but the peer's signature with the key that it presents.
+#[derive(Debug)]
+struct AnyKey {
+    provider: Arc<CryptoProvider>,
+    hints: Vec<DistinguishedName>,
+}
+
+impl AnyKey {
+    fn with_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
+        let provider = provider();
+        Arc::new(Self { provider, hints })
+    }
+}
+
+/// The methods that the verifiers of both sides have in common.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(CertificateError::BadSignature.into())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            key: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let algorithms = &self.provider.signature_verification_algorithms;
+            let key = key.as_ref().into();
+            verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            vec![SignatureScheme::ED25519]
+        }
+
+        fn requires_raw_public_keys(&self) -> bool {
+            true
+        }
+    };
+}
+
+impl ServerCertVerifier for AnyKey {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+impl ClientCertVerifier for AnyKey {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.hints
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pass_holds_only_for_its_host_and_its_key() {
+        let [key, other_key] = [b"one", b"two"].map(|key| derive_key(key));
+        let [host, other_host] = [1, 2].map(|fill| Fingerprint([fill; 16]));
+        let passes = [Pass::new(&key, host)];
+        assert!(has_pass(host, &passes, &key));
+        assert!(!has_pass(other_host, &passes, &key));
+        assert!(!has_pass(host, &passes, &other_key));
+        assert!(!has_pass(host, &[], &key));
+    }
+
+    /// Hosts of different versions must agree on them. The values are from Python's `hmac` and OpenSSL.
+    #[test]
+    fn derived_values_are_stable() {
+        let key = derive_key(b"0123456789abcdef");
+        assert_eq!(key.0[..8], [166, 102, 163, 97, 232, 100, 142, 245]);
+        let fingerprint = KeyPair::new(&TunnelKey([7; 32])).fingerprint;
+        assert_eq!(fingerprint.to_string(), "324be2dea8bc44461b0233e51fa48902");
+        assert_eq!(
+            Pass::new(&key, fingerprint).0[..8],
+            [114, 14, 93, 104, 69, 253, 3, 0]
+        );
+    }
+}

@@ -1,0 +1,124 @@
+//! Start-up of the keys: those of gossip, the host's key pair, and the calls in which agents exchange them.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use catalog::TunnelKey;
+use cluster::query::{QueryResponder, Topic};
+use host::{state_file::StateDirectory, task::blocking};
+use keys::{
+    call::OwnHost,
+    exchange::Answerer,
+    follow,
+    key_file::{self, GossipKeys},
+    problems, released,
+    store::{HostSettings, KeyStore, open_host},
+};
+use memberlist::{Call, Handle};
+use tokio::sync::mpsc;
+
+use super::Agent;
+
+/// The keys of a host that has a gossip key.
+pub(super) struct HostKeys {
+    /// The host with its key pair.
+    pub(super) own: OwnHost,
+    /// The gossip keys, if this agent was started with a join token.
+    pub(super) store: Option<Arc<KeyStore>>,
+}
+
+impl Agent {
+    /// Loads the keys, and gives the pair to the proxy. Without a gossip key, no peer could trust a pair, so there is none.
+    pub(super) async fn open_keys(
+        &self,
+        directory: StateDirectory,
+    ) -> anyhow::Result<Option<HostKeys>> {
+        let security = self.config.gossip_security.clone();
+        if security.keys == GossipKeys::None {
+            return Ok(None);
+        }
+        let (name, cluster) = (
+            self.config.node_name.clone(),
+            self.config.cluster_name.clone(),
+        );
+        let ip = self.advertised();
+        let opened = blocking(move || -> std::io::Result<(HostKeys, TunnelKey)> {
+            let (name, cluster, label) = (&*name, &*cluster, &*security.label);
+            let host = HostSettings {
+                name,
+                ip,
+                cluster,
+                label,
+            };
+            let GossipKeys::Token(token) = &security.keys else {
+                let (own, seed) = open_host(&directory, host)?;
+                return Ok((HostKeys { own, store: None }, seed));
+            };
+            let (store, seed) = KeyStore::open(directory, token, host)?;
+            let (own, store) = (store.own().clone(), Some(Arc::new(store)));
+            Ok((HostKeys { own, store }, seed))
+        });
+        let (keys, seed) = opened
+            .await
+            .context("cannot make a key pair for this host")?;
+        self.host_tx
+            .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
+        if let Some(store) = &keys.store {
+            self.publish_expelled(store);
+        }
+        Ok(Some(keys))
+    }
+
+    /// Publishes the expelled hosts now, so that the first routes have them, and after each change.
+    fn publish_expelled(&self, store: &KeyStore) {
+        let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
+        let publish = move |trust: &keys::trust::Trust| {
+            let expelled = trust.roster.expelled();
+            host_tx.send_if_modified(|host| {
+                let has_changed = host.tunnel_trust.expelled != expelled;
+                host.tunnel_trust.expelled = expelled;
+                has_changed
+            });
+        };
+        publish(&trust_rx.borrow_and_update());
+        self.spawn(async move {
+            while trust_rx.changed().await.is_ok() {
+                publish(&trust_rx.borrow_and_update());
+            }
+        });
+    }
+
+    /// Follows changes of the keys, and answers other agents about them.
+    pub(super) fn start_keys(
+        &self,
+        keys: &HostKeys,
+        gossip: &Handle,
+        responder: &QueryResponder,
+        calls_rx: mpsc::Receiver<Call>,
+    ) {
+        self.spawn(problems::report_shared_pair(
+            keys.own.name.clone(),
+            gossip.clone(),
+        ));
+        if let Some(store) = &keys.store {
+            store.attach(gossip.clone());
+            let answering = store.clone();
+            let answer = move |question: &_| released::answer(&answering, question);
+            responder.start(Topic::Keys, Box::new(answer));
+            self.spawn(Answerer::Store(store.clone()).serve(calls_rx));
+            self.spawn(problems::report(store.clone()));
+            self.spawn(follow::follow(store.clone(), gossip.clone()));
+            return;
+        }
+        self.spawn(Answerer::OwnKeys(keys.own.clone(), gossip.clone()).serve(calls_rx));
+        self.spawn(problems::report_own_keys(gossip.clone()));
+        let answering = gossip.clone();
+        let answer =
+            move |question: &_| released::answer_with_own_keys(&answering.keys(), question);
+        responder.start(Topic::Keys, Box::new(answer));
+        if let GossipKeys::File(path) = &self.config.gossip_security.keys {
+            let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
+            self.tasks.spawn(follow);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! `sidecar expel`: removes a host from the cluster for good.
+
+use api::schema::{Expelled, HostProblem};
+use clap::Args;
+use host::text::{counted, some_of};
+use net::percent_encoded;
+use problem::shell_word;
+
+use super::{
+    Exit, Failure, address::Connection, key_agent::KeyAgent, output::Output,
+    text::short_fingerprints,
+};
+
+/// Maximum number of hosts that a line names.
+const NAMED_MAX: usize = 20;
+
+/// Command line options.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Name of the host, or its fingerprint from `sidecar members`.
+    #[arg(value_name = "HOST")]
+    host: String,
+    #[command(flatten)]
+    connection: Connection,
+    /// Print the API's JSON document.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Failure> {
+    let command = format!("expel {}", shell_word(&options.host));
+    let running = KeyAgent::with_join_line(&options.connection, &command).await?;
+    let path = format!("/api/v2/hosts/{}/expel", percent_encoded(&options.host));
+    let document = running.command(&path, "", &[]).await?;
+    let expelled: Expelled = document.read()?;
+    if options.json {
+        output.json(&document.text)?;
+    } else {
+        output.lines(&report(&expelled))?;
+    }
+    let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
+    Ok(if is_confirmed {
+        Exit::Ok
+    } else {
+        Exit::Unconfirmed
+    })
+}
+
+fn report(expelled: &Expelled) -> Vec<String> {
+    let host = match short_fingerprints(&expelled.fingerprints) {
+        keys if keys.is_empty() => expelled.name.clone(),
+        keys => format!("{} ({keys})", expelled.name),
+    };
+    let mut lines = vec![match expelled.done {
+        true => format!("{host} is expelled, and the gossip key has changed without it"),
+        false => format!(
+            "{host} is expelled, but still has the gossip key: solve this, and repeat the command"
+        ),
+    }];
+    lines.push(format!(
+        "confirmed by {}",
+        some_of(&expelled.confirmed, NAMED_MAX)
+    ));
+    if !expelled.away.is_empty() {
+        let away = some_of(&expelled.away, NAMED_MAX);
+        lines.push(format!(
+            "away, and given the new key on their return: {away}; expel those that must not return"
+        ));
+    }
+    for HostProblem { name, problem } in &expelled.unconfirmed {
+        lines.push(format!("not confirmed: {name} {problem}"));
+    }
+    lines.push(
+        "earlier lines of `sidecar join-token` admit no host any more: replace them in images and scripts; members keep working with theirs"
+            .to_owned(),
+    );
+    if expelled.cancelled_invitations > 0 {
+        let cancelled = counted(expelled.cancelled_invitations, "open invitation");
+        lines.push(format!(
+            "cancelled: {cancelled}; `sidecar invite` makes a new one"
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+
+    #[test]
+    fn report_names_all_hosts_and_the_lines_to_replace() {
+        let expelled = r#"{"name":"n3","fingerprints":["000102030405060708090a0b0c0d0e0f"],"done":true,
+            "confirmed":["n1","n2"],"away":["n4"],"unconfirmed":[{"name":"n5","problem":"does not answer: timed out"}],
+            "cancelled_invitations":2}"#;
+        expect![[r#"
+            n3 (000102030405) is expelled, and the gossip key has changed without it
+            confirmed by n1, n2
+            away, and given the new key on their return: n4; expel those that must not return
+            not confirmed: n5 does not answer: timed out
+            earlier lines of `sidecar join-token` admit no host any more: replace them in images and scripts; members keep working with theirs
+            cancelled: 2 open invitations; `sidecar invite` makes a new one"#]]
+        .assert_eq(&report(&serde_json::from_str(expelled).unwrap()).join("\n"));
+    }
+}
