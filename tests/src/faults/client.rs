@@ -138,7 +138,7 @@ impl Socket {
                     Err(_) => socket.send_to(question.as_bytes(), to),
                 }?;
                 let mut buffer = [0; 64];
-                let length = socket.recv(&mut buffer)?;
+                let length = receive(socket, *to, &mut buffer)?;
                 line(&buffer[..length]).ok_or_else(|| io::Error::other("a truncated datagram"))
             }
         }
@@ -163,6 +163,18 @@ fn bind(to: SocketAddr) -> io::Result<UdpSocket> {
         socket.connect(to)?;
     }
     Ok(socket)
+}
+
+/// Receives a datagram that is not from another port of the proxy. A restarted client has the ports of its predecessor, so an
+/// unconnected socket may get late answers to requests that went to another service port.
+fn receive(socket: &UdpSocket, to: SocketAddr, buffer: &mut [u8]) -> io::Result<usize> {
+    loop {
+        let (length, from) = socket.recv_from(buffer)?;
+        let is_of_other_port = from != to && from.ip() == PROXY_IP;
+        if !is_of_other_port {
+            return Ok(length);
+        }
+    }
 }
 
 /// Sends a request, and reads until `parse` finds a complete answer.

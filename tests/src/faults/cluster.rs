@@ -35,6 +35,8 @@ pub(super) struct Cluster<'lab> {
     pub(super) rollout: Mutex<()>,
     pub(super) keys: Mutex<()>,
     pub(super) partition: Mutex<()>,
+    /// Keeps pauses and power cuts apart. The lab's kernel survives a cut, and with it the frozen group of a paused container.
+    pub(super) freezer: Mutex<()>,
     /// Locks of the packet filter of each host.
     pub(super) filters: Vec<Mutex<()>>,
     pub(super) engines: Vec<Mutex<Engine>>,
@@ -74,6 +76,7 @@ impl<'lab> Cluster<'lab> {
             rollout: Mutex::default(),
             keys: Mutex::default(),
             partition: Mutex::default(),
+            freezer: Mutex::default(),
             filters: HOSTS.map(|_| Mutex::default()).into(),
             engines: engines.into_iter().map(Mutex::new).collect(),
             nodes: planes.iter().enumerate().map(node).collect(),

@@ -96,6 +96,7 @@ impl Cluster<'_> {
                 self.bring(container, State::Running);
             }),
             Fault::PauseContainer => self.with_container(event, |container| {
+                let _freezer = lock(&self.freezer);
                 self.bring(container, State::Paused);
                 sleep(hold);
                 self.bring(container, State::Running);
@@ -330,6 +331,7 @@ impl<'lab> Cluster<'lab> {
 
     fn cut_power(&self, event: &Event) {
         let (lab, host) = (self.lab, event.host);
+        let _freezer = lock(&self.freezer);
         let _filter = lock(&self.filters[host]);
         let mut engine = lock(&self.engines[host]);
         self.with_node(event, |node| {
