@@ -119,8 +119,8 @@ pub struct Config {
 
     /// Time between probe rounds; zero turns failure detection (and forgetting) off. Default 1 s.
     pub probe_interval: Duration,
-    /// Also probe the next live member by name once per `probe_interval`, which bounds the time
-    /// until a dead host is detected. Default yes.
+    /// Also watch the next live member by name, and send heartbeats to the previous one. That bounds
+    /// the time until a dead host is detected. Default yes.
     pub watch_neighbour: bool,
     /// Time to wait for a direct ack before indirect probes. Keep it above the 99th percentile of
     /// round-trip times and below `probe_interval`. Default 500 ms.

@@ -44,6 +44,7 @@ mod identity;
 mod lazy_push;
 mod membership;
 mod name_index;
+mod neighbours;
 mod probe;
 mod queue;
 mod rejoin;
@@ -95,6 +96,7 @@ use self::conflict_check::ConflictChecks;
 use self::gossip::EagerBroadcast;
 use self::lazy_push::LazyPush;
 use self::membership::AccusationSource;
+use self::neighbours::Neighbours;
 pub use self::probe::TcpOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
@@ -248,8 +250,7 @@ pub struct Node {
     probe_tick_pending: bool,
     /// Members to probe out of turn.
     probe_next: VecDeque<String>,
-    /// Next live member by name, with the version of the table for which it was computed.
-    neighbour: (u64, Option<String>),
+    neighbours: Neighbours,
     relays: BTreeMap<u32, RelayedPing>,
     /// Latest round that only a relay has acknowledged: sequence number, target and address. A TCP
     /// ack may still arrive.
@@ -314,7 +315,7 @@ impl Node {
             probe: None,
             probe_tick_pending: false,
             probe_next: VecDeque::new(),
-            neighbour: (u64::MAX, None),
+            neighbours: Neighbours::default(),
             relays: BTreeMap::new(),
             relay_only_ack: None,
             address_conflicts: BTreeMap::new(),
@@ -454,6 +455,9 @@ impl Node {
             Timer::ProbeTick => {
                 self.arm_next(now, due, Timer::ProbeTick, self.config.probe_interval);
                 self.probe_tick(now);
+                if self.config.watch_neighbour {
+                    self.send_heartbeat();
+                }
             }
             Timer::NeighbourProbe => {
                 self.arm_next(now, due, Timer::NeighbourProbe, self.config.probe_interval);

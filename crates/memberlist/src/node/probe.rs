@@ -112,30 +112,6 @@ impl Node {
         }
     }
 
-    /// Probes the neighbour, the next live member by name, unless it is already suspect. Every
-    /// member does this in addition to its rounds through the table. The time until a silent host
-    /// is first missed is therefore at most one interval, and not only on average.
-    pub(super) fn probe_neighbour(&mut self, now: Instant) {
-        if let Some(name) = self.neighbour()
-            && let Some(neighbour) = self.table.find(&name)
-            && neighbour.state == NodeState::Alive
-        {
-            self.probe_soon(now, name);
-        }
-    }
-
-    fn neighbour(&mut self) -> Option<String> {
-        if self.neighbour.0 != self.members_version {
-            let us = &self.config.name;
-            let live = self.table.iter().filter(|entry| entry.is_live());
-            let others = live.map(|entry| &entry.name).filter(|name| *name != us);
-            let next = others.clone().filter(|name| *name > us).min();
-            let next = next.or_else(|| others.min()).cloned();
-            self.neighbour = (self.members_version, next);
-        }
-        self.neighbour.1.clone()
-    }
-
     /// Probes a member out of turn, after the current round. Such a round accuses only a silent
     /// host. If only the agent was killed, it keeps the time to restart that it has without such
     /// rounds.
@@ -431,7 +407,7 @@ impl Node {
     }
 
     /// Only acks count as contact: they answer a ping by name, while other datagrams may come from a new owner of the address.
-    fn note_answer(&mut self, now: Instant, name: &str) {
+    pub(super) fn note_answer(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
@@ -506,7 +482,9 @@ impl Node {
             self.timers.cancel(&Timer::RelayNack(ack.seq_no));
             self.timers.cancel(&Timer::RelayExpiry(ack.seq_no));
             self.acknowledge(relay.requester, relay.seq_no);
-        } else if !self.handle_conflict_ack(ack.seq_no) {
+        } else if !self.handle_heartbeat(now, from, ack.seq_no)
+            && !self.handle_conflict_ack(ack.seq_no)
+        {
             self.counters.acks_unknown += 1;
         }
     }
@@ -616,7 +594,7 @@ impl Node {
         }
     }
 
-    fn acknowledge(&mut self, to: SocketAddr, seq_no: u32) {
+    pub(super) fn acknowledge(&mut self, to: SocketAddr, seq_no: u32) {
         let ack = Message::Ack(Ack {
             seq_no,
             payload: &[][..],

@@ -13,7 +13,7 @@ pub(super) enum Timer {
     ProbeTimeout,
     /// The probe round ends.
     ProbeDeadline,
-    /// The next probe round is due.
+    /// The next probe round and the next heartbeat are due.
     ProbeTick,
     /// The next probe of the neighbour is due.
     NeighbourProbe,

@@ -1,6 +1,7 @@
 //! Hosts that are silent by TCP or by UDP, as distinct from hosts without an agent.
 
 use super::*;
+use crate::node::neighbours::heartbeat_number;
 
 /// A node that only probes.
 fn probing(members: u8) -> Bench {
@@ -130,6 +131,53 @@ fn neighbour_is_probed_every_interval() {
         }
     }
     assert!((10..=12).contains(&pings), "{pings} in 10 s");
+}
+
+#[test]
+fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
+    let mut bench = probing(60);
+    let mut pings_in_ten_seconds = |from: u8, name: &str| {
+        let mut pings = 0;
+        for step in 0..1000 {
+            if step % 100 == 0 {
+                bench.receive_from(address(from), &encode(&ack(heartbeat_number(name))));
+            }
+            bench.pass(MS * 10);
+            for (to, ping) in bench.pings() {
+                pings += u32::from(to == address(10));
+                bench.receive(&ack(ping.seq_no));
+            }
+        }
+        pings
+    };
+    // One of them may be its turn in the table.
+    assert!(pings_in_ten_seconds(10, "n10") <= 1);
+    assert!(pings_in_ten_seconds(10, "new owner of the address") >= 10);
+    assert!(pings_in_ten_seconds(11, "n10") >= 10);
+}
+
+#[test]
+fn heartbeats_go_to_the_previous_name_if_it_is_an_agent() {
+    let is_agent: [fn(&[u8]) -> bool; 2] = [|_| true, |_| false];
+    for (is_agent, count) in is_agent.into_iter().zip([10, 0]) {
+        let mut bench = Bench::only(|config| {
+            config.probe_interval = SECOND;
+            config.meta = Bytes::from_static(b"own");
+            config.lazy_push = Some(is_agent);
+        });
+        bench.fill(5);
+        let mut receivers = Vec::new();
+        for _ in 0..1000 {
+            for (to, parts) in bench.sent_within(MS * 10) {
+                match &parts[0] {
+                    Message::Ping(ping) => bench.receive(&ack(ping.seq_no)),
+                    Message::Ack(ack) if ack.seq_no == heartbeat_number("us") => receivers.push(to),
+                    _ => {}
+                }
+            }
+        }
+        assert_eq!(receivers, vec![address(5); count]);
+    }
 }
 
 #[test]

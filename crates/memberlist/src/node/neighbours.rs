@@ -1,0 +1,86 @@
+//! The watch over neighbours. The live members form a ring by their names, and each watches the next one in addition to its
+//! rounds through the table. The time until a silent host is first missed is therefore about one interval at most, and not only
+//! on average.
+//!
+//! A ping and its ack in each interval would be half of all idle traffic. So a member sends its watcher a heartbeat, and is
+//! probed only if that is late. A member that sends none is probed in each interval.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use super::Node;
+use super::timers::Timer;
+use crate::wire::message::NodeState;
+
+/// Time from a heartbeat until the next one is late, in probe intervals.
+const HEARTBEAT_LATE_AFTER: f64 = 1.05;
+
+/// Names of the live members before and after this one in the ring.
+#[derive(Debug, Default)]
+pub(super) struct Neighbours {
+    /// Version of the table for which they were found.
+    version: Option<u64>,
+    watcher: Option<String>,
+    watched: Option<String>,
+}
+
+/// A heartbeat is an ack without a ping, which other versions ignore. Its sequence number stands for the sender's name, since
+/// the address may have a new owner.
+pub(super) fn heartbeat_number(name: &str) -> u32 {
+    crc32fast::hash(name.as_bytes())
+}
+
+impl Node {
+    fn neighbours(&mut self) -> &Neighbours {
+        let version = Some(self.members_version);
+        if self.neighbours.version != version {
+            let us = &self.config.name;
+            let live = self.table.iter().filter(|entry| entry.is_live());
+            let others = live.map(|entry| &entry.name).filter(|name| *name != us);
+            // The ring begins after this member.
+            let places = others.map(|name| (name < us, name));
+            self.neighbours = Neighbours {
+                version,
+                watcher: places.clone().max().map(|(_, name)| name.clone()),
+                watched: places.min().map(|(_, name)| name.clone()),
+            };
+        }
+        &self.neighbours
+    }
+
+    /// Probes the watched member, unless it is already suspect.
+    pub(super) fn probe_neighbour(&mut self, now: Instant) {
+        if let Some(name) = self.neighbours().watched.clone()
+            && let Some(neighbour) = self.table.find(&name)
+            && neighbour.state == NodeState::Alive
+        {
+            self.probe_soon(now, name);
+        }
+    }
+
+    /// Sends a heartbeat, unless the watcher is a program that watches nobody.
+    pub(super) fn send_heartbeat(&mut self) {
+        if let Some(name) = self.neighbours().watcher.clone()
+            && let Some(watcher) = self.table.find(&name)
+            && self.supports_lazy_push(watcher)
+        {
+            self.acknowledge(watcher.addr(), heartbeat_number(&self.config.name));
+        }
+    }
+
+    /// Returns whether an ack is a heartbeat of the watched member, and then postpones its probe.
+    pub(super) fn handle_heartbeat(&mut self, now: Instant, from: SocketAddr, seq_no: u32) -> bool {
+        let Some(name) = self.neighbours().watched.clone() else {
+            return false;
+        };
+        let is_heartbeat = seq_no == heartbeat_number(&name)
+            && self.timers.is_armed(&Timer::NeighbourProbe)
+            && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
+        if is_heartbeat {
+            self.note_answer(now, &name);
+            let patience = self.config.probe_interval.mul_f64(HEARTBEAT_LATE_AFTER);
+            self.timers.arm(Timer::NeighbourProbe, now + patience);
+        }
+        is_heartbeat
+    }
+}
