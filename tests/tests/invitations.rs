@@ -112,6 +112,65 @@ fn invitation_admits_one_host_which_keeps_the_line() {
     }
 }
 
+#[test]
+fn member_survives_a_line_that_admits_nobody() {
+    let lab = Lab::new(&["inviter", "member", "stranger"]);
+    let [inviter, _stranger] = [0, 2].map(|host| {
+        let token = join_token(&lab, lab.host(host), "").token();
+        private(&lab, host, &token).start()
+    });
+    let used = invite(&lab, 0, "");
+    let mut agents = [inviter, private(&lab, 1, &used).start()];
+    await_members(&agents, &["inviter", "member"]);
+    let pair = fingerprint(&agents[0], "member").unwrap();
+    let restart = |agent: &mut Agent, line: &str| {
+        stop(agent, Signal::TERM);
+        agent.set("SIDECAR_JOIN", line);
+        agent.restart();
+    };
+
+    // An expired line of another cluster, and the used line again.
+    restart(&mut agents[1], &invite(&lab, 2, "--ttl 1ms"));
+    await_problem(&agents[1], &["expired at"]);
+    restart(&mut agents[1], &used);
+    await_members(&agents, &["inviter", "member"]);
+    assert_eq!(fingerprint(&agents[0], "member").unwrap(), pair);
+
+    // An expired line of its own cluster, and the used line again.
+    for line in [&invite(&lab, 0, "--ttl 1ms"), &used] {
+        restart(&mut agents[1], line);
+        await_members(&agents, &["inviter", "member"]);
+        assert_eq!(
+            v2_document(&agents[1], "local").unwrap()["problems"],
+            Value::Array(vec![])
+        );
+    }
+    join_token(&lab, lab.host(1), "--rotate").token();
+    assert_eq!(stored_key(&lab, 1), stored_key(&lab, 0));
+}
+
+#[test]
+fn host_that_was_expelled_while_stopped_returns_by_a_new_invitation_only() {
+    let lab = Lab::new(&["server", "out"]);
+    let token = join_token(&lab, lab.host(0), "").token();
+    let mut agents = [0, 1].map(|host| private(&lab, host, &token).start());
+    await_members(&agents, &["server", "out"]);
+    await_enrolment(&lab, &agents);
+    stop(&mut agents[1], Signal::TERM);
+    operate(&lab, 0, "expel out").prints(0, &["is expelled"]);
+    let members = operate(&lab, 0, "members").prints(0, &["EXPELLED"]);
+    assert!(!members.stdout.contains("left"), "{}", members.stdout);
+
+    agents[1].set("SIDECAR_JOIN", &invite(&lab, 0, "--ttl 1ms"));
+    agents[1].restart();
+    await_problem(&agents[1], &["expired at", "sudo sidecar invite"]);
+    assert_ne!(stored_key(&lab, 1), stored_key(&lab, 0));
+    stop(&mut agents[1], Signal::TERM);
+    agents[1].set("SIDECAR_JOIN", &invite(&lab, 0, ""));
+    agents[1].restart();
+    await_members(&agents, &["server", "out"]);
+}
+
 /// `tests/compatibility` runs it with a released build. Otherwise both builds are the same.
 #[test]
 fn earlier_build_keeps_an_invited_host_and_follows_key_changes() {
@@ -256,6 +315,11 @@ fn hosts_that_were_away_learn_the_expulsion_of_their_seed() {
     let mut agents = [0, 1, 2, 3].map(|host| private(&lab, host, &token).start());
     await_members(&agents, &names);
     await_enrolment(&lab, &agents);
+    // Otherwise each side of the partition could found a cluster of its own.
+    on_all("the cluster is founded", &agents, |agent| {
+        let identity = &v2_document(agent, "local")?["cluster"]["identity"];
+        ensure(identity.is_string(), "no identity")
+    });
     stop(&mut agents[2], Signal::TERM);
     // The expelled host stays with one that does not learn of it.
     lab.partition(&[1, 3]);

@@ -61,8 +61,12 @@ impl Seeds {
     /// Returns the problem of a seed that has failed with an error of this kind.
     pub fn problem(&self, seed: &Seed, kind: &str, reason: impl ToString) -> Problem {
         let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
-        let problem = Problem::failed("seeds", format!("cannot join seed {seed}"));
-        let problem = problem.about(seed).because(reason);
+        let problem = match kind {
+            // These are the same for all seeds, and so are reported once.
+            UNINVITED | NOT_STORED => Problem::failed("seeds", "this host cannot join the cluster"),
+            _ => Problem::failed("seeds", format!("cannot join seed {seed}")).about(seed),
+        };
+        let problem = problem.because(reason);
         let (variable, correct) = match self.has_join_line {
             true => (
                 "SIDECAR_JOIN",

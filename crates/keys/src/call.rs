@@ -65,9 +65,18 @@ pub(crate) struct Greeting {
     /// From a server: the reason why the call ends here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Refusal>,
-    /// From a server whose operator manages its keys: whether it rejects plain text, and whether it encrypts. The call ends here.
+    /// From a server whose operator manages its keys. The call ends here.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) own_keys: Option<(bool, bool)>,
+    pub(crate) own_keys: Option<Verification>,
+}
+
+/// The settings of a host for gossip in plain text.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Verification {
+    /// Whether it rejects plain text.
+    pub(crate) incoming: bool,
+    /// Whether it encrypts.
+    pub(crate) outgoing: bool,
 }
 
 /// An established call.

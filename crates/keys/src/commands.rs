@@ -78,7 +78,8 @@ pub enum CommandError {
     SharedKey(String),
     /// These members cannot follow.
     #[error(
-        "{0} cannot take part in an expulsion: all members need version 0.4.0 or later and a join line; upgrade or stop them first"
+        "{0} cannot take part in an expulsion: all members need version 0.4.0 or later and a join line; upgrade them first, \
+         or stop them and give them a new line afterwards"
     )]
     Unable(String),
     /// The host is expelled, but the key has not changed yet.

@@ -38,8 +38,8 @@ impl StoredKeys {
     /// Returns the keys, unless `token` is of another cluster.
     pub(super) fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
-        let mut keys = document.keys().chain(&document.retired).chain(&self.token);
-        keys.any(|key| *key == token.key).then_some(document)
+        let is_known = document.knows(&token.key) || self.token.as_ref() == Some(&token.key);
+        is_known.then_some(document)
     }
 
     /// Returns the serialised form, which contains the keys.
@@ -111,6 +111,11 @@ impl KeyDocument {
     /// All valid keys, the one that encrypts first.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
         [&self.key].into_iter().chain(&self.next).chain(&self.old)
+    }
+
+    /// Whether a key is valid, or remembered as retired.
+    pub(super) fn knows(&self, key: &Key) -> bool {
+        self.keys().chain(&self.retired).any(|own| own == key)
     }
 
     /// Keys that are no longer valid, the oldest first.

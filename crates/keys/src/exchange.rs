@@ -19,7 +19,7 @@ use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tracing::{debug, info};
 
 use crate::{
-    call::{Conversation, Greeting, OwnHost},
+    call::{Conversation, Greeting, OwnHost, Verification},
     document::KeyDocument,
     now,
     roster::{Id, Roster},
@@ -118,10 +118,10 @@ impl Share {
     /// Returns the share for a peer whose greeting had the digest `expulsions`, if it is trusted.
     fn of(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Refusal> {
         trust.judge(peer)?;
-        let mut roster = trust.roster.clone();
-        if expulsions == Some(roster.expulsions_digest()) {
-            roster.hosts.clear();
-        }
+        let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
+            true => trust.roster.decisions(),
+            false => trust.roster.clone(),
+        };
         let document = trust.document.encode().to_string();
         Ok(Self { document, roster })
     }
@@ -140,6 +140,17 @@ async fn within<T, E: From<io::Error>>(
 ) -> Result<T, E> {
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
     timeout(time, work).await.map_err(late)?
+}
+
+/// The client's last step: sends its share, if it has one, and returns that of the server.
+async fn trade(
+    call: &mut Conversation,
+    share: Option<Share>,
+) -> Result<(Trust, Holding), ExchangeError> {
+    call.send(&share).await?;
+    let answer: Result<Answer, Refusal> = call.receive().await?;
+    let answer = answer.map_err(ExchangeError::Refused)?;
+    Ok((answer.share.decode()?, answer.holding))
 }
 
 impl KeyStore {
@@ -185,13 +196,10 @@ impl KeyStore {
             return Ok(Outcome::OwnKeys(compare(&self.document(), peer, switches)));
         }
         let share = Share::of(&self.trust(), &peer, theirs.expulsions).map_err(untrusted)?;
-        call.send(&Some(share)).await?;
-        let answer: Result<Answer, Refusal> = call.receive().await?;
-        let answer = answer.map_err(ExchangeError::Refused)?;
-        let news = answer.share.decode()?;
+        let (news, holding) = trade(&mut call, Some(share)).await?;
         let learn = move |trust: &mut Trust| trust.learn(&peer, news, now());
         self.update_async(learn).await.map_err(untrusted)?;
-        Ok(Outcome::Shared(answer.holding))
+        Ok(Outcome::Shared(holding))
     }
 
     /// Fetches the keys with this host's invitation, if its inviter is at this address.
@@ -212,11 +220,10 @@ impl KeyStore {
             if let Some(refusal) = theirs.refusal {
                 return Err(ExchangeError::Refused(refusal));
             }
-            call.send(&None::<Share>).await?;
-            let answer: Result<Answer, Refusal> = call.receive().await?;
-            let granted = answer.map_err(ExchangeError::Refused)?.share.decode()?;
-            self.update_async(move |trust| *trust = granted).await;
-            info!(inviter = peer.name, "the invitation has admitted this host");
+            let (granted, _) = trade(&mut call, None).await?;
+            if self.update_async(move |trust| trust.accept(granted)).await {
+                info!(inviter = peer.name, "the invitation has admitted this host");
+            }
             Ok(())
         })
         .await
@@ -296,14 +303,14 @@ impl KeyStore {
 }
 
 /// Compares the keys of a peer with `document`, by its passes.
-fn compare(document: &KeyDocument, mut peer: Peer, switches: (bool, bool)) -> OwnKeys {
+fn compare(document: &KeyDocument, mut peer: Peer, switches: Verification) -> OwnKeys {
     let has_next = document.next().is_none_or(|next| peer.has(next));
     peer.passes.truncate(1);
     OwnKeys {
         has_next,
         encrypts_with_key: peer.has(document.primary()),
-        verify_incoming: switches.0,
-        verify_outgoing: switches.1,
+        verify_incoming: switches.incoming,
+        verify_outgoing: switches.outgoing,
     }
 }
 
@@ -351,7 +358,10 @@ impl Answerer {
             Self::OwnKeys(_, gossip) => {
                 let keys = gossip.keys();
                 let mut greeting = own.greeting(passes(own.fingerprint, keys.iter()));
-                greeting.own_keys = Some((keys.verify_incoming, keys.verify_outgoing));
+                greeting.own_keys = Some(Verification {
+                    incoming: keys.verify_incoming,
+                    outgoing: keys.verify_outgoing,
+                });
                 call.send(&greeting).await
             }
         }

@@ -1,7 +1,8 @@
 //! The key pair of this host, in the state directory. The agent makes a new one
 //!
 //! - if the file is a copy: its writer had another name and another address, as for `members.json`;
-//! - for a join line that the host has never known. So an expelled machine can be admitted again, as a new host.
+//! - for a join line that the host has never known. So an expelled machine can be admitted again, as a new host. The earlier
+//!   pair stays until gossip keys are stored for that line: if the line admits nobody, the operator can go back.
 
 use std::{io, net::IpAddr};
 
@@ -27,26 +28,58 @@ const VERSION: u32 = 1;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HostKeyFile {
     version: u32,
-    /// Seed of the Ed25519 pair, in base64.
-    seed: String,
     /// Name and address of the writer.
     host: (String, IpAddr),
-    /// The join line for which the pair was made.
+    pair: Pair,
+    /// The pair for a line that has brought no keys yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pending: Option<Pair>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Pair {
+    /// Seed of the Ed25519 pair, in base64.
+    seed: String,
+    /// The join line for which it was made.
     line: Option<Id>,
 }
 
-fn parse(content: &[u8]) -> io::Result<(HostKeyFile, TunnelKey)> {
-    let decoded = || {
-        let file: HostKeyFile = serde_json::from_slice(content).ok()?;
-        let seed = Zeroizing::new(BASE64.decode(file.seed.as_bytes()).ok()?);
-        let seed = TunnelKey(seed[..].try_into().ok()?);
-        (file.version == VERSION).then_some((file, seed))
-    };
-    // The parser's message is dropped: it may quote the secret.
-    decoded().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not a host key"))
+impl Pair {
+    fn new(line: Option<Id>) -> io::Result<Self> {
+        let seed = BASE64.encode(&*Zeroizing::new(random::<32>()?));
+        Ok(Self { seed, line })
+    }
+
+    fn seed(&self) -> io::Result<TunnelKey> {
+        let bytes = Zeroizing::new(BASE64.decode(self.seed.as_bytes()).map_err(|_| invalid())?);
+        Ok(TunnelKey(bytes[..].try_into().map_err(|_| invalid())?))
+    }
 }
 
-/// Returns the seed of this host's pair. `new_line` names the join line, unless the stored keys know it. Blocks.
+/// The join lines of a host, by the fingerprints of their keys.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Lines {
+    /// The one with which the stored gossip keys were written.
+    pub(crate) stored: Option<Id>,
+    /// The one in its settings, unless the stored keys know it.
+    pub(crate) new: Option<Id>,
+}
+
+/// The parser's message is dropped: it may quote the secret.
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it is not a host key")
+}
+
+fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
+    let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid())?;
+    file.pair.seed()?;
+    file.pending.as_ref().map(Pair::seed).transpose()?;
+    (file.version == VERSION)
+        .then_some(file)
+        .ok_or_else(invalid)
+}
+
+/// Returns the seed of this host's pair. Blocks.
 ///
 /// # Errors
 /// If a pair has to be made, and the system has no random numbers.
@@ -54,31 +87,39 @@ pub(crate) fn load_or_make(
     directory: &StateDirectory,
     name: &str,
     ip: IpAddr,
-    new_line: Option<Id>,
+    lines: Lines,
 ) -> io::Result<TunnelKey> {
-    let stored = directory.load(HOST_KEY, parse).filter(|(file, _)| {
+    let stored = directory.load(HOST_KEY, parse).filter(|file| {
         let is_copy = file.host.0 != name && file.host.1 != ip;
         if is_copy {
             let original = &file.host.0;
             info!("the state directory is a copy of that of {original:?}: this host gets a key pair of its own");
         }
-        !is_copy && (new_line.is_none() || file.line == new_line)
+        !is_copy
     });
-    let (seed, line) = match &stored {
-        Some((file, seed)) => (seed.clone(), file.line),
-        None => (TunnelKey(random()?), new_line),
+    let (pair, pending) = match stored.clone() {
+        Some(file) => match file.pending {
+            Some(pending) if pending.line == lines.stored => (pending, None),
+            pending => (file.pair, pending),
+        },
+        None => (Pair::new(lines.new)?, None),
+    };
+    let pending = match pending {
+        _ if lines.new.is_none() || lines.new == pair.line => None,
+        Some(pending) if pending.line == lines.new => Some(pending),
+        _ => Some(Pair::new(lines.new)?),
     };
     let file = HostKeyFile {
         version: VERSION,
-        seed: BASE64.encode(&seed.0),
         host: (name.to_owned(), ip),
-        line,
+        pair,
+        pending,
     };
-    if stored.is_none_or(|(stored, _)| stored != file) {
+    if stored.as_ref() != Some(&file) {
         // The directory reports a failure, and tries again.
         directory.save(HOST_KEY, serde_json::to_vec(&file)?);
     }
-    Ok(seed)
+    file.pending.as_ref().unwrap_or(&file.pair).seed()
 }
 
 #[cfg(test)]
@@ -88,21 +129,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pair_lasts_until_the_host_is_a_copy_or_gets_an_unknown_line() {
+    fn pair_lasts_until_the_host_is_a_copy_or_has_keys_for_another_line() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        let start = |name, last: u8, line: Option<u8>| {
-            let line = line.map(|fill| Fingerprint([fill; 16]));
-            load_or_make(&directory, name, [10, 0, 0, last].into(), line).unwrap()
+        let start = |name, last: u8, stored: Option<u8>, new: Option<u8>| {
+            let [stored, new] = [stored, new].map(|line| line.map(|fill| Fingerprint([fill; 16])));
+            let lines = Lines { stored, new };
+            load_or_make(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
-        let first = start("a", 1, Some(1));
+        let first = start("a", 1, None, Some(1));
         // The invitation was not used yet, it was used, the host was renamed, and then it has moved.
-        assert_eq!(start("a", 1, Some(1)), first);
-        assert_eq!(start("a", 1, None), first);
-        assert_eq!(start("b", 1, None), first);
-        assert_eq!(start("b", 2, None), first);
-        let copy = start("c", 3, None);
-        assert_ne!(copy, first);
-        assert_ne!(start("c", 3, Some(2)), copy);
+        assert_eq!(start("a", 1, None, Some(1)), first);
+        assert_eq!(start("a", 1, Some(1), None), first);
+        assert_eq!(start("b", 1, Some(1), None), first);
+        assert_eq!(start("b", 2, Some(1), None), first);
+        // A line that admits nobody, and the earlier line again.
+        let tried = start("b", 2, Some(1), Some(2));
+        assert_ne!(tried, first);
+        assert_eq!(start("b", 2, Some(1), Some(2)), tried);
+        assert_eq!(start("b", 2, Some(1), None), first);
+        // A line that brings keys.
+        let second = start("b", 2, Some(1), Some(3));
+        assert_ne!(second, first);
+        assert_eq!(start("b", 2, Some(3), None), second);
+        assert_eq!(start("b", 2, Some(4), None), second);
+        assert_ne!(start("c", 3, Some(4), None), second);
     }
 }

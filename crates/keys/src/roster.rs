@@ -163,6 +163,15 @@ impl Roster {
         fingerprint_of(&Vec::from_iter(self.expulsions.keys().flat_map(|id| id.0)))
     }
 
+    /// Returns the roster without its hosts.
+    pub(crate) fn decisions(&self) -> Self {
+        Self {
+            hosts: BTreeMap::new(),
+            invitations: self.invitations.clone(),
+            expulsions: self.expulsions.clone(),
+        }
+    }
+
     /// Whether two rosters differ at most in their hosts, which are learned again after a restart.
     pub(crate) fn has_same_decisions(&self, other: &Self) -> bool {
         self.invitations == other.invitations && self.expulsions == other.expulsions

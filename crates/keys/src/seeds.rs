@@ -1,6 +1,6 @@
 //! Calls to the seeds of a host that they would refuse: it has an invitation, or was away during a change.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster::{
     join::{KeyRenewal, Renewal},
@@ -28,7 +28,7 @@ pub struct SeedKeys(pub Arc<KeyStore>);
 
 impl KeyRenewal for SeedKeys {
     fn is_due(&self) -> bool {
-        self.0.unused_invitation().is_some()
+        self.0.lacks_keys()
     }
 
     fn is_expelled(&self) -> bool {
@@ -37,17 +37,34 @@ impl KeyRenewal for SeedKeys {
 
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal> {
         Box::pin(async move {
-            let Some(invited) = self.0.unused_invitation() else {
-                return self.catch_up(&seeds).await;
+            let mut reasons = BTreeMap::new();
+            if !self.is_due() {
+                match self.catch_up(&seeds).await {
+                    Renewal::Unchanged(found) if !self.is_expelled() => reasons = found,
+                    renewal => return renewal,
+                }
+            }
+            let Some(invited) = self.0.invitation() else {
+                return Renewal::Unchanged(reasons);
             };
             match self.redeem(invited, &seeds).await {
                 Ok(()) => Renewal::Renewed,
-                Err(error) => {
+                // For a host with keys, the absence of its inviter explains nothing.
+                Err(Unadmitted::Unanswered(_)) if !self.is_due() => Renewal::Unchanged(reasons),
+                Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
                     Renewal::Unchanged(map_of(seeds.iter().map(|seed| (*seed, error.clone()))))
                 }
             }
         })
     }
+}
+
+/// Reason why an invitation has brought no keys.
+enum Unadmitted {
+    /// The inviter has said why.
+    Refused(JoinError),
+    /// The inviter was not asked, or not reached.
+    Unanswered(JoinError),
 }
 
 fn failure(kind: &'static str, reason: impl ToString) -> JoinError {
@@ -56,11 +73,11 @@ fn failure(kind: &'static str, reason: impl ToString) -> JoinError {
 }
 
 impl SeedKeys {
-    async fn redeem(&self, invited: Invited, seeds: &[SocketAddr]) -> Result<(), JoinError> {
+    async fn redeem(&self, invited: Invited, seeds: &[SocketAddr]) -> Result<(), Unadmitted> {
         let store = self.0.clone();
         if !blocking(move || store.can_save()).await {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
-            return Err(failure(NOT_STORED, reason));
+            return Err(Unadmitted::Unanswered(failure(NOT_STORED, reason)));
         }
         let call = async |seed| (seed, self.0.redeem(seed, &invited).await);
         // Only the inviter's answer counts, so a silent seed causes no delay.
@@ -69,16 +86,19 @@ impl SeedKeys {
         while let Some((seed, outcome)) = calls.next().await {
             match outcome {
                 Ok(()) => return Ok(()),
-                Err(ExchangeError::Refused(refusal @ Refusal::OtherCluster)) => {
-                    return Err(failure("label", refusal));
+                Err(ExchangeError::Refused(refusal)) => {
+                    let kind = match refusal {
+                        Refusal::OtherCluster => "label",
+                        _ => UNINVITED,
+                    };
+                    return Err(Unadmitted::Refused(failure(kind, refusal)));
                 }
-                Err(ExchangeError::Refused(refusal)) => return Err(failure(UNINVITED, refusal)),
                 Err(ExchangeError::OtherHost) => {}
                 Err(error) => unanswered = Some(format!("{seed}: {error}")),
             }
         }
         let inviter = invited.inviter.short();
-        Err(match unanswered {
+        Err(Unadmitted::Unanswered(match unanswered {
             Some(error) => failure(
                 UNREACHABLE,
                 format!(
@@ -91,7 +111,7 @@ impl SeedKeys {
                     "no host in SIDECAR_JOIN has the key of the inviter, {inviter}: it was reinstalled, or has moved"
                 ),
             ),
-        })
+        }))
     }
 
     async fn catch_up(&self, seeds: &[SocketAddr]) -> Renewal {

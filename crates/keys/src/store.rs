@@ -10,7 +10,7 @@ use std::{
 use catalog::{Fingerprint, TunnelKey};
 use cluster::metadata;
 use host::{lock, state_file::StateDirectory, task::blocking};
-use memberlist::{Handle, Member};
+use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
@@ -20,7 +20,8 @@ use crate::{
     call::OwnHost,
     document::{KeyDocument, Protection, StoredKeys},
     files::{self, KEYS, KEYS_FILE, REPLACED},
-    host_key_file, now, proof,
+    host_key_file::{self, Lines},
+    now, proof,
     roster::{Act, Roster},
     token::{Invited, JoinToken},
     trust::{Refusal, Trust},
@@ -48,7 +49,7 @@ pub struct KeyStore {
 }
 
 /// The content of the files.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Saved {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
@@ -88,15 +89,15 @@ pub fn open_host(
     directory: &StateDirectory,
     host: HostSettings<'_>,
 ) -> io::Result<(OwnHost, TunnelKey)> {
-    open_host_for(directory, host, None)
+    open_host_for(directory, host, Lines::default())
 }
 
 fn open_host_for(
     directory: &StateDirectory,
     host: HostSettings<'_>,
-    new_line: Option<Fingerprint>,
+    lines: Lines,
 ) -> io::Result<(OwnHost, TunnelKey)> {
-    let seed = host_key_file::load_or_make(directory, host.name, host.ip, new_line)?;
+    let seed = host_key_file::load_or_make(directory, host.name, host.ip, lines)?;
     Ok((
         OwnHost::new(host.name, &seed, host.cluster, host.label)?,
         seed,
@@ -114,24 +115,38 @@ impl KeyStore {
         token: &JoinToken,
         host: HostSettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
-        let stored = files::load_keys(&directory);
-        let resumed = stored.as_ref().and_then(|stored| stored.resumed(token));
-        let new_line = resumed
-            .is_none()
-            .then(|| fingerprint_of(token.key.secret_bytes()));
-        let (own, seed) = open_host_for(&directory, host, new_line)?;
-        let roster = resumed.and_then(|_| files::load_roster(&directory));
-        let mut trust = Trust {
-            document: KeyDocument::resumed(stored.as_ref(), token),
-            roster: roster.unwrap_or_default(),
+        let (stored, roster) = (files::load_keys(&directory), files::load_roster(&directory));
+        let is_known = stored
+            .as_ref()
+            .and_then(|keys| keys.resumed(token))
+            .is_some();
+        let id = |key: &Key| fingerprint_of(key.secret_bytes());
+        let lines = Lines {
+            stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
+            new: (!is_known).then(|| id(&token.key)),
         };
-        trust.roster.enrol(own.fingerprint, &own.name, now());
-        if stored.is_some() && resumed.is_none() {
-            info!(
-                "SIDECAR_JOIN is new to this host: the previous gossip keys are kept in {KEYS_FILE}.{REPLACED}"
-            );
-            directory.back_up(KEYS, REPLACED);
+        let (own, seed) = open_host_for(&directory, host, lines)?;
+        // Scripts invite members again, and the line may have expired before they are restarted.
+        let is_invited_again = (token.invited().zip(roster.as_ref()))
+            .is_some_and(|(invited, roster)| roster.hosts.contains_key(&invited.inviter));
+        let mut trust = Trust {
+            document: KeyDocument::of(token),
+            roster: Roster::default(),
+        };
+        match stored {
+            Some(stored) if is_known || is_invited_again => {
+                trust.document = stored.document;
+                trust.roster = roster.clone().unwrap_or_default();
+            }
+            Some(_) => {
+                info!(
+                    "SIDECAR_JOIN is new to this host: once it has brought gossip keys, the previous ones are in {KEYS_FILE}.{REPLACED}"
+                );
+                directory.back_up(KEYS, REPLACED);
+            }
+            None => {}
         }
+        trust.roster.enrol(own.fingerprint, &own.name, now());
         if let Some(path) = directory.path() {
             proof::clear(path);
         }
@@ -141,7 +156,10 @@ impl KeyStore {
             own,
             trust_tx: watch::Sender::new(Arc::new(trust)),
             changing: Mutex::default(),
-            saved: Mutex::default(),
+            saved: Mutex::new(Saved {
+                document: None,
+                roster,
+            }),
             missed: Mutex::default(),
             missed_call: Notify::new(),
             expelled_tx: watch::Sender::default(),
@@ -196,10 +214,16 @@ impl KeyStore {
         self.gossip.get()
     }
 
-    /// Returns the invitation in the join token, until it has brought the keys. Meanwhile gossip has the token as its key.
-    pub(crate) fn unused_invitation(&self) -> Option<Invited> {
-        let is_waiting = *self.document().primary() == self.token.key;
-        self.token.invited().filter(|_| is_waiting)
+    /// Returns the invitation in the join token, unless its inviter was expelled.
+    pub(crate) fn invitation(&self) -> Option<Invited> {
+        let trust = self.trust();
+        let invited = self.token.invited();
+        invited.filter(|invited| trust.roster.expulsion_of(invited.inviter).is_none())
+    }
+
+    /// Whether this host waits for its invitation to bring keys. Meanwhile gossip has the token as its key.
+    pub(crate) fn lacks_keys(&self) -> bool {
+        self.token.is_invitation && *self.trust().document.primary() == self.token.key
     }
 
     /// Checks that this host may act for its cluster.
@@ -207,7 +231,7 @@ impl KeyStore {
     /// # Errors
     /// If it knows that it does not have the keys.
     pub fn require_membership(&self) -> Result<(), Exclusion> {
-        if self.unused_invitation().is_some() {
+        if self.lacks_keys() {
             return Err(Exclusion::NotAdmitted);
         }
         match *self.expelled_tx.borrow() {
@@ -283,7 +307,13 @@ impl KeyStore {
 
     /// Whether the state directory is writable. Blocks.
     pub(crate) fn can_save(&self) -> bool {
-        files::save_roster(&self.directory, &self.trust().roster)
+        // It writes what the file has: a host that waits for its keys may still need the roster of its last cluster.
+        let saved = lock(&self.saved);
+        let current = self.trust();
+        files::save_roster(
+            &self.directory,
+            saved.roster.as_ref().unwrap_or(&current.roster),
+        )
     }
 
     /// Writes all that has changed. Blocks.
@@ -299,7 +329,7 @@ impl KeyStore {
             // Repeated, as the state directory may have been repaired. Without proofs, a command reports this directory.
             proof::create_directory(path);
         }
-        if self.unused_invitation().is_some() {
+        if self.lacks_keys() {
             return false;
         }
         // Read under the lock of the files, so that a slow save cannot overwrite newer content.

@@ -108,11 +108,16 @@ impl Trust {
         self.document.keys().any(|key| self.is_burned(key))
     }
 
+    fn refuse_expelled(&self, host: Fingerprint) -> Result<(), Refusal> {
+        match self.roster.expulsion_of(host) {
+            Some(expulsion) => Err(Refusal::Expelled(expulsion.made.clone())),
+            None => Ok(()),
+        }
+    }
+
     /// Decides whether a host may have the keys.
     pub(crate) fn judge(&self, peer: &Peer) -> Result<(), Refusal> {
-        if let Some(expulsion) = self.roster.expulsion_of(peer.fingerprint) {
-            return Err(Refusal::Expelled(expulsion.made.clone()));
-        }
+        self.refuse_expelled(peer.fingerprint)?;
         let is_enrolled = self.roster.hosts.contains_key(&peer.fingerprint);
         let newest_first = self.document.retired().iter().rev();
         let owed = newest_first.take_while(|key| self.is_burned(key));
@@ -137,9 +142,7 @@ impl Trust {
         peer: &mut Peer,
         now: Timestamp,
     ) -> Result<(), Refusal> {
-        if let Some(expulsion) = self.roster.expulsion_of(peer.fingerprint) {
-            return Err(Refusal::Expelled(expulsion.made.clone()));
-        }
+        self.refuse_expelled(peer.fingerprint)?;
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(Refusal::Forgotten)?;
@@ -164,6 +167,15 @@ impl Trust {
         self.roster.enrol(peer.fingerprint, &peer.name, now);
         peer.passes = self.passes(peer.fingerprint);
         Ok(())
+    }
+
+    /// Takes what an invitation has granted, unless it is the inviter that has missed a change. Returns whether it did.
+    pub(crate) fn accept(&mut self, granted: Self) -> bool {
+        let is_new = !self.document.knows(granted.document.primary());
+        if is_new {
+            *self = granted;
+        }
+        is_new
     }
 
     /// Takes over the news of a peer, if it is trusted.

@@ -56,7 +56,8 @@ impl Reporter {
     /// Replaces the problems of this reporter. Logs a problem when it begins, when it needs another remedy, and when it
     /// ends. Causes may alternate between attempts, so a new one is not logged.
     pub fn set(&mut self, problems: impl IntoIterator<Item = Problem>) {
-        let problems: Vec<Problem> = problems.into_iter().take(PROBLEMS_MAX).collect();
+        let mut problems: Vec<Problem> = problems.into_iter().take(PROBLEMS_MAX).collect();
+        problems.dedup();
         if problems.is_empty() && self.logged.is_empty() {
             return;
         }

@@ -31,7 +31,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let command = format!("expel {}", shell_word(&options.host));
     let running = KeyAgent::with_join_line(&options.connection, &command).await?;
     let path = format!("/api/v2/hosts/{}/expel", percent_encoded(&options.host));
-    let document = running.command(&path, "", &[]).await?;
+    let document = running.command(&path, "", &[]).await;
+    let document = document.map_err(|failure| match failure.exit {
+        Exit::Unreachable => Failure::new(
+            Exit::Unreachable,
+            format!("the expulsion may be half done, so repeat the command here or on another member: {failure}"),
+        ),
+        _ => failure,
+    })?;
     let expelled: Expelled = document.read()?;
     if options.json {
         output.json(&document.text)?;

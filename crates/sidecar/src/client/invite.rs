@@ -65,7 +65,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     };
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     tell(&format!(
-        "this line admits {} within {}, through the agent of {}; it can stay in the settings of a host that it has admitted",
+        "this line admits {} within {}, through the agent of {}; it needs version 0.4.0 or later there, and can stay in \
+         the settings afterwards",
         counted(options.uses, "host"),
         print_duration(options.ttl),
         invitation.by

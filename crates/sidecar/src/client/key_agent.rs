@@ -210,6 +210,9 @@ pub(super) fn state_directory(config: &Config) -> Result<&Path, Failure> {
 pub(super) fn trouble(directory: &Path, error: &io::Error) -> Failure {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => "; run the command as root",
+        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::StorageFull => {
+            "; make its directory writable, or run the command on another member"
+        }
         _ => "",
     };
     let file = directory.join(KEYS_FILE);

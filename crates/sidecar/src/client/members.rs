@@ -39,7 +39,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         return forget(&agent, host, options, output).await;
     }
     let document = agent.get("/api/v2/hosts").await?;
-    let hosts: Hosts = document.read()?;
+    let mut hosts: Hosts = document.read()?;
     if options.json {
         output.json(&document.text)?;
         return Ok(Exit::Ok);
@@ -47,9 +47,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // Ages are relative to the agent's clock, which wrote the times.
     let overview: Overview = agent.read("/api/v2/overview").await?;
     let failing = Failing::glance(&agent).await;
-    output.table(&table(&hosts.hosts, &overview.now, &failing))?;
     // Older agents lack this document.
-    let admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
+    let admissions: Admissions = agent.read("/api/v2/admissions").await.unwrap_or_default();
+    // An expelled host stands in the table of expulsions alone.
+    let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
+    hosts
+        .hosts
+        .retain(|host| host.state != "left" || !is_expelled(&host.name));
+    output.table(&table(&hosts.hosts, &overview.now, &failing))?;
     for table in admission_tables(&admissions) {
         output.write("\n")?;
         output.table(&table)?;

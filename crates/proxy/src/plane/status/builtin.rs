@@ -120,7 +120,7 @@ impl PlaneStatus {
             )
             .about(address)
             .because(reason)
-            .fix("start both agents with the current line of this command")
+            .fix("run this on a member, and start both agents with its line")
             .run("sidecar join-token")
         });
         let stand_ins = self.stand_ins.failure.iter().map(|reason| {
